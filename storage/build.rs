@@ -1,4 +1,4 @@
-//! Compiles what RocksDB's C API lacks, against the headers of the RocksDB that is linked.
+//! Compiles the C++ extensions to RocksDB's C API against the headers of the linked RocksDB version.
 
 fn main() {
     const SOURCES: [&str; 4] =

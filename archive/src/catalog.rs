@@ -10,19 +10,19 @@ use crate::target::Target;
 
 use crate::Error;
 
-/// The lengths of the chunks in a target, by their names.
+/// The size in bytes of each chunk in a target, by chunk name.
 #[derive(Debug)]
 pub struct Chunks(pub HashMap<String, u64>);
 
 impl Chunks {
-    /// Lists them.
+    /// Lists the chunks in a target.
     pub async fn of(target: &Target) -> Result<Self, Error> {
         Ok(Self(
             target.list(CHUNKS).await?.into_iter().map(|file| (file.name, file.bytes)).collect(),
         ))
     }
 
-    /// How many chunks of a backup are not there, or have another length.
+    /// Returns the number of a backup's chunks that are missing or have the wrong size.
     pub fn missing(&self, manifest: &Manifest) -> usize {
         let needed = manifest.ranges.iter().flat_map(|range| &range.chunks);
         needed.filter(|chunk| self.0.get(&chunk.id.to_string()) != Some(&chunk.bytes)).count()
@@ -32,15 +32,14 @@ impl Chunks {
 /// A backup in a listing.
 #[derive(Debug)]
 pub struct Entry {
-    /// Its name.
     pub name: String,
-    /// Its manifest, or why that cannot be read.
+    /// The manifest, or the reason why it cannot be read.
     pub manifest: Result<Manifest, String>,
-    /// How many of its chunks are missing or have the wrong length.
+    /// Number of chunks that are missing or have the wrong size.
     pub chunks_missing: usize,
 }
 
-/// All backups in a target, the oldest first. No chunk is read.
+/// Lists all backups in a target, oldest first, without reading any chunk.
 pub async fn list(target: &Target) -> Result<Vec<Entry>, Error> {
     let chunks = Chunks::of(target).await?;
     let mut entries = Vec::new();
@@ -52,14 +51,14 @@ pub async fn list(target: &Target) -> Result<Vec<Entry>, Error> {
     Ok(entries)
 }
 
-/// Names of all backups in a target, the oldest first.
+/// Returns the names of all backups in a target, oldest first.
 pub async fn names(target: &Target) -> Result<Vec<String>, Error> {
     let files = target.list(MANIFESTS).await?.into_iter();
     let names = files.filter_map(|file| file.name.strip_suffix(".json").map(str::to_owned));
     let mut names: Vec<String> = names.collect();
-    // They begin with their time.
+    // Each name begins with the backup's start time.
     names.sort();
-    // That has whole seconds only.
+    // That time has a resolution of one second, so break ties with `began_ms` from the manifests.
     let is_tie = |one: &String, other: &String| one.split('-').next() == other.split('-').next();
     for tied in names.chunk_by_mut(is_tie).filter(|tied| tied.len() > 1) {
         let mut began_ms = HashMap::new();
@@ -71,7 +70,7 @@ pub async fn names(target: &Target) -> Result<Vec<String>, Error> {
     Ok(names)
 }
 
-/// What the backup with this name has, or why that cannot be told.
+/// Loads a backup's manifest. The outer error is an I/O failure; the inner error is a missing or invalid manifest.
 pub async fn load(target: &Target, name: &str) -> Result<Result<Manifest, String>, Error> {
     Ok(match target.read(&manifest_path(name)).await? {
         None => Err("the manifest was deleted while it was being read".to_owned()),
@@ -79,7 +78,7 @@ pub async fn load(target: &Target, name: &str) -> Result<Result<Manifest, String
     })
 }
 
-/// The backup with this name, or the newest one.
+/// Finds the backup with this name, or the newest backup. Without a name, all backups in the target must belong to one cluster.
 pub async fn find(target: &Target, name: Option<&str>) -> Result<(String, Manifest), Error> {
     let mut found = names(target).await?;
     if let Some(name) = name {
@@ -98,7 +97,7 @@ pub async fn find(target: &Target, name: Option<&str>) -> Result<(String, Manife
         Error::other(message).with_hint("specify an older backup; `kvctl backup ls` lists them")
     })?;
     if name.is_none() {
-        // The time and the cluster stand before the checksum.
+        // A name has the form `TIME-CLUSTER-CHECKSUM`.
         let cluster_of = |name: &str| name.split('-').nth(1).map(str::to_owned);
         if found.iter().any(|other| cluster_of(other) != cluster_of(&newest)) {
             let message =

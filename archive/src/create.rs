@@ -19,35 +19,31 @@ use super::source::{Fetched, Source, Unread};
 use super::target::Target;
 use crate::{Error, Observer};
 
-/// Partitions that are read at a time.
+/// Number of partitions that are read concurrently.
 const CONCURRENT_READS: usize = 4;
-/// Ranges that are packed and written at a time.
+/// Number of ranges that are packed and written concurrently.
 const CONCURRENT_WRITES: usize = 4;
 
-/// A backup that was made.
+/// A completed backup.
 #[derive(Debug)]
 pub struct Created {
-    /// Its name.
     pub name: String,
-    /// What it has.
     pub manifest: Manifest,
-    /// Bytes that were written for it, its manifest aside.
+    /// Bytes written to the target, excluding the manifest.
     pub written: u64,
 }
 
-/// How a backup is made.
 #[derive(Clone, Copy, Debug)]
 pub struct CreateOptions {
-    /// Use nothing of earlier backups.
+    /// Do not use an earlier backup as a base.
     pub is_full: bool,
-    /// Leave out partitions of which no replica can be read.
+    /// Skip partitions that have no readable replica.
     pub is_partial: bool,
 }
 
-/// Backs a cluster up.
+/// Backs up a cluster.
 ///
-/// `cancelled` is first polled once the target is locked. If it completes, the lock is released and its
-/// output is returned as the error.
+/// `cancelled` is first polled once the target is locked. If it completes, the lock is released and its output is returned as the error.
 pub async fn create<E: From<Error>>(
     source: Source,
     target: &Target,
@@ -59,7 +55,7 @@ pub async fn create<E: From<Error>>(
     let source = source.pin().await?;
     let partitions = source.partitions().await?;
     match reject_incomplete(&source.client).await {
-        // Nobody knows, and what is left is wanted all the same.
+        // The marker keys are unavailable, but a stale backup should save the surviving data anyway.
         Err(error) if source.options.stale && error.kind == ErrorKind::Unavailable => {}
         checked => checked?,
     }
@@ -146,7 +142,7 @@ pub async fn create<E: From<Error>>(
     created
 }
 
-/// Refuses a cluster that is still being filled: its backup would pass for a whole one.
+/// Rejects a cluster that a restore or mirror is still filling, because its backup would look complete.
 async fn reject_incomplete(client: &Client) -> Result<(), Error> {
     reject_unfinished_restore(client).await?;
     match client.get(MIRROR_KEY.as_bytes(), GetOptions::default()).await?.into_value() {
@@ -159,8 +155,7 @@ async fn reject_incomplete(client: &Client) -> Result<(), Error> {
     }
 }
 
-/// The newest backup whose chunks are all there: of this cluster, or else of another one, which this one may have been
-/// restored from.
+/// Returns the newest backup of this cluster that has all its chunks. Falls back to a backup of another cluster, from which this cluster may have been restored.
 async fn last_intact(
     target: &Target,
     cluster: &str,
@@ -184,7 +179,7 @@ async fn last_intact(
     Ok(of_another)
 }
 
-/// Ranges on their way to the target, in order.
+/// Writes ranges to the target concurrently, and adds them to the manifest in order.
 struct Writer {
     target: Target,
     observer: Arc<dyn Observer>,
@@ -212,7 +207,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Waits for the first one. Returns whether there was one.
+    /// Waits for the oldest write in flight and adds its range to the manifest. Returns `false` if no write is in flight.
     async fn take_first(
         &mut self,
         manifest: &mut Manifest,
@@ -227,12 +222,12 @@ impl Writer {
     }
 }
 
-/// Makes it a backup: all of its chunks are there and durable.
+/// Writes the manifest, which commits the backup. All chunks must already be durable.
 async fn publish(target: &Target, lock: &Lock, manifest: &Manifest) -> Result<String, Error> {
     let (name, bytes) = name_and_bytes(manifest, &utc(manifest.began_ms));
     let path = manifest_path(&name);
     target.write(&path, bytes.into()).await?;
-    // Whoever deletes chunks looks for locks first and for manifests then: who still has a lock was seen.
+    // A prune lists the locks before the manifests. If the lock still exists after the manifest was written, any prune sees at least one of the two.
     if lock.is_valid().await? {
         return Ok(name);
     }

@@ -1,4 +1,4 @@
-//! The error of all operations.
+//! The error type of this crate.
 
 use kvapi::{ClientError, ErrorKind};
 
@@ -19,8 +19,7 @@ impl Error {
         self.kind
     }
 
-    /// What to do next. If a request failed, `of_request` gives the caller's advice for it, which takes
-    /// precedence over general advice.
+    /// Returns the suggested next step. If a request failed, `request_hint` gives the caller's advice for that failure, which takes precedence over general advice.
     pub fn into_hint(
         self,
         of_request: impl FnOnce(ClientError) -> Option<String>,

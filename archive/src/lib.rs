@@ -1,13 +1,11 @@
 //! Copies data out of and into a running cluster through its HTTP API: backups, restores and mirrors.
 //!
-//! The `backup` crate defines the format. This crate does the I/O: it reads partitions from a
-//! [`Source`] and stores files in a [`Target`]. The `s3` feature adds S3 targets.
+//! The `backup` crate defines the format. This crate does the I/O: it reads partitions from a [`Source`] and stores files in a [`Target`]. The `s3` feature adds S3 targets.
 //!
 //! Invariants:
 //! - A backup exists only if all of its chunks were durable when its manifest was written.
-//! - An interrupted operation can be run again from any machine: all state is in the target or in the
-//!   destination cluster.
-//! - Nothing is printed. Notes and progress go to an [`Observer`].
+//! - An interrupted operation can be run again from any machine: all state is in the target or in the destination cluster.
+//! - Nothing is printed. Messages and progress go to an [`Observer`].
 
 mod error;
 mod source;
@@ -35,12 +33,12 @@ pub use source::{ReadOptions, Source};
 pub use target::Target;
 pub use verify::{KnownRanges, Verified, verify};
 
-/// Receives the notes and the progress of an operation.
+/// Receives the messages and progress of an operation.
 pub trait Observer: std::fmt::Debug + Send + Sync {
-    /// Something happened that the operator should know. The operation continues.
+    /// Reports a message to the operator. The operation continues.
     fn note(&self, message: &str);
 
-    /// A task of `total` units starts. `what` describes them, such as `ranges read`.
+    /// Starts a task of `total` units. `what` describes the units, such as `ranges read`.
     fn start(&self, total: usize, what: &'static str) -> Counter;
 }
 

@@ -1,9 +1,6 @@
 //! Lock files in a target. A backup reuses earlier chunks, so no prune may run at the same time.
 //!
-//! A process writes its lock first and then lists the others, so of two processes that start
-//! together, at least one sees the other. A process renews its lock periodically, and deletes
-//! expired locks when it starts. A backup checks that it still holds its lock after it has written
-//! the manifest; a prune checks before it deletes each chunk.
+//! A process writes its lock first and then lists the other locks, so of two processes that start together, at least one sees the other. A process renews its lock periodically, and deletes expired locks when it starts. A backup checks that it still holds its lock after it has written the manifest; a prune checks before each batch of chunk deletions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,33 +13,31 @@ use super::target::Target;
 use crate::{Error, Observer};
 
 const LOCKS: &str = "running";
-/// How often a lock is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(30);
-/// A process that has not renewed its lock for so long is dead, even if the clocks of two machines differ.
+/// A lock expires if it is not renewed for this long. The value allows for clock skew between machines.
 const EXPIRY_MS: u64 = 15 * 60 * 1000;
 
-/// What is done in a target.
+/// The operation that holds a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Work {
-    /// A backup is made.
+    /// Creating a backup.
     Create,
-    /// Chunks are deleted.
+    /// Deleting backups and chunks.
     Prune,
 }
 
 /// The content of a lock file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockInfo {
-    /// What is done.
     pub work: Work,
-    /// Since when, in unix milliseconds.
+    /// When the lock was acquired, in Unix milliseconds.
     pub began_ms: u64,
-    /// When the process was last known to live.
+    /// When the lock was last renewed, in Unix milliseconds.
     pub seen_ms: u64,
 }
 
-/// A lock that this process holds. It is released by [`Lock::release`]; a process that is killed leaves it.
+/// A lock that this process holds. Release it with [`Lock::release`]. The lock of a killed process remains until it expires.
 #[derive(Debug)]
 pub struct Lock {
     target: Target,
@@ -51,14 +46,14 @@ pub struct Lock {
 }
 
 impl LockInfo {
-    /// Whether its process has ended without taking it back.
+    /// Returns whether the owner has stopped renewing the lock and is presumed dead.
     fn is_expired(&self) -> bool {
         self.seen_ms + EXPIRY_MS < now_ms()
     }
 }
 
 impl Lock {
-    /// Begins to work in a target, unless somebody does what excludes it.
+    /// Locks a target. Fails if another process holds a conflicting lock.
     pub async fn acquire(
         target: &Target,
         work: Work,
@@ -75,7 +70,7 @@ impl Lock {
                 loop {
                     tokio::time::sleep(RENEW_INTERVAL).await;
                     let renewed = match target.read(&path).await {
-                        // Who deleted it took this process for dead: it must not come back.
+                        // Another process deleted the lock as expired. Never recreate it.
                         Ok(None) => return,
                         Ok(Some(_)) => write(&target, &path, work, began_ms).await,
                         Err(error) => Err(error),
@@ -87,11 +82,11 @@ impl Lock {
             })
         };
         let lock = Self { target: target.clone(), path, renewing };
-        // A process that only stood still finds its lock gone.
+        // An owner that was only stalled finds its lock missing at its next check.
         delete_expired(target).await?;
         let others = locks(target).await?.into_iter().filter(|(path, _)| *path != lock.path);
         let excluded = others.map(|(_, info)| info).find(|other| {
-            // Backups do not disturb each other.
+            // Concurrent backups do not conflict.
             (work, other.work) != (Work::Create, Work::Create)
         });
         let Some(other) = excluded else { return Ok(lock) };
@@ -102,22 +97,22 @@ impl Lock {
         Err(Error::conflict(message).with_hint(hint))
     }
 
-    /// Whether nobody has taken this process for dead.
+    /// Returns whether the lock still exists, that is, no other process has deleted it as expired.
     pub async fn is_valid(&self) -> Result<bool, Error> {
         Ok(self.target.read(&self.path).await?.is_some())
     }
 
-    /// Ends the work.
+    /// Stops renewing the lock and deletes it.
     pub async fn release(self) -> Result<(), Error> {
         self.renewing.abort();
-        // So that it does not write the lock again.
+        // Wait for the renewal task, so that it cannot rewrite the lock after the deletion.
         let _ = self.renewing.await;
         self.target.delete(&self.path).await
     }
 }
 
 impl Work {
-    /// What is under way.
+    /// Describes the operation for messages.
     pub fn describe(self) -> &'static str {
         match self {
             Self::Create => "a backup has been running",
@@ -126,7 +121,6 @@ impl Work {
     }
 }
 
-/// Takes back the locks of processes that ended without doing so.
 async fn delete_expired(target: &Target) -> Result<(), Error> {
     for (path, info) in locks(target).await? {
         if info.is_expired() {
@@ -136,12 +130,12 @@ async fn delete_expired(target: &Target) -> Result<(), Error> {
     Ok(())
 }
 
-/// The locks of running processes, and of processes that were killed.
+/// Returns the locks of running processes, and of processes that were killed.
 pub async fn unfinished(target: &Target) -> Result<Vec<LockInfo>, Error> {
     Ok(locks(target).await?.into_iter().map(|(_, info)| info).collect())
 }
 
-/// All locks in a target, with their paths. What cannot be read counts as new.
+/// Returns all locks in a target, with their paths. A lock that cannot be parsed counts as a fresh backup lock.
 pub async fn locks(target: &Target) -> Result<Vec<(String, LockInfo)>, Error> {
     let mut locks = Vec::new();
     for file in target.list(LOCKS).await? {
@@ -156,6 +150,6 @@ pub async fn locks(target: &Target) -> Result<Vec<(String, LockInfo)>, Error> {
 
 async fn write(target: &Target, path: &str, work: Work, began_ms: u64) -> Result<(), Error> {
     let info = LockInfo { work, began_ms, seen_ms: now_ms() };
-    let json = serde_json::to_vec(&info).expect("it has only strings and numbers");
+    let json = serde_json::to_vec(&info).expect("a lock has only strings and numbers");
     target.write(path, json.into()).await
 }

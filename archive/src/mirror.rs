@@ -34,18 +34,16 @@ use claim::Claim;
 pub use cut_over::{CutOver, Snapshots};
 use lag::Lag;
 
-/// A cluster that takes part.
+/// The source or destination cluster of a mirror.
 #[derive(Clone, Debug)]
 pub struct Side {
-    /// As the operator names it.
+    /// The cluster's name in messages, as the operator specified it.
     name: String,
-    /// How it is read.
     source: Source,
 }
 
 impl Side {
-    /// Connects to a cluster, which must not be replaced or recovered from now on. Messages refer to it
-    /// by `name`.
+    /// Connects to a cluster and pins it, so that requests fail if it is later replaced or recovered. Messages refer to the cluster by `name`.
     pub async fn connect(name: &str, source: Source) -> Result<Self, Error> {
         Ok(Self { name: name.to_owned(), source: source.pin().await? })
     }
@@ -54,32 +52,31 @@ impl Side {
         &self.source.client
     }
 
-    /// How many times its partitions were recovered; unknown if its nodes are too old to report that.
+    /// Returns the cluster's recovery count, or `None` if its nodes are too old to report it.
     fn recoveries(&self) -> Option<u64> {
         self.client().pinned()?.recoveries
     }
 }
 
-/// Two clusters, one of which becomes like the other.
+/// Replicates a source cluster into a destination cluster.
 #[derive(Clone, Debug)]
 pub struct Mirror {
-    /// The one that applications use.
+    /// The source, which applications use.
     from: Side,
-    /// The one that follows.
+    /// The destination.
     to: Side,
-    /// Tells this process from others that have mirrored there, or will.
+    /// A random ID that distinguishes this process from other mirror runs into the same destination.
     run: u64,
     /// Whether the operator accepts that the source has lost writes in a recovery or a restore.
     after_recovery: bool,
     observer: Arc<dyn Observer>,
 }
 
-/// Why it does not go on as it did.
+/// Why replication stopped.
 #[derive(Debug)]
 enum Stop {
-    /// Not all that has changed is known any more: both have to be compared again. Has the last resume token.
+    /// The watch has lost events, so both clusters must be compared again. Holds the last resume token.
     Missed(Option<String>),
-    /// It failed.
     Failed(Error),
 }
 
@@ -90,12 +87,12 @@ impl From<Error> for Stop {
 }
 
 impl Mirror {
-    /// With `after_recovery`, writes that the source has lost are removed from the destination too.
+    /// Creates a mirror. With `after_recovery`, writes that the source has lost are removed from the destination too.
     pub fn new(from: Side, to: Side, after_recovery: bool, observer: Arc<dyn Observer>) -> Self {
         Self { from, to, run: rand::random(), after_recovery, observer }
     }
 
-    /// Copies and follows for ever.
+    /// Copies the source and then replicates its changes indefinitely.
     pub async fn follow(&self) -> Result<(), Error> {
         let followed = self.run(async |changes, claim, lag| {
             self.copy_while(changes, claim, lag, pending::<Infallible>()).await
@@ -103,7 +100,7 @@ impl Mirror {
         match followed.await? {}
     }
 
-    /// Copies, follows until nothing is left, and cuts over.
+    /// Copies the source, replicates its changes until the watch has caught up, and cuts over.
     pub async fn cut_over(&self) -> Result<CutOver, Error> {
         self.run(async |changes, claim, lag| {
             self.copy_while(changes, claim, lag, changes.caught_up()).await?;
@@ -112,7 +109,7 @@ impl Mirror {
         .await
     }
 
-    /// Has the second cluster follow, and goes on with `then`; as often as changes were missed.
+    /// Claims the destination, runs the initial sync if needed, and then runs `then`. Starts over whenever the watch loses events.
     async fn run<T>(
         &self,
         then: impl AsyncFn(&Changes, &mut Claim, &mut Lag) -> Result<T, Stop>,
@@ -154,7 +151,7 @@ impl Mirror {
         }
     }
 
-    /// Copies what changes until something else is done.
+    /// Replicates changes until `other` completes.
     async fn copy_while<T>(
         &self,
         changes: &Changes,
@@ -180,7 +177,7 @@ impl Mirror {
         }
     }
 
-    /// Copies what has changed so far.
+    /// Copies the keys that have changed so far.
     async fn copy_changes(
         &self,
         changes: &Changes,
@@ -204,17 +201,17 @@ impl Mirror {
         Ok(())
     }
 
-    /// A client of the second cluster that writes only until another process takes it over.
+    /// Returns a client for the destination whose writes are fenced once another process takes over.
     fn writer(&self) -> Client {
         claim::fenced(self.to.client(), self.run)
     }
 
-    /// Versions of the first cluster must never pass for those of the second one.
+    /// Raises the destination's versions above the source's, so that a version from the source never matches a key in the destination.
     async fn raise_versions(&self) -> Result<(), Error> {
         let snapshots = self.from.source.snapshots(0).await?;
         let newest = snapshots.iter().map(|contents| contents.head.version).max();
         let above = newest.unwrap_or_default().saturating_add(VERSIONS_SINCE);
-        // As a restore does, so that the versions of an earlier destination are not repeated either.
+        // Also stay above the time in microseconds, as a restore does, so that the versions of an earlier destination are not repeated.
         let above = above.max(now_ms().saturating_mul(1000));
         Ok(self.writer().restore(above, encoded(&[])).await?)
     }

@@ -14,23 +14,23 @@ use super::lock::{Lock, Work};
 use super::target::Target;
 use crate::{Error, Observer};
 
-/// Chunks that are deleted concurrently.
+/// Number of chunks that are deleted concurrently.
 const DELETES_MAX: usize = 16;
 
-/// What is to be deleted, or was.
+/// What a prune deleted, or would delete in a dry run.
 #[derive(Debug, Default, Serialize)]
 pub struct Pruned {
-    /// Backups that stay.
+    /// Names of the retained backups.
     pub kept: Vec<String>,
-    /// Backups that go.
+    /// Names of the deleted backups.
     pub deleted: Vec<String>,
-    /// Chunks that no backup needs any more.
+    /// Number of chunks that no retained backup references.
     pub chunks: u64,
-    /// Their bytes.
+    /// Total size of those chunks.
     pub bytes: u64,
 }
 
-/// A backup, and what it needs.
+/// A backup and the chunks that it references.
 struct Candidate {
     name: String,
     made_at_ms: u64,
@@ -38,7 +38,7 @@ struct Candidate {
     is_complete: bool,
 }
 
-/// Deletes what is not to be kept of each cluster's backups; only says so, if nothing is to be changed.
+/// Applies the retention policy to each cluster's backups, and deletes unreferenced chunks. A dry run only reports what would be deleted.
 pub async fn prune(
     target: &Target,
     retention: Retention,
@@ -55,7 +55,7 @@ pub async fn prune(
     pruned
 }
 
-/// Changes nothing without a lock.
+/// Finds and deletes the backups and chunks that are not retained. Without a lock, this is a dry run.
 async fn sweep(
     target: &Target,
     retention: Retention,
@@ -68,7 +68,7 @@ async fn sweep(
     let mut by_cluster: BTreeMap<String, Vec<Candidate>> = BTreeMap::new();
     for name in names(target).await? {
         let manifest = load(target, &name).await?.map_err(|reason| {
-            // What it needs is not known, so nothing can be deleted.
+            // The backup's chunks are unknown, so no chunk is safe to delete.
             let message = format!("cannot read the manifest of backup {name}: {reason}");
             let hint =
                 format!("delete {target}/{} if you do not need this backup", manifest_path(&name));
@@ -95,7 +95,7 @@ async fn sweep(
         }
     }
     if lock.is_some() {
-        // First, so that no backup is left without its chunks.
+        // Delete the manifests first, so that no backup is left without its chunks.
         for name in &pruned.deleted {
             target.delete(&manifest_path(name)).await?;
         }
@@ -117,14 +117,14 @@ async fn sweep(
             return Err(Error::conflict(message).with_hint("run the command again"));
         }
         let paths: Vec<_> = ids.iter().map(|id| chunk_path(*id)).collect();
-        // All of them end before the lock is released, also after an error.
+        // Wait for all deletions, even after an error, so that none is in flight when the lock is released.
         let deleted = join_all(paths.iter().map(|path| target.delete(path))).await;
         deleted.into_iter().collect::<Result<(), _>>()?;
     }
     Ok(pruned)
 }
 
-/// The names of those that are to be kept of some backups.
+/// Returns the names of the backups that the policy retains.
 fn chosen(retention: Retention, backups: Vec<&Candidate>) -> BTreeSet<String> {
     let made_at_ms: Vec<u64> = backups.iter().map(|it| it.made_at_ms).collect();
     retention.kept(&made_at_ms).into_iter().map(|place| backups[place].name.clone()).collect()

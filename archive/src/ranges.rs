@@ -12,12 +12,10 @@ use backup::{
 use super::target::Target;
 use crate::{Error, Observer};
 
-/// A chunk that cannot be used.
+/// A missing or corrupt chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// Which one.
     pub chunk: ChunkId,
-    /// What is wrong with it.
     pub reason: String,
 }
 
@@ -27,16 +25,16 @@ impl fmt::Display for Damage {
     }
 }
 
-/// What was written for a range.
+/// The result of writing a range.
 #[derive(Debug)]
 pub struct WrittenRange {
-    /// The range as it stands in the manifest.
+    /// The range's entry in the manifest.
     pub entry: RangeEntry,
-    /// Bytes that were written.
+    /// Bytes written to the target.
     pub bytes: u64,
 }
 
-/// Reads the chunks of a range. The outer error is the target's.
+/// Reads and unpacks the chunks of a range. The outer error is an I/O failure of the target.
 pub async fn chunks(
     target: &Target,
     layers: &[Layer],
@@ -54,7 +52,7 @@ pub async fn chunks(
     Ok(Ok(unpacked))
 }
 
-/// Reads the records of a range, and checks that they are what the manifest says.
+/// Reads the records of a range, and verifies their digest against the manifest.
 pub async fn records(
     target: &Target,
     entry: &RangeEntry,
@@ -73,7 +71,7 @@ pub async fn records(
     Ok(merged.await?.ok_or(Damage { chunk, reason }))
 }
 
-/// Writes what a range has beyond the last backup.
+/// Writes a range, and reuses the chunks of the `base` backup where possible.
 pub async fn write(
     target: Target,
     last: Option<Arc<Manifest>>,
@@ -103,7 +101,7 @@ pub async fn write(
     Ok(WrittenRange { entry, bytes })
 }
 
-/// How many of the old chunks stay, and the one that follows them, if there is any.
+/// Returns how many of the old chunks to keep, and the new chunk to add after them, if any.
 fn packed(range: Range, unpacked: &[Vec<Item>], items: &[Item]) -> (usize, Option<ChunkFile>) {
     match layers::change(range, unpacked, items) {
         Change::Nothing => (unpacked.len(), None),
@@ -112,7 +110,7 @@ fn packed(range: Range, unpacked: &[Vec<Item>], items: &[Item]) -> (usize, Optio
     }
 }
 
-/// Stores a chunk, unless it is there and whole. Returns how much was written.
+/// Stores a chunk, unless an intact copy already exists. Returns the number of bytes written.
 async fn store(target: &Target, ChunkFile { id, bytes }: ChunkFile) -> Result<u64, Error> {
     let path = chunk_path(id);
     if target.read(&path).await? == Some(bytes.clone()) {
@@ -123,14 +121,14 @@ async fn store(target: &Target, ChunkFile { id, bytes }: ChunkFile) -> Result<u6
     Ok(length)
 }
 
-/// What some records are together.
+/// Computes the count and digest of the records.
 pub fn digest(records: &[Item]) -> ContentDigest {
     let mut digest = ContentDigest::default();
     records.iter().for_each(|record| digest.add(record.as_bytes()));
     digest
 }
 
-/// Runs what takes the processor for long beside all that waits.
+/// Runs CPU-intensive work on the blocking thread pool.
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {

@@ -20,55 +20,54 @@ use crate::{Error, Observer};
 
 /// How many more versions a partition may issue while it is mirrored.
 pub const VERSIONS_SINCE: u64 = 1 << 32;
-/// Bytes of records that are sent at once, unless a single one is longer.
+/// Maximum size of the records in one request. A larger record is sent alone.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
-/// Ranges that are restored at a time.
+/// Number of ranges that are restored concurrently.
 const CONCURRENT_RANGES: usize = 4;
-/// How often the marker is renewed.
+/// How often the progress is saved in the marker.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
-/// Partitions that are compared at a time.
+/// Number of partitions that are compared concurrently.
 const CONCURRENT_COMPARISONS: usize = 4;
-/// Clocks of nodes may be ahead of this machine's by this, in milliseconds.
+/// How far the nodes' clocks may be ahead of this machine's clock.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
-/// How far a restore is.
+/// The value of the marker key: the progress of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Marker {
     /// Name of the backup.
     backup: String,
-    /// Ranges that are stored, from the first on.
+    /// Number of ranges restored so far, in manifest order.
     ranges: usize,
-    /// Tells the process that does it from those before.
+    /// A random ID that distinguishes this process from earlier attempts.
     run: u64,
 }
 
 /// What to restore, and how.
 #[derive(Clone, Copy, Debug)]
 pub struct RestoreOptions<'a> {
-    /// Where the backup is.
+    /// The target that holds the backup.
     pub target: &'a Target,
-    /// Its name.
+    /// The backup's name.
     pub name: &'a str,
-    /// What it has.
     pub manifest: &'a Manifest,
-    /// Leave out ranges that are damaged.
+    /// Skip damaged ranges instead of failing.
     pub skip_damaged: bool,
 }
 
-/// A restore that is complete.
+/// A completed restore.
 #[derive(Debug)]
 pub struct Restored {
-    /// What backup and cluster have alike: all records that have not expired.
+    /// The digest of the unexpired records, which is the same in the backup and the cluster.
     pub content: ContentDigest,
-    /// Ranges that were left out.
+    /// The damaged chunks whose ranges were skipped.
     pub damages: Vec<Damage>,
-    /// Records that they had.
+    /// Number of records in the skipped ranges.
     pub records_lost: u64,
-    /// Whether an earlier attempt had begun.
+    /// Whether an earlier attempt was resumed.
     pub is_resumed: bool,
 }
 
-/// Refuses to back up a cluster that is only half there.
+/// Fails if a restore into the cluster is unfinished, because the cluster's data is then incomplete.
 pub async fn reject_unfinished_restore(client: &Client) -> Result<(), Error> {
     let Some((Marker { backup, .. }, _)) = marker(client).await? else { return Ok(()) };
     let message = format!("the restore of {backup} into this cluster is not finished");
@@ -76,7 +75,7 @@ pub async fn reject_unfinished_restore(client: &Client) -> Result<(), Error> {
     Err(Error::conflict(message).with_hint(hint))
 }
 
-/// Restores a backup into an empty cluster, or goes on with that.
+/// Restores a backup into an empty cluster, or resumes an interrupted restore.
 pub async fn restore(
     source: &Source,
     options: RestoreOptions<'_>,
@@ -120,12 +119,11 @@ pub async fn restore(
     Ok(Restored { content, damages, records_lost, is_resumed })
 }
 
-/// A version above all that the backed-up cluster and earlier restores of it have issued: the time in microseconds. No
-/// partition issues a million versions a second, so versions fall behind the clock.
+/// Returns a version above all versions that the backed-up cluster and earlier restores of it have issued: the time in microseconds. No partition issues a million versions per second, so versions fall behind the clock.
 fn version_floor(manifest: &Manifest, now_ms: u64) -> u64 {
     match now_ms.saturating_mul(1000) {
         now if now > manifest.version => now,
-        // The clock is wrong, or the backup is of a recent mirror.
+        // The clock is wrong, or the backup is of a recently mirrored cluster.
         _ => {
             let age = now_ms.saturating_sub(manifest.began_ms).saturating_mul(1000);
             manifest.version.saturating_add(VERSIONS_SINCE).saturating_add(age)
@@ -133,7 +131,7 @@ fn version_floor(manifest: &Manifest, now_ms: u64) -> u64 {
     }
 }
 
-/// Marks the cluster, unless it has keys of its own. Returns how far it is, and whether somebody had begun.
+/// Writes the marker. The cluster must be empty, or have an unfinished restore of the same backup. Returns the marker, and whether an earlier attempt is resumed.
 async fn begin(client: &Client, name: &str) -> Result<(Marker, bool), Error> {
     let (ranges, precondition) = match marker(client).await? {
         Some((marker, version)) if marker.backup == name => {
@@ -165,7 +163,7 @@ async fn begin(client: &Client, name: &str) -> Result<(Marker, bool), Error> {
     }
 }
 
-/// Refuses a cluster that has keys.
+/// Fails if the cluster has any key.
 pub async fn require_empty(client: &Client, hint: &str) -> Result<(), Error> {
     let options = ScanOptions { keys_only: true, page_keys: 1, ..ScanOptions::default() };
     let (keys, _) = client.scan_page(&options).await?;
@@ -175,7 +173,7 @@ pub async fn require_empty(client: &Client, hint: &str) -> Result<(), Error> {
     Err(Error::conflict(message).with_hint(hint))
 }
 
-/// The marker with its version.
+/// Reads the marker and its version.
 async fn marker(client: &Client) -> Result<Option<(Marker, u64)>, Error> {
     let found = client.get(MARKER.as_bytes(), GetOptions::default()).await?;
     let Some(value) = found.into_value() else { return Ok(None) };
@@ -188,7 +186,7 @@ async fn marker(client: &Client) -> Result<Option<(Marker, u64)>, Error> {
     }
 }
 
-/// Notes how far the restore is. Returns the marker as it is stored.
+/// Saves the progress. Returns the marker as a record, for the final comparison.
 async fn checkpoint(client: &Client, at: &Marker) -> Result<Item, Error> {
     let value = json(at);
     let options = PutOptions { once: true, ..PutOptions::default() };
@@ -198,7 +196,7 @@ async fn checkpoint(client: &Client, at: &Marker) -> Result<Item, Error> {
 }
 
 fn json(marker: &Marker) -> Bytes {
-    serde_json::to_vec(marker).expect("it has only strings and numbers").into()
+    serde_json::to_vec(marker).expect("a marker has only strings and numbers").into()
 }
 
 async fn store(client: &Client, above: u64, mut records: Vec<Item>) -> Result<(), Error> {
@@ -227,7 +225,7 @@ async fn store(client: &Client, above: u64, mut records: Vec<Item>) -> Result<()
     Ok(())
 }
 
-/// Records as a node takes them.
+/// Encodes records as the body of `PUT /v1/admin/contents`.
 pub fn encoded(records: &[Item]) -> Bytes {
     let length = records.iter().map(|record| record.as_bytes().len()).sum::<usize>();
     let mut bytes = BytesMut::with_capacity(length + backup::END_BYTES);
@@ -244,7 +242,7 @@ fn damaged(damage: &Damage, records: u64) -> Error {
     )
 }
 
-/// Compares what the cluster has with the backup. Records that expire meanwhile, or soon, do not count.
+/// Compares the cluster's contents with the backup. Records that expire during the comparison or soon after it are excluded.
 async fn compare(
     source: &Source,
     options: RestoreOptions<'_>,
@@ -255,7 +253,7 @@ async fn compare(
     let RestoreOptions { target, manifest, .. } = options;
     let began_ms = now_ms();
     let (there, alive_at_ms) = loop {
-        // Each attempt allows for twice the time of those before, or a large cluster would never be done.
+        // Each attempt allows for twice the time spent so far. Otherwise a large cluster would never finish.
         let alive_at_ms = now_ms() + CLOCK_SKEW_MS_MAX + 2 * now_ms().saturating_sub(began_ms);
         let mut there = ContentDigest::default();
         let mut clock_ms = 0;
@@ -271,7 +269,7 @@ async fn compare(
             progress(done);
         }
         drop(progress);
-        // Else something may have expired that was to count.
+        // If a partition's clock has passed `alive_at_ms`, a record that should count may have expired.
         if clock_ms <= alive_at_ms {
             break (there, alive_at_ms);
         }

@@ -17,57 +17,55 @@ use tokio::time::sleep;
 
 use crate::Error;
 
-/// Memory for the records of one partition; what is more goes to temporary files.
+/// Memory limit for sorting the records of one partition. The excess spills to temporary files.
 const SORTED_BYTES_MAX: usize = 48 << 20;
-/// Partitions that are asked at a time for a snapshot.
+/// Number of snapshot requests that are sent concurrently.
 const CONCURRENT_SNAPSHOTS: usize = 64;
-/// Pause after all nodes of a partition were asked in vain.
+/// Delay before a retry, after all nodes have failed to serve a partition.
 const PAUSE: Duration = Duration::from_millis(500);
-/// For so long, an address that could not be reached is asked last.
+/// An unreachable address is tried last for this long.
 const AVOIDED_FOR: Duration = Duration::from_secs(60);
 
-/// A cluster that is read.
+/// A cluster to read from.
 #[derive(Clone, Debug)]
 pub struct Source {
-    /// Its client, which knows the ring.
     pub(crate) client: Client,
     pub(crate) options: ReadOptions,
-    /// Partitions without a majority, once one was waited for in vain: the others are not waited for.
+    /// The partitions without a majority, set when the first read times out. Later reads of these partitions are stale reads without waiting.
     lost: Arc<OnceLock<Vec<PartitionId>>>,
-    /// When addresses could last not be reached. From outside a network of containers, none of the ring can.
+    /// When each address was last unreachable. From outside a container network, all advertised addresses are unreachable.
     unreachable: Arc<Mutex<HashMap<Arc<str>, Instant>>>,
-    /// Where temporary files go.
+    /// The directory for temporary files.
     temporary: PathBuf,
 }
 
-/// How partitions are read.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadOptions {
-    /// How long a partition that cannot be read is tried again.
+    /// How long to retry a partition that cannot be read.
     pub timeout: Duration,
-    /// Bytes per second of each partition that is being read.
+    /// Read rate limit per partition.
     pub bytes_per_second: Option<u64>,
-    /// Take what is there of partitions that have no leader.
+    /// Fall back to stale reads for partitions without a leader.
     pub stale: bool,
 }
 
-/// A partition that was read.
+/// The contents of a partition.
 #[derive(Debug)]
 pub struct Fetched {
-    /// The moment at which it was read.
+    /// The point in time at which the partition was read.
     pub head: PartitionHead,
-    /// Nobody could say whether that was everything.
+    /// Whether this was a stale read, which may lack acknowledged writes.
     pub may_be_old: bool,
-    /// Its records in the order of their positions.
+    /// The records, sorted by position.
     pub records: Sorted,
 }
 
-/// Why a partition was not read.
+/// Why a partition could not be read.
 #[derive(Debug)]
 pub enum Unread {
-    /// No node could deliver it. Other partitions may be readable.
+    /// No node could serve this partition. Other partitions may be readable.
     Partition(Error),
-    /// The same would happen with any partition.
+    /// The failure would affect every partition.
     Any(Error),
 }
 
@@ -84,8 +82,7 @@ impl From<Unread> for Error {
 }
 
 impl Source {
-    /// Reads the client's cluster. Partitions that do not fit in memory are sorted in the system's
-    /// temporary directory.
+    /// Creates a source for the client's cluster. Partitions that do not fit in memory are sorted in the system's temporary directory.
     pub fn new(client: Client, options: ReadOptions) -> Self {
         Self {
             client,
@@ -96,12 +93,12 @@ impl Source {
         }
     }
 
-    /// The same cluster, which may neither be replaced nor recovered from now on.
+    /// Pins the cluster and its history, so that requests fail if it is later replaced or recovered.
     pub(crate) async fn pin(self) -> Result<Self, Error> {
         Ok(Self { client: self.client.pin().await?, ..self })
     }
 
-    /// Connects to a cluster and learns its ring.
+    /// Refreshes the ring and returns all partitions.
     pub(crate) async fn partitions(&self) -> Result<Vec<PartitionId>, Error> {
         let routes = self.client.refresh().await?;
         Ok(routes.ring().partition_bits().partitions().collect())
@@ -116,7 +113,7 @@ impl Source {
         Ok(Fetched { head, may_be_old, records })
     }
 
-    /// Number and digest of a partition's records that do not expire before this time.
+    /// Returns the count and digest of a partition's records that do not expire before `alive_at_ms`.
     pub(crate) async fn digest(
         self,
         partition: PartitionId,
@@ -127,8 +124,7 @@ impl Source {
         Ok((head, content))
     }
 
-    /// Takes snapshots of all partitions now. Number and digest of their records, but for those that expire before this
-    /// time, come with [`Source::finish`], whatever is written meanwhile.
+    /// Takes snapshots of all partitions. [`Source::finish`] returns the count and digest of their records, regardless of later writes. Records that expire before `alive_at_ms` are excluded.
     pub(crate) async fn snapshots(&self, alive_at_ms: u64) -> Result<Vec<Contents>, Error> {
         let partitions = self.partitions().await?;
         let taken = partitions.into_iter().map(async |partition| {
@@ -146,13 +142,13 @@ impl Source {
         stream::iter(taken).buffered(CONCURRENT_SNAPSHOTS).try_collect().await
     }
 
-    /// Number and digest of all records in snapshots.
+    /// Returns the combined count and digest of the records in the snapshots.
     pub(crate) async fn finish(&self, snapshots: Vec<Contents>) -> Result<ContentDigest, Error> {
         let read = snapshots.into_iter().map(async |contents| {
             let (_, digest, ()) = self.read_all(contents, true, (), &|(), _| Ok(())).await??;
             Ok::<_, Error>(digest)
         });
-        // All at once: each has its turn when its node says so.
+        // Read all responses concurrently, because the nodes decide the order in which they serve the snapshots.
         let digests = try_join_all(read).await?;
         Ok(digests.iter().fold(ContentDigest::default(), |mut all, digest| {
             all.merge(digest);
@@ -186,7 +182,7 @@ impl Source {
         }
     }
 
-    /// Reads a partition from one node after another, until one has told all of it.
+    /// Tries nodes in turn until one has returned the whole partition. The flag in the result is `true` for a stale read.
     async fn read<T>(
         &self,
         params: ContentsParams,
@@ -225,12 +221,12 @@ impl Source {
                 return self.read_stale(params, begin, take).await;
             }
             sleep(PAUSE).await;
-            // Nodes may have come or gone. Without an answer the old ring is as good as any.
+            // The membership may have changed. If the refresh fails, keep using the old ring.
             let _ = self.client.refresh().await;
         }
     }
 
-    /// Takes what there is: of all replicas that can be reached, the one that is ahead.
+    /// Reads the reachable replica with the highest applied index, without consulting a leader.
     async fn read_stale<T>(
         &self,
         params: ContentsParams,
@@ -258,7 +254,7 @@ impl Source {
         Err(Unread::Partition(missing(params.partition, error)))
     }
 
-    /// The outer error is this machine's, the inner one the node's.
+    /// Reads a response to its end. The outer error is a local failure; the inner error is a failure of the node.
     async fn read_all<T>(
         &self,
         mut contents: Contents,
@@ -300,13 +296,12 @@ impl Source {
                     }
                 }
             }
-            // Most of a long value is not copied for each piece of it.
+            // Reuse the buffer, so that a long value is not copied again for each piece that arrives.
             rest = bytes.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
         }
     }
 
-    /// Whom to ask: followers first, in turn, since leaders have more to do; then whoever is named on the command line,
-    /// which may be all that can be reached from here.
+    /// Returns the addresses to try, in order. Followers come first, rotated by partition, because leaders are busier. The endpoints come last; they may be the only addresses that are reachable from this machine.
     fn addresses(&self, partition: PartitionId) -> Vec<Arc<str>> {
         let mut addresses: Vec<Arc<str>> = Vec::new();
         if let Some(routes) = self.client.routes() {
@@ -317,7 +312,7 @@ impl Source {
                 indexes.rotate_left(turn);
                 indexes.push(leader);
             }
-            // One that hangs would cost each partition its timeout.
+            // Try unhealthy nodes last, because a hung node would cost a timeout for each partition.
             indexes.sort_by_key(|index| routes.nodes()[*index].health != Health::Up);
             let address = |index: usize| routes.nodes()[index].client_address.as_str().into();
             addresses.extend(indexes.into_iter().map(address));
@@ -344,7 +339,7 @@ fn take(sorter: &mut Sorter, item: Item) -> std::io::Result<()> {
     sorter.push(item)
 }
 
-/// `error` is the most telling one of all nodes.
+/// Converts the most informative error of all nodes to the reason why a partition cannot be read.
 fn why_unread(error: Option<ClientError>) -> Error {
     let has_no_replica =
         |error: &ClientError| error.problem().is_some_and(|it| it.code == ProblemCode::NotLeader);
@@ -361,7 +356,7 @@ fn missing(partition: PartitionId, error: Error) -> Error {
     Error { message, ..error }.or_hint("kvctl status")
 }
 
-/// Why a node with a replica refused says more than that one is silent, and that more than that one has no replica.
+/// Returns the more informative error. In descending order: a rejection by a node with a replica, a node of another history, an unresponsive node, and a node without a replica.
 fn more_informative(earlier: Option<ClientError>, later: ClientError) -> ClientError {
     let rank = |error: &ClientError| match error.problem() {
         Some(problem) if problem.code == ProblemCode::NotLeader => 0,
@@ -376,7 +371,7 @@ fn is_other_history(error: &ClientError) -> bool {
     error.problem().is_some_and(|problem| problem.code == ProblemCode::Conflict)
 }
 
-/// Whether no other node would say anything else, now or later.
+/// Returns whether every node would return this error, now and on any retry.
 fn is_final(error: &ClientError) -> bool {
     match error {
         ClientError::Problem(problem) => matches!(

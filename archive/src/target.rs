@@ -14,38 +14,37 @@ use crate::Error;
 use bucket::Bucket;
 use directory::{Directory, RESERVE};
 
-/// A place with backups. Cheap to clone.
+/// A location that stores backups. Cheap to clone.
 #[derive(Clone, Debug)]
 pub enum Target {
-    /// In the file system.
+    /// A directory in the file system.
     Directory(Directory),
-    /// In S3, or a service with its API.
+    /// A bucket in S3 or a compatible service.
     #[cfg(feature = "s3")]
     Bucket(Bucket),
 }
 
-/// A file of a target.
+/// A file in a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetFile {
-    /// Its name, without the directory.
+    /// The file name, without its directory.
     pub name: String,
-    /// Its length.
     pub bytes: u64,
 }
 
 impl Target {
-    /// An existing directory, or `s3://BUCKET/PREFIX`.
+    /// Opens an existing directory, or `s3://BUCKET/PREFIX`.
     pub fn open(location: &Path) -> Result<Self, Error> {
         Self::remote(location).unwrap_or_else(|| Directory::open(location).map(Self::Directory))
     }
 
-    /// The same; a directory that is missing is made.
+    /// Like [`Target::open`], but creates a missing directory.
     pub fn open_or_create(location: &Path) -> Result<Self, Error> {
         Self::remote(location)
             .unwrap_or_else(|| Directory::open_or_create(location).map(Self::Directory))
     }
 
-    /// None unless it is a URL. No URL is taken for a directory: its backups would stay on this machine, and nobody would know.
+    /// Opens a URL, or returns `None` if the location is not a URL. An unsupported URL is an error: treating it as a directory would silently leave the backups on this machine.
     fn remote(location: &Path) -> Option<Result<Self, Error>> {
         let (scheme, rest) =
             location.to_str()?.split_once(":/").filter(|(scheme, _)| !scheme.contains('/'))?;
@@ -59,7 +58,7 @@ impl Target {
         })
     }
 
-    /// A file; none if it is not there.
+    /// Reads a file. Returns `None` if it does not exist.
     pub(crate) async fn read(&self, name: &str) -> Result<Option<Bytes>, Error> {
         match self {
             Self::Directory(directory) => directory.read(name).await,
@@ -68,7 +67,7 @@ impl Target {
         }
     }
 
-    /// Stores a file. Once this returns, it survives a power failure.
+    /// Writes a file. Once this returns, the file survives a power failure.
     pub(crate) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
         match self {
             Self::Directory(directory) => directory.write(name, bytes).await,
@@ -77,7 +76,7 @@ impl Target {
         }
     }
 
-    /// The files in a directory and in those below.
+    /// Lists the files in a directory, recursively.
     pub(crate) async fn list(&self, name: &str) -> Result<Vec<TargetFile>, Error> {
         match self {
             Self::Directory(directory) => directory.list(name).await,
@@ -86,7 +85,7 @@ impl Target {
         }
     }
 
-    /// Deletes a file, if it is there.
+    /// Deletes a file, if it exists.
     pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {
         match self {
             Self::Directory(directory) => directory.delete(name).await,
@@ -95,16 +94,16 @@ impl Target {
         }
     }
 
-    /// Makes room for a lock, also on a full disk.
+    /// Deletes the reserve file, so that a lock can be written even on a full disk.
     pub(crate) async fn free_reserve(&self) -> Result<(), Error> {
         self.delete(RESERVE).await
     }
 
-    /// Deletes what processes left that were killed while they wrote. None may be at work.
+    /// Deletes the temporary files of killed processes. No other process may be writing to the target.
     pub(crate) async fn delete_unfinished(&self) -> Result<(), Error> {
         match self {
             Self::Directory(directory) => directory.delete_unfinished().await,
-            // An object is stored by one request, which leaves nothing if it breaks off.
+            // An object is stored by a single request, which leaves nothing behind if it is interrupted.
             #[cfg(feature = "s3")]
             Self::Bucket(_) => Ok(()),
         }

@@ -9,22 +9,22 @@ use super::ranges::{self, Damage};
 use super::target::Target;
 use crate::{Error, Observer};
 
-/// Ranges that are read at a time.
+/// Number of ranges that are read concurrently.
 const CONCURRENT_READS: usize = 4;
 
-/// What is wrong with a backup.
+/// The result of verifying a backup.
 #[derive(Debug, Default)]
 pub struct Verified {
-    /// Chunks that cannot be used.
+    /// The missing or corrupt chunks.
     pub damages: Vec<Damage>,
-    /// Records of the ranges that they belong to.
+    /// Number of records in the damaged ranges.
     pub records_lost: u64,
 }
 
-/// Ranges that were read for one backup are not read again for others.
+/// The results of ranges that are already verified, so that a range shared by several backups is read only once.
 pub type KnownRanges = HashMap<(Range, Vec<ChunkId>), Option<Damage>>;
 
-/// Reads all of a backup.
+/// Reads and checks every range of a backup that is not already in `known`.
 pub async fn verify(
     target: &Target,
     manifest: &Manifest,

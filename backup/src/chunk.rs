@@ -1,7 +1,6 @@
-//! Chunks: files that are named by what is in them.
+//! Chunks: content-addressed files of items.
 //!
-//! A chunk is a zstd frame over `ringkv chunk 1\n` and items in the order of their positions. Its name is the SHA-256 of
-//! the file.
+//! A chunk is a zstd frame that contains `ringkv chunk 1\n` followed by items in position order. Its name is the SHA-256 of the file.
 
 use std::fmt;
 use std::io::Read;
@@ -14,44 +13,39 @@ use thiserror::Error;
 use crate::item::{Item, Piece};
 
 const MAGIC: &[u8] = b"ringkv chunk 1\n";
-/// Twice as fast as the next one, and nearly as small.
+/// The zstd level. Twice as fast as the next level, with nearly the same ratio.
 const COMPRESSION: i32 = 3;
-/// More than any range has with its patches: bytes of a stranger may unfold to anything.
+/// Caps decompression, since untrusted input can expand to any size. Larger than any range with its patches.
 const UNPACKED_BYTES_MAX: u64 = 128 << 20;
 
-/// Name of a chunk: the SHA-256 of its file.
+/// The name of a chunk: the SHA-256 of its file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ChunkId([u8; 32]);
 
-/// A chunk as it is stored.
+/// A chunk in its stored, compressed form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkFile {
-    /// Its name.
     pub id: ChunkId,
-    /// Its bytes.
     pub bytes: Bytes,
 }
 
-/// Why a file is not the chunk that it should be.
+/// Why a chunk file or chunk name is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ChunkError {
-    /// Its checksum is another one.
+    /// The file's checksum does not match its name.
     #[error("checksum mismatch: found {found}")]
-    Checksum {
-        /// The checksum.
-        found: ChunkId,
-    },
-    /// It was written by another program.
+    Checksum { found: ChunkId },
+    /// The file has an unknown format.
     #[error("unsupported chunk format: it was written by an unknown version of kvctl")]
     Format,
-    /// The text is no name of a chunk.
+    /// The text is not a chunk name.
     #[error("`{0}` is not a SHA-256 digest")]
     Name(String),
 }
 
 impl ChunkFile {
-    /// Packs items, which are sorted.
+    /// Encodes and compresses `items`, which must be sorted.
     #[must_use]
     pub fn pack(items: &[Item]) -> Self {
         let length = items.iter().map(|item| item.as_bytes().len()).sum::<usize>();
@@ -59,14 +53,11 @@ impl ChunkFile {
         plain.extend_from_slice(MAGIC);
         items.iter().for_each(|item| plain.extend_from_slice(item.as_bytes()));
         let bytes = zstd::bulk::compress(&plain, COMPRESSION);
-        let bytes = Bytes::from(bytes.expect("there is room for what any bytes are packed to"));
+        let bytes = Bytes::from(bytes.expect("the buffer fits the worst-case compressed size"));
         Self { id: ChunkId::of(&bytes), bytes }
     }
 
-    /// The items of the file that should be this chunk.
-    ///
-    /// # Errors
-    /// [`ChunkError`], if it is not.
+    /// Verifies that `file` is the chunk `id`, and decodes its items.
     pub fn unpack(id: ChunkId, file: &[u8]) -> Result<Vec<Item>, ChunkError> {
         let found = ChunkId::of(file);
         if found != id {
@@ -92,11 +83,11 @@ impl ChunkFile {
 }
 
 impl ChunkId {
-    /// The name of a file with these bytes.
+    /// Computes the name of a file with these contents.
     #[must_use]
     pub fn of(file: &[u8]) -> Self {
         let digest = ring::digest::digest(&ring::digest::SHA256, file);
-        Self(digest.as_ref().try_into().expect("it has 32 bytes"))
+        Self(digest.as_ref().try_into().expect("a SHA-256 digest has 32 bytes"))
     }
 }
 

@@ -1,47 +1,43 @@
-//! Cutting sorted records into ranges. The cut follows from the records alone, so the same content is cut alike whatever
-//! cluster it is in.
+//! Splits sorted records into ranges. The boundaries depend only on the records, so the same content is split the same way in any cluster.
 
 use crate::item::Item;
 use crate::position::Range;
 
-/// A range with all of its records, which are sorted.
+/// A range with all its records, sorted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeContent {
-    /// The range.
     pub range: Range,
-    /// Its records.
     pub items: Vec<Item>,
 }
 
-/// Cuts a sorted stream of records. Holds one range at a time.
+/// Splits a sorted stream of records into ranges, buffering one range at a time.
 ///
-/// The space of positions is halved, and each half again, until a part has at most the given number of bytes, or one
-/// record. Parts without any are left out.
+/// The position space is halved recursively until each part has at most `bytes_max` bytes or a single record. Empty parts are omitted.
 #[derive(Debug)]
 pub struct Cutter {
     bytes_max: usize,
-    /// What is still to come, the nearest last. The last one is being filled.
+    /// The stack of pending ranges, with the lowest on top. The top range is being filled.
     open: Vec<Range>,
     items: Vec<Item>,
     bytes: usize,
 }
 
 impl Cutter {
-    /// Cuts ranges of at most so many bytes.
+    /// Creates a cutter for ranges of at most `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes_max, open: vec![Range::ALL], items: Vec::new(), bytes: 0 }
     }
 
-    /// Adds the next record, and returns the ranges that are complete by it.
+    /// Adds the next record, and returns the ranges that it completes.
     ///
     /// # Panics
-    /// When it stands before the last one.
+    /// If the record's position precedes the current range.
     pub fn push(&mut self, item: Item) -> Vec<RangeContent> {
         let mut complete = Vec::new();
         while !self.current().contains(item.position()) {
-            let last = self.open.pop().expect("one is always open");
-            assert!(!self.open.is_empty(), "records come in the order of their positions");
+            let last = self.open.pop().expect("a range is always open");
+            assert!(!self.open.is_empty(), "records must be sorted by position");
             complete.extend(self.take(last, self.items.len()));
         }
         self.bytes += item.as_bytes().len();
@@ -62,7 +58,7 @@ impl Cutter {
         complete
     }
 
-    /// The last range, if it has any records.
+    /// Returns the last range, if it has any records.
     #[must_use]
     pub fn finish(mut self) -> Option<RangeContent> {
         let last = self.current();
@@ -70,7 +66,7 @@ impl Cutter {
     }
 
     fn current(&self) -> Range {
-        *self.open.last().expect("one is always open")
+        *self.open.last().expect("a range is always open")
     }
 
     fn take(&mut self, range: Range, count: usize) -> Option<RangeContent> {

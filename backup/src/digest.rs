@@ -1,22 +1,22 @@
-//! The content digest: the same for the same records, whatever their order, partitions and versions.
+//! The content digest. It depends only on the records, not on their order, partitions or versions.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Tells whether two clusters, or a cluster and a backup, have the same content.
+/// A digest for checking whether two clusters, or a cluster and a backup, have the same content.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContentDigest {
-    /// How many keys there are.
+    /// The number of keys.
     pub records: u64,
-    /// Bytes of keys and values with what belongs to them.
+    /// The encoded size of the records: keys, values and metadata.
     pub bytes: u64,
     /// The sum of the xxh3-128 of all records.
     pub sum: Sum,
 }
 
-/// A sum of checksums, in hexadecimal where it is written.
+/// A sum of checksums, serialized as hexadecimal.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Sum(pub u128);
@@ -27,7 +27,7 @@ impl ContentDigest {
         self.merge(&Self { records: 1, bytes: encoded.len() as u64, sum: Sum(xxh3_128(encoded)) });
     }
 
-    /// Adds all that another one stands for.
+    /// Adds all the records that `other` covers.
     pub fn merge(&mut self, other: &Self) {
         self.records += other.records;
         self.bytes += other.bytes;

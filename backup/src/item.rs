@@ -1,10 +1,8 @@
-//! A key with what a backup keeps of it, in the bytes in which it travels and is stored.
+//! Items: keys with their backed-up content, in the encoding used both on the wire and in chunks.
 //!
-//! Layout, little-endian: `key length (2) | key | flags (1)`, and where flag bit 0 says that the key is present `[expiry,
-//! unix ms (8)]` if bit 1 is set, `[length (2) | content type]` if bit 2 is set, `length (4) | value`.
+//! Layout, little-endian: `key length (2) | key | flags (1)`. If flag bit 0 (present) is set, this is followed by `[expiry, Unix ms (8)]` if bit 1 is set, `[length (2) | content type]` if bit 2 is set, and `length (4) | value`.
 //!
-//! A stream of them ends with `0 (2) | records (8) | bytes (8) | sum (16)`: no key is empty. `ff ff` stands for nothing, and
-//! only shows that its sender is alive.
+//! A stream of items ends with `0 (2) | records (8) | bytes (8) | sum (16)`, which is unambiguous because no key is empty. `ff ff` is a keepalive and carries no data.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
@@ -16,51 +14,49 @@ const PRESENT: u8 = 1;
 const EXPIRES: u8 = 2;
 const HAS_TYPE: u8 = 4;
 
-/// In the place of a key's length.
+/// Sent in place of a key length.
 const NOTHING: u16 = u16::MAX;
 
 const KEY_BYTES_MAX: usize = 4096;
 const VALUE_BYTES_MAX: usize = 16 << 20;
 
-/// Bytes of the end of a stream.
+/// The size of the end-of-stream marker.
 pub const END_BYTES: usize = 34;
 
-/// What a key has, without its version: that is for each cluster to give.
+/// A key's value and metadata. The version is omitted, because each cluster assigns its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Content<'a> {
-    /// The value.
     pub value: &'a [u8],
     /// Media type stored with the value.
     pub content_type: Option<&'a str>,
-    /// When it expires, in unix milliseconds.
+    /// The expiry time, in Unix milliseconds.
     pub expires_at_ms: Option<u64>,
 }
 
-/// A key with its content, or with the news that it is gone. Cheap to clone.
+/// A key with its content, or a tombstone for the key. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
     position: Position,
     bytes: Bytes,
 }
 
-/// Bytes that are no items.
+/// The bytes are not a valid item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("malformed records")]
 pub struct MalformedItem;
 
-/// What comes next in a stream.
+/// One element of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece {
-    /// An item.
     Item(Item),
-    /// Nothing more. This is what came before, as its sender saw it.
+    /// The end of the stream, with the sender's digest of the preceding items.
     End(ContentDigest),
 }
 
-/// Writes a key with its content; without any, that it is gone.
+/// Encodes a key with its content, or a tombstone if `content` is `None`.
 ///
 /// # Panics
-/// When a part is longer than a store takes.
+/// If the key is empty, or a field is longer than the store allows.
 pub fn encode(bytes: &mut BytesMut, key: &[u8], content: Option<Content<'_>>) {
     assert!((1..=KEY_BYTES_MAX).contains(&key.len()), "keys are checked when they are written");
     bytes.put_u16_le(key.len() as u16);
@@ -82,12 +78,12 @@ pub fn encode(bytes: &mut BytesMut, key: &[u8], content: Option<Content<'_>>) {
     bytes.put_slice(value);
 }
 
-/// Writes something that readers pass over, for those who wait.
+/// Encodes a keepalive, which readers skip.
 pub fn encode_nothing(bytes: &mut BytesMut) {
     bytes.put_u16_le(NOTHING);
 }
 
-/// Writes the end of a stream.
+/// Encodes the end-of-stream marker, with the digest of the preceding items.
 pub fn encode_end(bytes: &mut BytesMut, before: &ContentDigest) {
     bytes.put_u16_le(0);
     bytes.put_u64_le(before.records);
@@ -96,7 +92,7 @@ pub fn encode_end(bytes: &mut BytesMut, before: &ContentDigest) {
 }
 
 impl Item {
-    /// A key with its content; without any, that it is gone.
+    /// Creates an item, or a tombstone if `content` is `None`.
     #[must_use]
     pub fn new(key: &[u8], content: Option<Content<'_>>) -> Self {
         let mut bytes = BytesMut::new();
@@ -104,44 +100,42 @@ impl Item {
         Self { position: Position::of(key), bytes: bytes.freeze() }
     }
 
-    /// Where it stands.
     #[must_use]
     pub fn position(&self) -> Position {
         self.position
     }
 
-    /// What items are sorted by.
+    /// Returns the key by which items are sorted.
     #[must_use]
     pub fn place(&self) -> (Position, &[u8]) {
         (self.position, self.key())
     }
 
-    /// All of it.
+    /// Returns the encoded item.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The key.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         &self.bytes[2..self.key_end()]
     }
 
-    /// Whether the key is there.
+    /// Returns false for a tombstone.
     #[must_use]
     pub fn is_present(&self) -> bool {
         self.bytes[self.key_end()] & PRESENT != 0
     }
 
-    /// When it expires, in unix milliseconds.
+    /// Returns the expiry time, in Unix milliseconds.
     #[must_use]
     pub fn expires_at_ms(&self) -> Option<u64> {
         let rest = &self.bytes[self.key_end()..];
         (rest[0] & EXPIRES != 0).then(|| (&rest[1..]).get_u64_le())
     }
 
-    /// What the key has; none if it is gone.
+    /// Returns the content, or `None` for a tombstone.
     #[must_use]
     pub fn content(&self) -> Option<Content<'_>> {
         let mut rest = &self.bytes[self.key_end()..];
@@ -159,7 +153,7 @@ impl Item {
         Some(Content { value: &rest[4..], content_type, expires_at_ms })
     }
 
-    /// The value in the memory that it shares with the item; none if the key is gone.
+    /// Returns the value without copying it, or `None` for a tombstone.
     #[must_use]
     pub fn shared_value(&self) -> Option<Bytes> {
         let value = self.content()?.value;
@@ -172,10 +166,7 @@ impl Item {
 }
 
 impl Piece {
-    /// Takes the next piece of a stream; none if not all of it is there yet.
-    ///
-    /// # Errors
-    /// [`MalformedItem`].
+    /// Consumes the next element of a stream. Returns `None` if it is still incomplete.
     pub fn take(bytes: &mut Bytes) -> Result<Option<Self>, MalformedItem> {
         while bytes.starts_with(&NOTHING.to_le_bytes()) {
             bytes.advance(2);
@@ -199,7 +190,7 @@ impl Piece {
     }
 }
 
-/// How long an item is after the length of its key; none if that cannot be told yet, or not all of it is there.
+/// Returns the length of an item, excluding its key length field. Returns `None` if the item is still incomplete.
 fn item_length(bytes: &[u8], key_length: usize) -> Result<Option<usize>, MalformedItem> {
     if key_length > KEY_BYTES_MAX {
         return Err(MalformedItem);
@@ -230,7 +221,7 @@ fn item_length(bytes: &[u8], key_length: usize) -> Result<Option<usize>, Malform
     Ok((rest.len() >= length as usize).then_some(value_starts + length as usize))
 }
 
-/// Takes a number of so many bytes, at most eight; none if they are not there yet.
+/// Consumes a little-endian integer of `count` bytes, at most eight. Returns `None` if too few bytes are available.
 fn get(bytes: &mut &[u8], count: usize) -> Option<u64> {
     let (number, rest) = bytes.split_at_checked(count)?;
     *bytes = rest;

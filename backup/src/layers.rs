@@ -1,4 +1,4 @@
-//! A range in a chunk and its patches: what they hold together, and what to write when it has changed.
+//! The layers of a range, which are a base chunk and its patches: merging them, and choosing what to write after a change.
 
 use std::cmp::Ordering;
 
@@ -10,20 +10,20 @@ use crate::position::Range;
 /// What to write for a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Nothing: all of it is there.
+    /// Nothing: the existing chunks are up to date.
     Nothing,
-    /// One more patch, after so many of the chunks that are there.
+    /// A new patch on top of the first `after` chunks.
     Patch {
-        /// How many chunks stay in use.
+        /// The number of existing chunks that stay in use.
         after: usize,
-        /// What changed since.
+        /// The changes relative to those chunks.
         items: Vec<Item>,
     },
-    /// All of it, in a chunk of its own.
+    /// All records, as a new base chunk.
     Whole,
 }
 
-/// The records of a range, from its chunks in their order. They may have more than the range.
+/// Merges `layers`, oldest first, into the records of `range`. The layers may extend beyond the range.
 #[must_use]
 pub fn merge(range: Range, layers: &[Vec<Item>]) -> Vec<Item> {
     let mut records: Vec<Item> = Vec::new();
@@ -42,7 +42,7 @@ pub fn merge(range: Range, layers: &[Vec<Item>]) -> Vec<Item> {
     records
 }
 
-/// What has to be known beside some records to have others: those that differ, and the keys that are gone.
+/// Returns the patch from `before` to `now`: the new or changed records, and tombstones for the deleted keys.
 #[must_use]
 pub fn difference(before: &[Item], now: &[Item]) -> Vec<Item> {
     let mut items = Vec::new();
@@ -55,11 +55,9 @@ pub fn difference(before: &[Item], now: &[Item]) -> Vec<Item> {
     items
 }
 
-/// What to write, so that a range has these records.
+/// Decides what to write so that a range holds the records `now`.
 ///
-/// A new patch takes in those before that are no larger, so there are few, and each record is written again only a few
-/// times. Once the patches come to a quarter to three quarters of the range it is written as a whole: another share for each
-/// range, so that not all of them are due on the same day.
+/// A new patch absorbs the preceding patches that are no larger, so there are few patches and each record is rewritten only a few times. The range is rewritten in full once its patches reach a threshold between a quarter and three quarters of its size. The threshold varies by range, so that the rewrites do not all fall on the same day.
 #[must_use]
 pub fn change(range: Range, layers: &[Vec<Item>], now: &[Item]) -> Change {
     let Some(base) = layers.first() else { return Change::Whole };
@@ -78,7 +76,7 @@ pub fn change(range: Range, layers: &[Vec<Item>], now: &[Item]) -> Change {
     }
     let patches = size(&items) + layers[1..after].iter().map(|it| size(it)).sum::<usize>();
     let sixteenths = 4 + (xxh3_64(range.to_string().as_bytes()) % 9) as usize;
-    // A chunk that was made for a larger range is shared by its halves, but not by their halves.
+    // A base chunk written for a larger range may be shared by its halves, but not by its quarters.
     let in_range = base.iter().filter(|item| range.contains(item.position())).count();
     let is_shared_by_many = in_range * 3 < base.len();
     if patches * 16 > size(now) * sixteenths || is_shared_by_many {
@@ -91,7 +89,7 @@ fn size(items: &[Item]) -> usize {
     items.iter().map(|item| item.as_bytes().len()).sum()
 }
 
-/// Walks over two sorted lists at once, and shows what each has for a key.
+/// Merge-joins two sorted lists, and calls `visit` with each side's item for every key.
 fn join<'a>(
     left: &'a [Item],
     right: &'a [Item],

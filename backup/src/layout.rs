@@ -1,4 +1,4 @@
-//! Where the files of backups are, below their directory or prefix.
+//! The paths of backup files, relative to the backup directory or prefix.
 
 use crate::chunk::ChunkId;
 use crate::manifest::Manifest;
@@ -7,12 +7,12 @@ use crate::manifest::Manifest;
 pub const MANIFESTS: &str = "backups";
 /// The directory of chunks.
 pub const CHUNKS: &str = "chunks";
-/// Bytes of records in a range, before compression.
+/// The maximum size of a range's records, before compression.
 pub const RANGE_BYTES_MAX: usize = 4 << 20;
-/// How much of the cluster's ID is part of a backup's name.
+/// The number of characters of the cluster ID in a backup's name.
 const CLUSTER_CHARACTERS: usize = 8;
 
-/// The name of a backup and the bytes of its manifest. `began` is its start in UTC, such as `2026-01-31T23:59:59Z`.
+/// Returns the name of a backup and its encoded manifest. `began` is the start time in UTC, such as `2026-01-31T23:59:59Z`.
 #[must_use]
 pub fn name_and_bytes(manifest: &Manifest, began: &str) -> (String, Vec<u8>) {
     let (checksum, bytes) = manifest.encode();
@@ -30,6 +30,6 @@ pub fn manifest_path(name: &str) -> String {
 #[must_use]
 pub fn chunk_path(id: ChunkId) -> String {
     let id = id.to_string();
-    // A directory with a million files is slow to work with.
+    // Fan out into subdirectories, because a directory with a million files is slow.
     format!("{CHUNKS}/{}/{id}", &id[..2])
 }

@@ -1,11 +1,8 @@
-//! Backups: what is in one, and how it is kept in files of which the next one uses most again.
+//! The backup format: the contents of a backup, and how they are stored in files that the next backup mostly reuses.
 //!
-//! Records have a [`Position`] by the hashes of their keys. Sorted by it they are cut into [`Range`]s, whatever the
-//! partitions they come from ([`Cutter`]). A range is a chunk with all of its records, and patches with what changed since
-//! ([`layers`]). A [`Manifest`] lists the ranges; only with it a backup exists.
+//! Each record has a [`Position`] derived from the hashes of its key. Records are sorted by position and split into [`Range`]s, independently of their partitions ([`Cutter`]). A range is stored as a base chunk with all its records, plus patches with later changes ([`layers`]). A [`Manifest`] lists the ranges; a backup exists only once its manifest does.
 //!
-//! No clock, no network: programs bring records and store files. Only [`Sorter`] uses the disk, for what is too much for
-//! memory.
+//! This crate uses no clock and no network: callers supply the records and store the files. Only [`Sorter`] uses the disk, for data that does not fit in memory.
 
 mod chunk;
 mod cut;

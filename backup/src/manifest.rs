@@ -1,4 +1,4 @@
-//! The manifest: what a backup consists of. Without it there is none.
+//! The manifest, which lists the contents of a backup. A backup exists only once its manifest does.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -8,47 +8,46 @@ use crate::digest::ContentDigest;
 use crate::position::Range;
 
 const FORMAT: u32 = 1;
-/// How much of the SHA-256 stands in the name: enough to find accidents.
+/// The number of SHA-256 hex digits in the name: enough to detect accidental corruption.
 const NAME_DIGITS: usize = 12;
 
-/// What a backup consists of.
+/// The description of one backup, stored as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// Number of this layout.
+    /// The manifest format version.
     format: u32,
-    /// The cluster that it is of.
+    /// The ID of the source cluster.
     pub cluster: String,
-    /// When the first partition was read, in unix milliseconds. Everything acknowledged before is in.
+    /// When the first partition was read, in Unix milliseconds. The backup includes every write acknowledged before that.
     pub began_ms: u64,
     /// When the last partition had been read.
     pub ended_ms: u64,
-    /// What it has in all.
+    /// The digest of all records.
     pub content: ContentDigest,
-    /// No version in it is higher.
+    /// An upper bound on the versions of the records.
     pub version: u64,
-    /// The moment at which each partition was read.
+    /// The point at which each partition was read.
     pub partitions: Vec<PartitionPoint>,
-    /// Partitions that could not be read, or only in part.
+    /// Partitions that were unreadable, entirely or in part.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_partitions: Vec<u32>,
     /// All ranges with records, in order.
     pub ranges: Vec<RangeEntry>,
 }
 
-/// A partition as it was read.
+/// The point at which a partition was read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionPoint {
-    /// Its number.
     pub partition: u32,
-    /// The last entry of its log that is in, and none after it.
+    /// The index of the last log entry that the backup includes.
     pub index: u64,
-    /// The last version that it had given out.
+    /// The last version that the partition had assigned.
     pub version: u64,
-    /// What time it was for the partition, in unix milliseconds. What had expired by then is left out.
+    /// The partition's clock, in Unix milliseconds. Records that had expired by then are omitted.
     pub clock_ms: u64,
-    /// The node that it was read from.
+    /// The node from which the partition was read.
     pub node: String,
-    /// Nobody could say whether the node had everything.
+    /// Whether the data may be stale, because the node could not be confirmed to be up to date.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_be_old: bool,
 }
@@ -56,41 +55,39 @@ pub struct PartitionPoint {
 /// A range of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeEntry {
-    /// The positions of its records.
     pub range: Range,
-    /// What it has.
+    /// The digest of the range's records.
     pub content: ContentDigest,
-    /// Its chunks: the first has all of its records, each further one what changed since.
+    /// The base chunk with all records, followed by the patches, oldest first.
     pub chunks: Vec<Layer>,
 }
 
 /// A chunk of a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layer {
-    /// Its name.
     pub id: ChunkId,
-    /// Length of its file.
+    /// The size of the chunk file.
     pub bytes: u64,
 }
 
-/// Why a file is not the manifest that its name says.
+/// Why a manifest file is invalid.
 #[derive(Debug, Error)]
 pub enum ManifestError {
-    /// The bytes are others than those that were written.
+    /// The contents do not match the checksum in the name.
     #[error("corrupt manifest: the checksum does not match its file name")]
     Checksum,
-    /// It was written by a newer program.
+    /// The manifest was written by a newer version.
     #[error(
         "manifest format {0} is not supported: this version of kvctl reads formats up to {FORMAT}"
     )]
     Newer(u32),
-    /// It contradicts itself, or is none.
+    /// The manifest is unparsable or inconsistent.
     #[error("invalid manifest: {0}")]
     Malformed(String),
 }
 
 impl Manifest {
-    /// A manifest without partitions and ranges.
+    /// Creates a manifest without partitions and ranges.
     #[must_use]
     pub fn new(cluster: String, began_ms: u64) -> Self {
         Self {
@@ -106,20 +103,14 @@ impl Manifest {
         }
     }
 
-    /// Its file, and what its name has to end with.
-    ///
-    /// # Panics
-    /// Never: it has only strings and numbers.
+    /// Returns the checksum that the file name must end with, and the file contents.
     #[must_use]
     pub fn encode(&self) -> (String, Vec<u8>) {
-        let bytes = serde_json::to_vec(self).expect("it has only strings and numbers");
+        let bytes = serde_json::to_vec(self).expect("a manifest has only strings and numbers");
         (checksum(&bytes), bytes)
     }
 
-    /// Reads a file whose name ends with this checksum.
-    ///
-    /// # Errors
-    /// [`ManifestError`].
+    /// Decodes a manifest, and verifies it against the checksum at the end of `name`.
     pub fn decode(name: &str, bytes: &[u8]) -> Result<Self, ManifestError> {
         #[derive(Deserialize)]
         struct Head {
@@ -138,7 +129,7 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// The chunks of the range that has this one, if there is one.
+    /// Returns the entry whose range covers `range`, if any.
     #[must_use]
     pub fn range_covering(&self, range: Range) -> Option<&RangeEntry> {
         let after = self.ranges.partition_point(|it| it.range.start() <= range.start());

@@ -1,4 +1,4 @@
-//! Where a record stands among all others: by its hashes, so that neither partitions nor versions matter.
+//! The order of records in a backup. It is based on key hashes, so it is independent of partitions and versions.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The hash that places a key in its partition, then a second one of the whole key: keys with one tag share the first.
+/// The hash that selects a key's partition, followed by a hash of the whole key, since keys with the same tag share the first hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(u128);
 
@@ -24,7 +24,7 @@ impl Position {
     }
 }
 
-/// All positions that begin with the same bits. Written as these bits, such as `0110`.
+/// All positions with a common bit prefix. Serialized as that prefix, such as `0110`.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -34,7 +34,7 @@ pub struct Range {
     bits: u8,
 }
 
-/// A text that names no range.
+/// The text is not a valid range.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("invalid range `{0}`: expected up to 128 binary digits")]
 pub struct RangeError(String);
@@ -45,19 +45,18 @@ impl Range {
     /// All positions.
     pub const ALL: Self = Self { first: 0, bits: 0 };
 
-    /// Whether it has a position.
     #[must_use]
     pub fn contains(self, position: Position) -> bool {
         position.0 & self.mask() == self.first
     }
 
-    /// Whether it has all positions of another one.
+    /// Returns whether this range contains all positions of `other`.
     #[must_use]
     pub fn covers(self, other: Self) -> bool {
         self.bits <= other.bits && self.contains(Position(other.first))
     }
 
-    /// Its halves; none if it is a single position.
+    /// Returns the lower and upper halves, or `None` if the range is a single position.
     #[must_use]
     pub fn halves(self) -> Option<(Self, Self)> {
         if self.bits == BITS_MAX {
@@ -68,7 +67,7 @@ impl Range {
         Some((Self { bits, ..self }, Self { first: middle, bits }))
     }
 
-    /// The next higher position after the range; none after the last one.
+    /// Returns the exclusive end, or `None` if the range includes the highest position.
     #[must_use]
     pub fn end(self) -> Option<Position> {
         (self.first | !self.mask()).checked_add(1).map(Position)

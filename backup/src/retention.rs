@@ -1,22 +1,22 @@
-//! Which backups to keep.
+//! The retention policy for backups.
 
 use std::collections::BTreeSet;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// How many to keep. What one of the numbers keeps is kept.
+/// The numbers of backups to keep. A backup is kept if any rule keeps it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
-    /// The newest ones.
+    /// Keep this many of the newest backups.
     pub last: usize,
-    /// The newest one of each of so many days that have any, in UTC.
+    /// Keep the newest backup of each of this many most recent days (UTC) that have a backup.
     pub daily: usize,
-    /// The same of weeks, which begin on Monday.
+    /// Like `daily`, for weeks that start on Monday.
     pub weekly: usize,
 }
 
 impl Retention {
-    /// Which backups stay, of those that were made at these times, in unix milliseconds.
+    /// Returns the indexes of the backups to keep, given their creation times in Unix milliseconds.
     #[must_use]
     pub fn kept(&self, made_at_ms: &[u64]) -> BTreeSet<usize> {
         let mut newest_first: Vec<usize> = (0..made_at_ms.len()).collect();

@@ -1,4 +1,4 @@
-//! Sorting the records of a partition, which may be more than memory has room for.
+//! External sort for the records of a partition, which may not fit in memory.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -10,10 +10,10 @@ use bytes::Bytes;
 
 use crate::item::{Item, Piece};
 
-/// What an item takes in memory beside its bytes.
+/// The memory overhead of an item beyond its encoded bytes.
 const OVERHEAD_BYTES: usize = 64;
 
-/// Takes records in any order. Those beyond its memory go to temporary files, which have no name and end with the process.
+/// Accepts records in any order. Records beyond the memory limit spill to unnamed temporary files, which disappear with the process.
 #[derive(Debug)]
 pub struct Sorter {
     memory_bytes_max: usize,
@@ -23,12 +23,12 @@ pub struct Sorter {
     runs: Vec<File>,
 }
 
-/// Gives records in their order.
+/// An iterator over the sorted records.
 #[derive(Debug)]
 pub struct Sorted {
     in_memory: std::vec::IntoIter<Item>,
     runs: Vec<BufReader<File>>,
-    /// The next item of each run, and of memory, which comes after them.
+    /// The next item of each run. The in-memory items count as the last run.
     next: BinaryHeap<Reverse<Next>>,
 }
 
@@ -51,7 +51,7 @@ impl PartialOrd for Next {
 }
 
 impl Sorter {
-    /// Sorts in so much memory, and in files in this folder.
+    /// Creates a sorter that uses up to `memory_bytes_max` of memory, and spills to `directory`.
     #[must_use]
     pub fn new(memory_bytes_max: usize, directory: PathBuf) -> Self {
         Self { memory_bytes_max, directory, items: Vec::new(), bytes: 0, runs: Vec::new() }
@@ -70,7 +70,7 @@ impl Sorter {
         Ok(())
     }
 
-    /// Begins to give them back.
+    /// Returns an iterator over the records in sorted order.
     ///
     /// # Errors
     /// When a temporary file cannot be read.
@@ -109,7 +109,7 @@ impl Sorter {
 }
 
 impl Sorted {
-    /// Puts the next item of a run where the next one of all is chosen.
+    /// Pushes the next item of a run onto the merge heap.
     fn advance(&mut self, run: usize) -> io::Result<()> {
         let item = match self.runs.get_mut(run) {
             Some(file) => read_item(file)?,

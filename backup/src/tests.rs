@@ -116,7 +116,7 @@ proptest! {
         let mut chunks: Vec<Vec<Item>> = Vec::new();
         let mut all = Records::new();
         for step in steps {
-            // A key in every second step goes again.
+            // Every fourth key is deleted if it already exists.
             for (place, (key, content)) in step.into_iter().enumerate() {
                 if place % 4 == 3 && all.remove(&key).is_some() {
                     continue;
@@ -133,7 +133,7 @@ proptest! {
                 Change::Whole => chunks = vec![now.clone()],
             }
             prop_assert_eq!(&layers::merge(Range::ALL, &chunks), &now);
-            // And each half of the range can be read from the same chunks.
+            // Each half of the range can be read from the same chunks.
             let (lower, upper) = Range::ALL.halves().unwrap();
             let halves = [layers::merge(lower, &chunks), layers::merge(upper, &chunks)].concat();
             prop_assert_eq!(halves, now);

@@ -1,7 +1,6 @@
-//! The parts `large` (more data than memory), `scale` (moving data, many partitions) and `cpu`: cases with bars.
+//! The parts `large` (more data than memory), `scale` (moving data, many partitions) and `cpu`. Their cases compare measurements with targets, which the output calls "bars".
 //!
-//! Each case has a file and starts its own clusters. They share [`bulk`] to load data, [`writes`] to send
-//! measured writes, and [`observe`] to watch the servers.
+//! Each case starts its own clusters. The cases share [`bulk`] to load data, [`writes`] to send measured writes, and [`observe`] to watch the servers.
 
 mod background;
 mod bulk;
@@ -31,38 +30,37 @@ use crate::session::Session;
 const FIXED_MEMORY: [&str; 5] =
     ["--", "--block-cache-bytes", "256MiB", "--memtable-bytes", "256MiB"];
 
-/// What the command line says about these parts.
+/// The command-line options for these parts.
 pub struct Options {
-    /// How much is measured.
     pub sizes: Sizes,
     /// The value of `kvnode --compaction-bytes-per-second` in the case `overwrite`.
     pub compaction_limit: String,
-    /// The directory with the programs that the case `baseline` compares with.
+    /// The directory with the binaries that the case `baseline` compares against.
     pub baseline: Option<PathBuf>,
 }
 
-/// The sizes of all cases.
+/// The data sizes and durations of all cases.
 #[derive(Clone, Copy)]
 pub struct Sizes {
     /// Length of one measured load in `slow-reads` and `gets`.
     load: Duration,
     /// How long servers must write nothing for their compactions to count as settled.
     quiet: Duration,
-    /// Values of 1,000 bytes in `slow-reads`.
+    /// Number of 1,000-byte values in `slow-reads`.
     cold_keys: u64,
     /// The smaller number of keys in `gets`.
     get_keys: u64,
     /// Keys that are removed in `listing`.
     removed_keys: u64,
-    /// Their TTL where they expire.
+    /// TTL of the removed keys when `listing` lets them expire.
     ttl: Duration,
     /// Size of each node's disk in `full-disk`. Half of it is the node's reserve.
     disk_bytes: u64,
-    /// Values in `written`.
+    /// Number of values in `written`.
     written_keys: u64,
     /// Size of the data set in `overwrite`.
     overwritten_bytes: u64,
-    /// How long it is overwritten.
+    /// Duration of the load in `overwrite`.
     overwrite: Duration,
     /// Bytes that move in `join`, with large values. Each node holds twice as much.
     joined_bytes: u64,
@@ -75,7 +73,7 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// The sizes that the bars are meant for.
+    /// The sizes that the targets apply to.
     pub const FULL: Self = Self {
         load: Duration::from_secs(10),
         quiet: Duration::from_secs(3),
@@ -92,7 +90,7 @@ impl Sizes {
         aftermath: Duration::from_secs(60),
         listed_keys: 1_000_000,
     };
-    /// Sizes that only show that the cases run.
+    /// Small sizes for a smoke test.
     pub const QUICK: Self = Self {
         load: Duration::from_secs(1),
         quiet: Duration::from_secs(1),
@@ -128,7 +126,7 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::Baseline => cpu::baseline(&mut run, options.baseline.as_deref()),
         Case::Shards => cpu::shards(&mut run),
     };
-    // Otherwise a case that stopped early could show only bars that were met.
+    // Record the error as a missed target. Otherwise a case that stopped early could appear to pass.
     if let Err(error) = &ended {
         run.judge("the case stopped", format!("{error:#}"), "runs to its end", false);
     }
@@ -136,7 +134,7 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
     ended
 }
 
-/// The median of the rounds, and the same with its range in words.
+/// Returns the median of the rounds, and a string with the median and the range.
 fn median(rounds: impl IntoIterator<Item = f64>, digits: usize, unit: &str) -> (f64, String) {
     let Spread { median, low, high } = Spread::of(rounds).expect("there is at least one round");
     (median, format!("{median:.digits$} {unit} ({low:.digits$} to {high:.digits$})"))
@@ -150,13 +148,13 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Records a figure that has no bar.
+    /// Records a figure that has no target.
     fn note(&mut self, name: &str, value: String) {
         println!("  {name}: {value}");
         self.keep(name, value, None);
     }
 
-    /// Records a figure with its bar.
+    /// Records a figure with its target.
     fn judge(&mut self, name: &str, value: String, bar: &str, is_met: bool) {
         let bar = Bar { text: bar.to_owned(), is_met };
         println!("  {name}: {value} [bar: {}] {}", bar.text, bar.verdict());

@@ -1,6 +1,6 @@
-//! The part that changes a cluster of ringkv under load. Operations start at a constant rate, whether or not
-//! the ones before have ended, and their latency counts from the time at which they were due: what clients
-//! would notice is not hidden by clients that wait.
+//! The part `changes`: membership changes and a node failure under load.
+//!
+//! The load is an open loop, and latency is measured from each operation's scheduled start, which avoids coordinated omission.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,19 +15,19 @@ use crate::machine::Usage;
 use crate::results::Change;
 use crate::session::{Load, Session};
 
-/// Requests in flight at the most.
+/// Maximum number of requests in flight.
 const CLIENTS: usize = 128;
-/// Parts of the measured peak at which the load goes on while nodes join; the last one stays for what follows.
+/// The load during each join, as a fraction of the measured peak. The later changes use the last value.
 const SHARES_OF_PEAK: [f64; 2] = [0.2, 0.4];
-/// Width of the slots of latency over time.
+/// Slot width of the latency timeline.
 const SLOT: Duration = Duration::from_millis(500);
-/// The longest load.
+/// Upper bound on the duration of a load.
 const LOAD_MAX: Duration = Duration::from_secs(1800);
-/// The nodes that join, each in a zone of its own, and the one that is killed.
+/// The nodes that join, each in a different zone, and the node that is killed.
 const NEW: [&str; 2] = ["n4", "n5"];
 const KILLED: &str = "n3";
 
-/// Nodes join, drain, are killed and come back.
+/// Measures two joins, a drain, and the kill and restart of a node.
 pub fn run(session: &mut Session) -> Result<()> {
     let cluster = Cluster::ringkv(&session.place, &[])?;
     let load = Load {
@@ -74,7 +74,7 @@ pub fn run(session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-/// Notes the most memory that the nodes hold.
+/// Tracks the peak resident memory of all nodes combined.
 struct Watch<'a> {
     session: &'a Session,
     cluster: &'a Cluster,
@@ -82,7 +82,7 @@ struct Watch<'a> {
 }
 
 impl Watch<'_> {
-    /// Fails if the user wants the run to end.
+    /// Samples the memory. Fails if the run was interrupted.
     fn look(&mut self) -> Result<()> {
         let nodes = (1..=5).filter_map(|node| self.cluster.pid_of(&format!("n{node}")).ok());
         self.resident_bytes = self.resident_bytes.max(Usage::of(nodes).resident_bytes);
@@ -90,7 +90,7 @@ impl Watch<'_> {
     }
 }
 
-/// Keeps the load up before, during and after a change, which says how much it has copied.
+/// Measures a constant load before, during and after `change`, which returns the number of bytes transferred.
 fn during(
     session: &Session,
     cluster: &Cluster,
@@ -127,7 +127,7 @@ fn during(
     let ((copied_bytes, from, to), report) = (changed?, report?);
     session.check()?;
     let timeline = report.timeline.context("the load generator kept no timeline")?;
-    // Connections are made in the first slot.
+    // Skip the first slot, in which the clients connect.
     let spans = [(SLOT, from), (from, to), (to, to + calm)];
     let of = |kind| spans.map(|(from, to)| timeline.between(kind, from, to));
     Ok(Change {

@@ -1,5 +1,4 @@
-//! The systems as local processes, each with its data on the same disk. A cluster ends when it is dropped,
-//! and its data goes with it.
+//! Runs the benchmarked systems as local processes, with their data on the same disk. Dropping a cluster stops its processes and deletes its data.
 
 mod kvrocks;
 mod plans;
@@ -25,16 +24,15 @@ use crate::machine::Usage;
 use crate::redis::{self, RedisClient};
 use crate::session::{Load, SentTo};
 
-/// Time for one answer under load.
+/// Request timeout under load.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for a cluster to come up, and for a process to end before it is killed.
+/// How long to wait for a cluster to become ready, and for a process to exit before it is killed.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How often ringkv is started before the benchmark gives up.
+/// Maximum number of attempts to start ringkv.
 const ATTEMPTS: usize = 3;
-/// Pause between two looks.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// A system that is measured.
+/// A benchmarked system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum System {
@@ -52,7 +50,7 @@ impl System {
     /// The systems of the comparison, ringkv first.
     pub const ALL: [Self; 3] = [Self::Ringkv, Self::Etcd, Self::Redis];
 
-    /// Its name.
+    /// Returns the display name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Ringkv => "ringkv",
@@ -62,7 +60,7 @@ impl System {
         }
     }
 
-    /// The version of what is installed, or why there is none.
+    /// Returns the installed version, or a message if the system is not installed.
     pub fn version(self, programs: &Path) -> Result<String, &'static str> {
         let (program, word, missing) = match self {
             Self::Ringkv => (programs.join("kvnode"), 1, "kvnode was not found; see --binaries"),
@@ -79,14 +77,14 @@ impl System {
     }
 }
 
-/// Where clusters run.
+/// The binaries, directory and ports used to run a cluster.
 #[derive(Clone, Debug)]
 pub struct Place {
-    /// The folder with `kvnode` and `kvctl`.
+    /// The directory with `kvnode` and `kvctl`.
     pub programs: PathBuf,
-    /// The folder in which each cluster gets its own.
+    /// The parent of each cluster's data directory.
     pub folder: PathBuf,
-    /// First port; a cluster uses a hundred.
+    /// The first port. Each cluster uses a range of 100 ports.
     pub port: u16,
     /// Additional environment variables of ringkv's nodes.
     pub environment: Vec<(&'static str, PathBuf)>,
@@ -94,11 +92,10 @@ pub struct Place {
 
 /// A running cluster.
 pub struct Cluster {
-    /// What runs.
     pub system: System,
-    // They end before their folder is removed, since they would write on.
+    // Declared before `dir`, so that the processes stop writing before their directory is removed.
     processes: Processes,
-    /// Clients' addresses, as `host:port`.
+    /// Client addresses, as `host:port`.
     addresses: Vec<String>,
     access: Access,
     place: Place,
@@ -107,12 +104,15 @@ pub struct Cluster {
 
 /// How the load generator reaches a cluster.
 enum Access {
-    Ringkv(Arc<Target>, #[expect(dead_code, reason = "it renews the target's routes")] Routing),
+    Ringkv(
+        Arc<Target>,
+        #[expect(dead_code, reason = "keeps the target's routes refreshed")] Routing,
+    ),
     Etcd,
     Redis(Arc<redis::Target>),
 }
 
-/// The processes that were started, and the servers among them and their children.
+/// The child processes, and the PIDs of the servers, which are children or grandchildren.
 #[derive(Default)]
 struct Processes {
     started: Vec<Child>,
@@ -122,7 +122,7 @@ struct Processes {
 impl Drop for Processes {
     fn drop(&mut self) {
         for child in &self.started {
-            // One that has ended already needs no signal.
+            // Ignore errors: the process may have exited already.
             let _ = rustix::process::kill_process(Pid::from_child(child), Signal::TERM);
         }
         let deadline = Instant::now() + PATIENCE;
@@ -137,7 +137,7 @@ impl Drop for Processes {
 }
 
 impl Cluster {
-    /// Starts one of the systems that are compared, with its own defaults but for durability.
+    /// Starts a system with its default settings, except for durability.
     pub fn start(system: System, place: &Place) -> Result<Self> {
         match system {
             System::Ringkv => Self::ringkv(place, &[]),
@@ -147,12 +147,12 @@ impl Cluster {
         }
     }
 
-    /// Three nodes, with these arguments for `kvctl dev up`.
+    /// Starts three ringkv nodes, passing `arguments` to `kvctl dev up`.
     pub fn ringkv(place: &Place, arguments: &[&str]) -> Result<Self> {
         Self::ringkv_in(Folder::create(place.folder.join("ringkv"))?, place, arguments)
     }
 
-    /// As [`Cluster::ringkv`], in a directory that the caller has prepared.
+    /// Like [`Cluster::ringkv`], but in a directory that the caller has prepared.
     pub fn ringkv_in(folder: Folder, place: &Place, arguments: &[&str]) -> Result<Self> {
         let (processes, addresses) = start_ringkv(place, folder.path(), arguments)?;
         let access = reach_ringkv(&addresses)?;
@@ -160,7 +160,7 @@ impl Cluster {
         Ok(Self { system: System::Ringkv, processes, addresses, access, place, folder })
     }
 
-    /// Restarts ringkv or Kvrocks with these arguments for `kvctl dev up` or `kvrocks`. The data stays.
+    /// Restarts ringkv or Kvrocks on the existing data, passing `arguments` to `kvctl dev up` or `kvrocks`.
     pub fn restart(&mut self, arguments: &[&str]) -> Result<()> {
         self.processes = Processes::default();
         if self.system == System::Kvrocks {
@@ -189,7 +189,7 @@ impl Cluster {
                 .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
                 .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
                 .args(["--initial-cluster", &members.join(","), "--logger", "zap"])
-                // The default ends a long benchmark.
+                // A long benchmark exceeds the default quota.
                 .args(["--quota-backend-bytes", "8589934592"]);
             processes.start(command, &folder.path().join(format!("{port}.log")))?;
         }
@@ -241,7 +241,7 @@ impl Cluster {
         Ok(Self { system: System::Redis, processes, addresses: masters, access, place, folder })
     }
 
-    /// Puts a load on the cluster.
+    /// Runs a load against the cluster.
     pub fn load(
         &self,
         load: &Load,
@@ -288,23 +288,23 @@ impl Cluster {
         Ok(())
     }
 
-    /// The size of all files of one of ringkv's nodes.
+    /// Returns the total size of a ringkv node's files.
     pub fn disk_bytes_of(&self, node: &str) -> u64 {
         let files = files_in(&self.folder.path().join(node));
         files.into_iter().flat_map(fs::metadata).map(|file| file.len()).sum()
     }
 
-    /// What the servers have used so far.
+    /// Returns the servers' cumulative resource usage.
     pub fn usage(&self) -> Usage {
         Usage::of(self.processes.servers.iter().copied())
     }
 
-    /// The servers' client addresses, as `host:port`.
+    /// Returns the servers' client addresses, as `host:port`.
     pub fn addresses(&self) -> &[String] {
         &self.addresses
     }
 
-    /// How the load generator reaches the cluster, if it is ringkv.
+    /// Returns the load generator's target, or `None` if the system is not ringkv.
     pub fn ringkv_target(&self) -> Option<&Target> {
         match &self.access {
             Access::Ringkv(target, _) => Some(target),
@@ -312,12 +312,12 @@ impl Cluster {
         }
     }
 
-    /// The servers' processes.
+    /// Returns the servers' PIDs.
     pub fn servers(&self) -> &[u32] {
         &self.processes.servers
     }
 
-    /// How often the servers have waited for the disk so far, if they tell.
+    /// Returns the servers' total number of fsyncs, if the system reports it.
     pub fn syncs(&self) -> Option<f64> {
         let names: &[&str] = match self.system {
             System::Ringkv => &["ringkv_disk_syncs_total"],
@@ -332,7 +332,7 @@ impl Cluster {
         self.addresses.iter().map(of).sum()
     }
 
-    /// Runs `kvctl` on this cluster; what it printed.
+    /// Runs `kvctl` against this cluster and returns its stdout.
     pub fn kvctl(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(self.place.programs.join("kvctl"));
         command.args(arguments).env("KVCTL_ENDPOINTS", self.addresses.join(","));
@@ -347,12 +347,12 @@ impl Cluster {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// An answer of ringkv's admin API.
+    /// Sends a `GET` to ringkv's admin API and parses the JSON response.
     pub fn ask(&self, path: &str) -> Result<Value> {
         Ok(serde_json::from_str(&get(&self.addresses[0], path)?)?)
     }
 
-    /// The process of one of ringkv's nodes.
+    /// Returns the PID of a ringkv node.
     pub fn pid_of(&self, node: &str) -> Result<u32> {
         Ok(fs::read_to_string(self.folder.path().join(node).join("pid"))?.trim().parse()?)
     }
@@ -369,14 +369,13 @@ impl Processes {
     }
 }
 
-/// The files in a directory and below it. Servers may delete any of them at any time.
+/// Lists the files in a directory recursively. The servers may delete any file at any time.
 fn files_in(directory: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     paths.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
 }
 
-/// Starts three nodes, or those of a folder again. `kvctl` gives up after a while, which a busy machine may
-/// need for thousands of partitions; another attempt goes on with what there is.
+/// Starts the nodes, or restarts the nodes that exist in `dir`. With thousands of partitions on a busy machine, `kvctl` can time out; a retry continues from the existing state.
 fn start_ringkv(
     place: &Place,
     folder: &Path,
@@ -409,7 +408,7 @@ fn try_start_ringkv(
     let mut child = command.spawn().context("cannot start kvctl")?;
     let stdout = child.stdout.take().context("kvctl has no output")?;
     let mut processes = Processes { started: vec![child], servers: Vec::new() };
-    // It tells of its nodes once they are ready.
+    // `kvctl` prints a JSON description of the nodes once they are ready.
     let mut documents = serde_json::Deserializer::from_reader(stdout).into_iter::<Value>();
     let Some(Ok(told)) = documents.next() else {
         bail!("ringkv did not start: {}", fs::read_to_string(log)?.trim());
@@ -436,7 +435,7 @@ fn etcd_leader(addresses: &[String]) -> Result<String> {
     wait("etcd", || addresses.iter().find(leads).cloned())
 }
 
-/// Looks again and again until there is something to see.
+/// Calls `poll` until it returns `Some`. Fails after `WAIT_TIMEOUT`.
 pub fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T> {
     let deadline = Instant::now() + PATIENCE;
     while Instant::now() < deadline {
@@ -448,7 +447,7 @@ pub fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T> {
     bail!("{what} did not get ready within {} s", PATIENCE.as_secs())
 }
 
-/// The value of a metric without labels.
+/// Returns the value of a metric that has no labels.
 fn metric(address: &str, name: &str) -> Option<f64> {
     let text = get(address, "/metrics").ok()?;
     let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok();

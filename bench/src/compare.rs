@@ -1,4 +1,4 @@
-//! The parts that put the same loads on all systems, in turns: a machine whose speed drifts favours none.
+//! The parts `compare` and `ycsb`, which run the same loads on all systems. The systems take turns in each round, so that drift in the machine's speed favors none of them.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::cluster::{Cluster, System};
 use crate::results::Part;
 use crate::session::{Load, SentTo, Session};
 
-/// Clients of the loads that look for the peak.
+/// Number of clients for the peak throughput loads.
 const CLIENTS: usize = 128;
-/// Time for which system calls are counted.
+/// How long `strace` counts system calls.
 const COUNTING: Duration = Duration::from_secs(2);
 
-/// Puts, gets and the mixes of YCSB, as far as these parts were chosen.
+/// Runs the put and get loads and the YCSB workloads, if `parts` includes them.
 pub fn run(session: &mut Session, parts: &[Part]) -> Result<()> {
     let keys = session.results.effort.keys;
     let small = [
@@ -59,7 +59,7 @@ pub fn run(session: &mut Session, parts: &[Part]) -> Result<()> {
         for (part, loads) in &loads {
             eprintln!("{part:?}: round {round} of {rounds}");
             for load in *loads {
-                // No node of Redis Cluster answers for another one.
+                // Redis Cluster nodes do not forward requests.
                 let takes =
                     |it: &&Cluster| (it.system, load.sent_to) != (System::Redis, SentTo::AnyNode);
                 for cluster in clusters.iter().filter(takes) {
@@ -78,7 +78,7 @@ pub fn run(session: &mut Session, parts: &[Part]) -> Result<()> {
     Ok(())
 }
 
-/// Syncs for each put, counted by `strace` in a run of its own: it slows the servers down.
+/// Returns the number of fsyncs per put. Uses a separate run, because `strace` slows the servers down.
 fn count_syncs(session: &Session, cluster: &Cluster, load: &Load) -> Result<f64> {
     let file = session.place.folder.join("strace");
     let mut command = Command::new("strace");
@@ -95,7 +95,7 @@ fn count_syncs(session: &Session, cluster: &Cluster, load: &Load) -> Result<f64>
     Ok(calls as f64 / report?.operations.max(1) as f64)
 }
 
-/// The calls in all rows of a summary of `strace`: the fourth column, where the last names a call.
+/// Sums the `calls` column (the fourth) over the fsync and fdatasync rows of an `strace -c` summary.
 fn calls_of(summary: &str) -> Option<u64> {
     let rows = summary.lines().filter(|row| row.trim_end().ends_with("sync"));
     let calls: Vec<u64> =

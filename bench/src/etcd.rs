@@ -1,5 +1,6 @@
-//! A client of etcd that sends straight to one member. A gRPC call is a `POST` over HTTP/2 whose body is a
-//! protobuf message behind five bytes, and the two messages needed here have two fields between them.
+//! A minimal etcd client that talks to one member.
+//!
+//! It needs no gRPC library: a call is an HTTP/2 `POST` whose body is a protobuf message after a five-byte prefix, and the two requests used here need only two fields.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +14,14 @@ use loadgen::{Client, End, Kind, Operation, Plan, Watchdog};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-/// Bytes before a message: whether it is compressed, and its length.
+/// Size of the gRPC message prefix: a compression flag and the message length.
 const PREFIX_BYTES: usize = 5;
-/// `RangeRequest.key` and `PutRequest.key`. A range without more is one linearizable read.
+/// Tag of `RangeRequest.key` and `PutRequest.key`. A range request with only a key is a linearizable read of that key.
 const KEY: u8 = field(1);
-/// `PutRequest.value`.
+/// Tag of `PutRequest.value`.
 const VALUE: u8 = field(2);
 
-/// Where etcd's calls go.
+/// The etcd member that receives the requests.
 #[derive(Debug)]
 pub struct Target {
     address: String,
@@ -29,7 +30,7 @@ pub struct Target {
     timeout: Duration,
 }
 
-/// One client with a connection of its own.
+/// An etcd client with its own connection.
 pub struct EtcdClient {
     target: Arc<Target>,
     plan: Arc<Plan>,
@@ -39,7 +40,7 @@ pub struct EtcdClient {
 }
 
 impl Target {
-    /// A member at `host:port`.
+    /// Creates a target for the member at `host:port`.
     pub fn new(address: &str, timeout: Duration) -> Result<Self, http::uri::InvalidUri> {
         let uri = |method| format!("http://{address}/etcdserverpb.KV/{method}").parse();
         Ok(Self { address: address.to_owned(), range: uri("Range")?, put: uri("Put")?, timeout })
@@ -47,7 +48,7 @@ impl Target {
 }
 
 impl EtcdClient {
-    /// A client that is not connected yet. Within a runtime.
+    /// Creates a client that connects lazily. Must be called within a Tokio runtime.
     pub fn new(target: Arc<Target>, plan: Arc<Plan>) -> Self {
         let watchdog = Watchdog::new(target.timeout);
         Self { target, plan, sender: None, watchdog, key: Vec::new() }
@@ -77,12 +78,12 @@ impl Client for EtcdClient {
     }
 }
 
-/// What is needed of an answer.
+/// The parts of a response that are needed to classify it.
 #[derive(Debug, Default)]
 struct Answer {
     is_ok: bool,
     bytes: usize,
-    /// Bytes of an answer that holds nothing but its header.
+    /// Size of the gRPC prefix and the `ResponseHeader`. A get whose response is no longer than this is a miss.
     bytes_of_header: usize,
 }
 
@@ -100,7 +101,7 @@ impl Answer {
     }
 
     fn read_data(&mut self, data: &[u8]) {
-        // The header is the first field, below 128 bytes, so its length is one byte.
+        // The `ResponseHeader` is the first field and is shorter than 128 bytes, so its length is a one-byte varint.
         if let (0, Some(length)) = (self.bytes, data.get(PREFIX_BYTES + 1)) {
             self.bytes_of_header = PREFIX_BYTES + 2 + usize::from(*length);
         }
@@ -145,12 +146,12 @@ async fn connect(address: &str) -> Result<Sender, Box<dyn std::error::Error + Se
     Ok(sender)
 }
 
-/// The tag of a field that holds bytes.
+/// Returns the tag of a length-delimited protobuf field.
 const fn field(number: u8) -> u8 {
     (number << 3) | 2
 }
 
-/// A message of fields that hold bytes, behind its prefix.
+/// Encodes length-delimited fields as a protobuf message with the gRPC prefix.
 fn message(fields: &[(u8, &[u8])]) -> Bytes {
     let length: usize = fields.iter().map(|(_, bytes)| bytes.len() + 11).sum();
     let mut message = BytesMut::with_capacity(PREFIX_BYTES + length);

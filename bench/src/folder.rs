@@ -1,4 +1,4 @@
-//! Folders that do not outlive the benchmark.
+//! Temporary directories for the benchmark's data.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// A folder that is removed with everything in it.
+/// A directory that is removed recursively on drop.
 #[derive(Debug)]
 pub struct Folder {
     path: PathBuf,
@@ -14,13 +14,12 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// Makes a folder that is not there yet.
+    /// Creates the directory. Fails if it already exists.
     pub fn create(path: PathBuf) -> Result<Self> {
         fs::create_dir(&path).with_context(|| format!("cannot make {}", path.display()))?;
         Ok(Self { path, mounts: Vec::new() })
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }

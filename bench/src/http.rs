@@ -12,20 +12,18 @@ pub const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A complete response.
 pub struct Response {
-    /// HTTP status.
     pub status: u16,
-    /// The response body.
     pub body: String,
 }
 
-/// The body of a successful `GET`.
+/// Sends a `GET` and returns the response body. Fails unless the status is 200.
 pub fn get(address: &str, path: &str) -> Result<String> {
     let Response { status, body } = request(address, "GET", path, &[])?;
     ensure!(status == 200, "{address}{path}: {}", describe(status, body.as_bytes()));
     Ok(body)
 }
 
-/// Sends a request with a JSON body, which may be empty. HTTP/1.0 ends the response with the connection.
+/// Sends a request with a JSON body, which may be empty. Uses HTTP/1.0, so the response ends when the connection closes.
 pub fn request(address: &str, method: &str, path: &str, json: &[u8]) -> Result<Response> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
@@ -44,7 +42,7 @@ pub fn request(address: &str, method: &str, path: &str, json: &[u8]) -> Result<R
     Ok(Response { status, body: body.to_owned() })
 }
 
-/// The status and problem code of an error response, such as `503 overloaded`.
+/// Returns the status and problem code of an error response, such as `503 overloaded`.
 pub fn describe(status: u16, body: &[u8]) -> String {
     match serde_json::from_slice::<Problem>(body) {
         Ok(problem) => format!("{status} {}", problem.code.as_str()),

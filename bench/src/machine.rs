@@ -1,4 +1,4 @@
-//! What the machine is, and what processes have used of it. All of it is read from `/proc`.
+//! Describes the machine and measures resource usage through `/proc`, and probes the disk's speed.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -8,32 +8,31 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-/// Ticks of `/proc/PID/stat` in a second, on every architecture that Linux has in common use.
+/// The unit of CPU times in `/proc` (`USER_HZ`), which is 100 on all common Linux architectures.
 const TICKS_PER_SECOND: u64 = 100;
-/// Syncs of which one measurement consists.
+/// Number of fsyncs per measurement.
 const PROBE_SYNCS: usize = 200;
-/// Length of the file by which the speed of the disk is measured.
+/// Size of the file used to measure the disk's write speed.
 const PROBE_MEBIBYTES: usize = 256;
 
-/// The machine on which everything ran.
+/// The machine that ran the benchmark.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Machine {
-    /// Processors that this program may use.
+    /// Number of CPUs available to this process.
     pub cores: usize,
-    /// Their model, if it is told.
+    /// The CPU model, if the kernel reports it.
     pub processor: Option<String>,
-    /// Bytes of memory.
     pub memory_bytes: u64,
-    /// File system and device of the data.
+    /// File system and device of the data directory.
     pub disk: String,
-    /// Release of the kernel.
+    /// Kernel release.
     pub kernel: String,
-    /// Name of the distribution.
+    /// Name of the Linux distribution.
     pub distribution: Option<String>,
 }
 
 impl Machine {
-    /// This machine, with the disk on which a folder lies.
+    /// Describes this machine and the disk that holds `dir`.
     pub fn here(folder: &Path) -> io::Result<Self> {
         let field = |path, name| {
             let text: String = fs::read_to_string(path)?;
@@ -55,7 +54,7 @@ impl Machine {
     }
 }
 
-/// What is left of the first line that starts like this.
+/// Returns the trimmed remainder of the first line that starts with `name`.
 fn value_of<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
 }
@@ -64,7 +63,7 @@ fn kibibytes(text: &str) -> u64 {
     text.split_whitespace().next().and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
-/// File system and device of the innermost mount that holds a folder.
+/// Returns the file system and device of the innermost mount that contains `dir`.
 fn disk_of(mounts: &str, folder: &Path) -> String {
     let mounts = mounts.lines().filter_map(|line| {
         let mut words = line.split(' ');
@@ -74,23 +73,22 @@ fn disk_of(mounts: &str, folder: &Path) -> String {
     mounts.max_by_key(|(length, _)| *length).map_or_else(|| "unknown".to_owned(), |(_, disk)| disk)
 }
 
-/// What processes have used since they started.
+/// The resource usage of processes. The counters are cumulative since process start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Processor time.
     pub processor: Duration,
-    /// Bytes that they have caused to be written to disk.
+    /// Bytes written to disk (`write_bytes`).
     pub written_bytes: u64,
     /// Bytes passed to `write` calls (`wchar`). Bytes passed to `send` are not included.
     pub write_call_bytes: u64,
     /// Bytes returned by `read` calls (`rchar`), from the disk or from the page cache.
     pub read_call_bytes: u64,
-    /// Memory that they hold.
+    /// Current resident memory (`VmRSS`).
     pub resident_bytes: u64,
 }
 
 impl Usage {
-    /// Of several processes together. Those that have ended count for nothing.
+    /// Sums the usage of `processes`, skipping any that have exited.
     pub fn of(processes: impl IntoIterator<Item = u32>) -> Self {
         let mut sum = Self::default();
         for process in processes {
@@ -109,7 +107,7 @@ impl Usage {
     }
 }
 
-/// The processor time of each thread of a process whose name begins like this, by the thread's directory.
+/// Returns the CPU time of each thread of `process` whose name starts with `name`, keyed by the thread's `/proc` directory.
 pub fn thread_times(process: u32, name: &str) -> BTreeMap<PathBuf, Duration> {
     let threads = fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
     let time = |thread: PathBuf| {
@@ -119,13 +117,13 @@ pub fn thread_times(process: u32, name: &str) -> BTreeMap<PathBuf, Duration> {
     threads.filter_map(|thread| time(thread.path())).collect()
 }
 
-/// Processor time that the machine has spent on anything since it started, and what its host took away.
+/// Returns the machine's busy CPU time since boot, including steal time.
 pub fn busy() -> Duration {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     busy_time(&stat).unwrap_or_default()
 }
 
-/// All fields of the first line of `/proc/stat` but for idle, iowait, and guests, whom user includes.
+/// Sums the first line of `/proc/stat`, except idle, iowait and the guest fields, which user time already includes.
 fn busy_time(stat: &str) -> Option<Duration> {
     let fields = value_of(stat, "cpu ")?.split_whitespace().take(8).enumerate();
     let fields = fields.filter(|(place, _)| !matches!(place, 3 | 4));
@@ -133,26 +131,24 @@ fn busy_time(stat: &str) -> Option<Duration> {
     Some(Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND))
 }
 
-/// The fields utime, stime, cutime and cstime of `/proc/PID/stat`: a child that rewrites a log counts too.
+/// Sums utime, stime, cutime and cstime from `/proc/PID/stat`. This includes child processes, such as Redis's AOF rewrite.
 fn processor_time(stat: &str) -> Option<Duration> {
-    // The name before them may hold blanks and parentheses.
+    // The process name, which precedes the fields, may contain spaces and parentheses.
     let (_, fields) = stat.rsplit_once(") ")?;
     let ticks = fields.split(' ').skip(11).take(4).map(str::parse::<u64>);
     let ticks = ticks.sum::<Result<u64, _>>().ok()?;
     Some(Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND))
 }
 
-/// How long the disk takes to make 4 KiB durable, in milliseconds.
+/// The latency of syncing a 4 KiB write, in milliseconds.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct SyncTime {
-    /// Half take longer.
     pub p50: f64,
-    /// One in a hundred takes longer.
     pub p99: f64,
 }
 
 impl SyncTime {
-    /// Measured in a folder.
+    /// Measures the sync latency of the disk that holds `dir`.
     pub fn measure(folder: &Path) -> io::Result<Self> {
         let path = folder.join("sync-probe");
         let mut file = File::create(&path)?;
@@ -169,7 +165,7 @@ impl SyncTime {
     }
 }
 
-/// Bytes per second at which a long file in a folder is written and made durable.
+/// Measures the sequential write speed in `dir` in bytes per second, including the final sync.
 pub fn disk_speed(folder: &Path) -> io::Result<f64> {
     let path = folder.join("speed-probe");
     let (mut file, piece) = (File::create(&path)?, vec![b'x'; 1 << 20]);

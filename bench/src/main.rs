@@ -1,8 +1,6 @@
-//! `make bench`: measures ringkv, beside etcd and Redis Cluster where they are installed, and writes a page
-//! with charts.
+//! `make bench`: benchmarks ringkv, and etcd and Redis Cluster if they are installed, and writes an HTML page with charts.
 //!
-//! No result makes a run fail, not even a missed bar. Reading order: [`results`], [`session`], the parts in
-//! [`compare`], [`sweep`], [`changes`] and [`cases`], then [`page`].
+//! No result fails a run, not even a missed target. Reading order: [`results`], [`session`], the parts in [`compare`], [`sweep`], [`changes`] and [`cases`], then [`page`].
 
 mod cases;
 mod changes;
@@ -35,7 +33,7 @@ use crate::machine::{Machine, SyncTime};
 use crate::results::{Case, Effort, Part, Results};
 use crate::session::Session;
 
-/// Measure ringkv, beside etcd and Redis Cluster where they are installed, and write a page with charts.
+/// Benchmark ringkv, and etcd and Redis Cluster if they are installed, and write an HTML page with charts.
 #[derive(Debug, Parser)]
 struct Args {
     /// Parts to run [default: all but large, scale and cpu].
@@ -65,16 +63,16 @@ struct Args {
     /// Directory with the kvnode and kvctl of an earlier release, for the case `baseline`.
     #[arg(long, value_name = "DIR")]
     baseline: Option<PathBuf>,
-    /// File for the page; the figures go beside it, as JSON.
+    /// File for the HTML page; the results are written next to it as JSON.
     #[arg(long, default_value = "bench.html", value_name = "FILE")]
     output: PathBuf,
-    /// Directory for all data, on the disk to measure; what is written there is removed.
+    /// Directory for all data, on the disk to measure; the data is removed afterwards.
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
     /// First of 300 free ports.
     #[arg(long, default_value_t = 7600)]
     port: u16,
-    /// Measure nothing: make the page again from the figures of an earlier run.
+    /// Regenerate the page from the JSON results of an earlier run, without measuring.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["parts", "quick"])]
     from: Option<PathBuf>,
 }
@@ -96,7 +94,7 @@ fn run(args: &Args) -> Result<()> {
     }
     let session = measure(args)?;
     let ended = session.check();
-    // What an interrupted run has found does not replace a whole one.
+    // An interrupted run must not overwrite the results of a complete run.
     let output = match ended {
         Ok(()) => args.output.clone(),
         Err(_) => args.output.with_extension("partial.html"),
@@ -175,7 +173,7 @@ fn measure(args: &Args) -> Result<Session> {
     Ok(session)
 }
 
-/// Runs each case as a part of its own, so that a failed case does not stop the others.
+/// Runs each case separately, so that a failed case does not stop the others.
 fn run_cases(session: &mut Session, part: Part, args: &Args) {
     let options = cases::Options {
         sizes: if args.quick { cases::Sizes::QUICK } else { cases::Sizes::FULL },
@@ -188,7 +186,7 @@ fn run_cases(session: &mut Session, part: Part, args: &Args) {
     }
 }
 
-/// Runs a part. If it fails, or the user wants the run to end, the page shows what there is.
+/// Runs a part. If the part fails or is interrupted, the page shows the partial results.
 fn run_part(session: &mut Session, name: &str, run: impl FnOnce(&mut Session) -> Result<()>) {
     if session.check().is_err() {
         return;
@@ -201,7 +199,7 @@ fn run_part(session: &mut Session, name: &str, run: impl FnOnce(&mut Session) ->
     }
 }
 
-/// A flag that ctrl-c sets: the clusters end and their data is removed.
+/// Returns a flag that SIGINT, SIGTERM and SIGHUP set. The run then stops its clusters and removes their data.
 fn end_on_interrupt() -> Result<Arc<AtomicBool>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let is_ended = Arc::new(AtomicBool::new(false));

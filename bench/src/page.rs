@@ -1,4 +1,4 @@
-//! The page: what the results mean, for somebody who sees them for the first time.
+//! Renders the results as an HTML page, with explanations for a first-time reader.
 
 mod cases;
 mod changes;
@@ -18,11 +18,10 @@ use cases::{cpu, large, scale};
 use changes::changes;
 use sweeps::{caches, clients, partitions, value_sizes};
 
-/// Other programs that take more of the processors than this are worth a warning. Systems that wait for
-/// their turn take some percent.
+/// The page shows a warning if other processes use more than this fraction of the CPU. The idle clusters that wait for their turn use a few percent.
 const OTHERS_SHARE_MAX: f64 = 0.1;
 
-/// The document.
+/// Renders the HTML document.
 pub fn page(results: &Results) -> String {
     let parts = [small_values(results), ycsb(results), compared(results)];
     let sweeps = [value_sizes(results), clients(results), partitions(results), caches(results)];
@@ -41,7 +40,7 @@ pub fn page(results: &Results) -> String {
     html::report("ringkv benchmark", &lead, &studies)
 }
 
-/// The most important ratios, in a sentence.
+/// Summarizes the most important ratios in one sentence.
 pub fn headline(results: &Results) -> String {
     let ratio = |load| ratio(results, load, System::Ringkv, System::Etcd);
     match (ratio("put"), ratio("get")) {
@@ -53,7 +52,7 @@ pub fn headline(results: &Results) -> String {
     }
 }
 
-/// A warning if other programs had a part in the figures.
+/// Returns a warning if other processes used enough CPU time to skew the results.
 fn disturbance(results: &Results) -> Option<String> {
     let share = Spread::of(results.samples.iter().map(|it| it.others_share))?.median;
     (share > OTHERS_SHARE_MAX).then(|| {
@@ -65,7 +64,7 @@ fn disturbance(results: &Results) -> Option<String> {
     })
 }
 
-/// The samples of a load, in the order of their rounds.
+/// Returns the samples of a load, in round order.
 fn samples<'a>(
     results: &'a Results,
     part: Part,
@@ -77,7 +76,7 @@ fn samples<'a>(
     results.samples.iter().filter(belongs)
 }
 
-/// How many times the throughput of one system is that of another: the median over the rounds.
+/// Returns the median over all rounds of the throughput ratio of `one` to `other`.
 fn ratio(results: &Results, load: &str, one: System, other: System) -> Option<f64> {
     let rates = |system| samples(results, Part::Compare, system, load).map(|it| it.per_second);
     let ratios = rates(one).zip(rates(other)).map(|(one, other)| one / other.max(1e-9));
@@ -85,7 +84,7 @@ fn ratio(results: &Results, load: &str, one: System, other: System) -> Option<f6
 }
 
 fn compared(results: &Results) -> Option<Study> {
-    // Clusters that were started for a comparison were first watched without load.
+    // The comparison measures each cluster while idle, and records no partition count for it.
     let idle = results.idle.iter().filter(|it| it.partitions.is_none());
     let columns = [
         "",
@@ -131,7 +130,7 @@ fn compared(results: &Results) -> Option<Study> {
     })
 }
 
-/// Bars for a load, one for each system.
+/// Renders a bar chart for a load, with one bar per system.
 fn bars(
     results: &Results,
     part: Part,
@@ -154,7 +153,7 @@ fn bars(
     chart::bars(title, &bars, show)
 }
 
-/// Colours of the style sheet: grey for what is no peer.
+/// Returns the system's color index in the style sheet. Unreplicated systems are gray.
 fn colour_of(system: System) -> usize {
     match system {
         System::Ringkv => 0,
@@ -217,7 +216,7 @@ fn ycsb(results: &Results) -> Option<Study> {
     })
 }
 
-/// A row for each load and system; nothing if the part was not measured.
+/// Returns a table with a row per load and system, or `None` if the part was not measured.
 fn details(results: &Results, part: Part) -> Option<Sheet> {
     let columns = [
         "load",
@@ -248,7 +247,7 @@ fn details(results: &Results, part: Part) -> Option<Sheet> {
             let number = |spread: Option<Spread>, show: Show| {
                 spread.map_or(Cell::Missing, |spread| Cell::Measure(show(spread.median)))
             };
-            // In a mix, the rarer kind is the slower one.
+            // For a mixed load, report the slower of reads and writes.
             let latency = |it: &Sample, of: fn(&Latency) -> f64| {
                 let kinds = [&it.gets, &it.puts].into_iter().flatten();
                 kinds.map(of).max_by(|one, other| one.partial_cmp(other).unwrap_or(Ordering::Equal))
@@ -276,7 +275,7 @@ fn details(results: &Results, part: Part) -> Option<Sheet> {
     (!sheet.rows.is_empty()).then_some(sheet)
 }
 
-/// What the columns mean, and how they came about.
+/// Notes that explain the columns and how they were measured.
 const EXPLAINED: [&str; 5] = [
     "\"latency\" is the median: half of the requests take longer. \"p99\" is exceeded by one request in a hundred. \
      In a mix, both are those of the slower kind.",
@@ -324,7 +323,7 @@ fn method(results: &Results) -> Study {
     }
 }
 
-/// A whole number with its thousands apart.
+/// Formats a number as an integer with thousands separators.
 fn thousands(number: f64) -> String {
     let digits = format!("{number:.0}");
     let mut text = String::new();
@@ -337,7 +336,7 @@ fn thousands(number: f64) -> String {
     text
 }
 
-/// A time given in microseconds, with the unit that suits it.
+/// Formats a time in microseconds with a suitable unit.
 fn micros(micros: f64) -> String {
     match micros {
         ..1e3 => format!("{micros:.0} µs"),
@@ -347,7 +346,7 @@ fn micros(micros: f64) -> String {
     }
 }
 
-/// The results in a few lines, for the terminal.
+/// Returns a short summary of the results for the terminal.
 pub fn summary(results: &Results) -> String {
     let mut text = format!("{}\n", headline(results));
     if let Some(warning) = disturbance(results) {

@@ -1,4 +1,4 @@
-//! A client of Redis Cluster that sends each command to the master of its key's slot.
+//! A Redis Cluster client that sends each command to the master of its key's slot.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-/// Slots of a cluster.
+/// Number of hash slots in a Redis Cluster.
 const SLOTS: usize = 16384;
 /// Timeout of [`execute`]. A bulk write may have to wait for a write stall to end.
 const EXECUTE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -20,11 +20,11 @@ const EXECUTE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Target {
     /// Addresses as `host:port`.
     pub masters: Vec<String>,
-    /// Time for one answer.
+    /// Request timeout.
     pub timeout: Duration,
 }
 
-/// One client with a connection to each master that it needs.
+/// A Redis client with one connection per master, opened on first use.
 pub struct RedisClient {
     target: Arc<Target>,
     plan: Arc<Plan>,
@@ -35,7 +35,7 @@ pub struct RedisClient {
 }
 
 impl Target {
-    /// First and last slot of a master.
+    /// Returns the first and last slot of a master.
     pub fn slots_of(&self, master: usize) -> (usize, usize) {
         let first = |master: usize| (master * SLOTS).div_ceil(self.masters.len());
         (first(master), first(master + 1) - 1)
@@ -47,7 +47,7 @@ impl Target {
 }
 
 impl RedisClient {
-    /// A client that is not connected yet. Within a runtime.
+    /// Creates a client that connects lazily. Must be called within a Tokio runtime.
     pub fn new(target: Arc<Target>, plan: Arc<Plan>) -> Self {
         let streams = target.masters.iter().map(|_| None).collect();
         let watchdog = Watchdog::new(target.timeout);
@@ -84,7 +84,7 @@ impl Client for RedisClient {
 pub fn execute(address: &str, words: &[&[u8]]) -> Result<()> {
     let mut buffer = Vec::new();
     write_command(words, &mut buffer);
-    // The server then closes the connection, so a reply of any type ends without being parsed.
+    // `QUIT` makes the server close the connection, so the reply can be read to EOF without parsing it.
     write_command(&[b"QUIT"], &mut buffer);
     let mut stream = std::net::TcpStream::connect(address)?;
     stream.set_read_timeout(Some(EXECUTE_TIMEOUT))?;
@@ -96,7 +96,7 @@ pub fn execute(address: &str, words: &[&[u8]]) -> Result<()> {
     Ok(())
 }
 
-/// Sends the command in a buffer and reads the reply into it.
+/// Sends the command in `buffer` and reads the reply into the same buffer.
 async fn call(
     stream: Option<TcpStream>,
     address: &str,
@@ -134,7 +134,7 @@ fn write_command(words: &[&[u8]], buffer: &mut Vec<u8>) {
     }
 }
 
-/// What a reply says; nothing while it is not complete.
+/// Classifies a reply. Returns `None` if the reply is incomplete.
 fn end_of(reply: &[u8]) -> Option<End> {
     let line = reply.windows(2).position(|pair| pair == b"\r\n")?;
     match reply[0] {
@@ -148,12 +148,12 @@ fn end_of(reply: &[u8]) -> Option<End> {
     }
 }
 
-/// The slot of a key without braces.
+/// Returns the slot of a key. Hash tags are not supported.
 fn slot_of(key: &[u8]) -> usize {
     usize::from(crc16(key)) % SLOTS
 }
 
-/// CRC-16/XMODEM: polynomial 0x1021, nothing reflected, from zero.
+/// CRC-16/XMODEM: polynomial 0x1021, no reflection, initial value 0.
 fn crc16(bytes: &[u8]) -> u16 {
     const TABLE: [u16; 256] = {
         let mut table = [0; 256];
@@ -181,7 +181,7 @@ mod tests {
     #[test]
     fn keys_have_the_slots_that_redis_gives_them() {
         assert_eq!(crc16(b"123456789"), 0x31c3);
-        // As `CLUSTER KEYSLOT` answers.
+        // The expected slots come from `CLUSTER KEYSLOT`.
         for (key, slot) in [("foo", 12182), ("bar", 5061), ("hello", 866), ("", 0)] {
             assert_eq!(slot_of(key.as_bytes()), slot, "{key}");
         }

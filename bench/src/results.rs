@@ -1,4 +1,4 @@
-//! Everything that a run found out, as it stands in the JSON file from which the page is made.
+//! The results of a run, in the format of the JSON file from which the page is rendered.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use crate::machine::{Machine, SyncTime};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Part {
-    /// Small values, many clients and one: ringkv, etcd and Redis Cluster.
+    /// Small values with 128 clients and with one client: ringkv, etcd and Redis Cluster.
     Compare,
-    /// The workloads A, B and C of YCSB: ringkv, etcd and Redis Cluster.
+    /// YCSB workloads A, B and C: ringkv, etcd and Redis Cluster.
     Ycsb,
     /// ringkv with values of 16 bytes to 1 MiB.
     ValueSize,
@@ -31,7 +31,7 @@ pub enum Part {
     Large,
     /// ringkv while data moves, and with thousands of partitions. Runs only if named; see --case.
     Scale,
-    /// CPU time per request against an earlier release, and with shards. Runs only if named; see --case.
+    /// CPU time per request compared with an earlier release, and with shards. Runs only if named; see --case.
     Cpu,
 }
 
@@ -53,18 +53,17 @@ pub enum Case {
     Overwrite,
     /// How fast a node joins an idle cluster.
     Join,
-    /// What clients notice of a join, a drain, a scrub and a backup.
+    /// Client latency during a join, a drain, a scrub and a backup.
     Background,
-    /// The cost of 4,096 partitions against 256.
+    /// The cost of 4,096 partitions compared with 256.
     ManyPartitions,
-    /// Small values against the programs in --baseline, and against etcd.
+    /// Small values, compared with the binaries in --baseline and with etcd.
     Baseline,
-    /// Eight shards against one.
+    /// Eight shards compared with one.
     Shards,
 }
 
 impl Case {
-    /// The part that it belongs to.
     pub fn part(self) -> Part {
         match self {
             Self::Join | Self::Background | Self::ManyPartitions => Part::Scale,
@@ -78,7 +77,6 @@ impl Case {
         }
     }
 
-    /// Its heading.
     pub fn title(self) -> &'static str {
         match self {
             Self::SlowReads => "Writes to cold keys with 1 ms disk reads",
@@ -99,27 +97,24 @@ impl Case {
 /// One result of a case.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Figure {
-    /// The case that it belongs to.
     pub case: Case,
-    /// What was measured.
     pub name: String,
     /// The result, with its unit.
     pub value: String,
-    /// The bar that it is held to. Figures that only give context have none.
+    /// The figure's target. `None` for figures that only give context.
     pub bar: Option<Bar>,
 }
 
-/// A target for a figure.
+/// The target for a figure. The output calls it a "bar".
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Bar {
-    /// The target in words.
+    /// The target as display text.
     pub text: String,
-    /// Whether the figure meets it.
     pub is_met: bool,
 }
 
 impl Bar {
-    /// `met` or `MISSED`.
+    /// Returns `met` or `MISSED`.
     pub fn verdict(&self) -> &'static str {
         if self.is_met { "met" } else { "MISSED" }
     }
@@ -128,52 +123,49 @@ impl Bar {
 /// The results of a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Results {
-    /// When it began.
+    /// Start time, in UTC.
     pub began: String,
-    /// Where it ran.
     pub machine: Machine,
-    /// How much was measured.
     pub effort: Effort,
-    /// What was measured, with its version.
+    /// The installed systems, with their versions.
     pub systems: Vec<(System, String)>,
-    /// What was left out, and why.
+    /// Messages about systems that were skipped and parts that did not finish.
     pub left_out: Vec<String>,
-    /// The disk at the beginning and at the end.
+    /// Sync latency at the start and at the end of the run.
     pub sync_times: Vec<SyncTime>,
-    /// How fast the disk takes a long file.
+    /// Sequential write speed of the disk.
     pub disk_bytes_per_second: f64,
-    /// Clusters that did nothing.
     pub idle: Vec<Idle>,
-    /// Loads, in the order in which they were put on.
+    /// In the order they were measured.
     pub samples: Vec<Sample>,
-    /// Syncs of Redis for each put, which it does not tell itself.
+    /// Redis's fsyncs per put, counted with `strace` because Redis does not report them.
     pub redis_syncs: Option<f64>,
-    /// Changes under load.
+    /// Results of the part `changes`.
     pub changes: Vec<Change>,
     /// Results of the cases.
     #[serde(default)]
     pub figures: Vec<Figure>,
 }
 
-/// How much is measured.
+/// The repetitions, durations and data sizes of a run.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Effort {
-    /// How often each load is repeated where systems are compared.
+    /// Repetitions of each load when systems are compared.
     pub rounds: usize,
-    /// How often each load is repeated on ringkv alone.
+    /// Repetitions of each load in the ringkv-only sweeps.
     pub rounds_alone: usize,
-    /// How long each load lasts.
+    /// Duration of each load.
     pub duration: Duration,
-    /// Keys of small values.
+    /// Number of keys in the loads with small values.
     pub keys: u64,
-    /// Keys of 1,000 bytes in the clusters that change, and in those with a small cache.
+    /// Number of keys with 1,000-byte values in the parts `changes` and `cache`.
     pub keys_of_data: u64,
-    /// How long a load goes on before and after a change.
+    /// How long the load runs before and after a change.
     pub calm: Duration,
 }
 
 impl Effort {
-    /// For results to rely on.
+    /// Settings for reliable results.
     pub const FULL: Self = Self {
         rounds: 5,
         rounds_alone: 3,
@@ -182,7 +174,7 @@ impl Effort {
         keys_of_data: 400_000,
         calm: Duration::from_secs(15),
     };
-    /// For a first impression.
+    /// Settings for a quick estimate.
     pub const QUICK: Self = Self {
         rounds: 3,
         rounds_alone: 1,
@@ -192,37 +184,34 @@ impl Effort {
         calm: Duration::from_secs(6),
     };
 
-    /// One load after the other in each client, for the usual time.
+    /// Returns a closed loop that lasts `duration`.
     pub fn schedule(self) -> Schedule {
         Schedule::Closed(self.duration)
     }
 }
 
-/// A cluster that has nothing to do.
+/// The resource usage of an idle cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Idle {
-    /// What ran.
     pub system: System,
-    /// Partitions of ringkv.
+    /// The partition count. Set only by the partition sweep.
     pub partitions: Option<u32>,
-    /// Processor time of all servers per second, as a share of one core.
+    /// CPU usage of all servers, as a fraction of one core.
     pub processor_share: f64,
-    /// Memory of all servers.
+    /// Resident memory of all servers.
     pub resident_bytes: u64,
 }
 
-/// One load on one cluster.
+/// The measurement of one load on one cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Sample {
-    /// What it belongs to.
     pub part: Part,
-    /// What bore it.
     pub system: System,
-    /// Its name.
+    /// The name of the load.
     pub load: String,
-    /// What the part varies: bytes, clients, partitions, or the cache's share of the data.
+    /// The swept parameter: value size, clients, partitions, or cache size relative to the data.
     pub varied: f64,
-    /// Operations that succeeded, per second.
+    /// Successful operations per second.
     pub per_second: f64,
     /// Latency of reads in microseconds.
     pub gets: Option<Latency>,
@@ -230,59 +219,54 @@ pub struct Sample {
     pub puts: Option<Latency>,
     /// Operations that failed.
     pub failures: u64,
-    /// What an operation cost.
     pub cost: Cost,
-    /// Share of the machine's processors that neither the servers nor the load generator used.
+    /// Fraction of the machine's CPU capacity used by processes other than the servers and the load generator.
     pub others_share: f64,
 }
 
-/// What one operation took on average, of all servers together.
+/// The average cost of one operation, summed over all servers.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Cost {
-    /// Microseconds of processor time of the servers.
+    /// CPU time of the servers.
     pub server_micros: f64,
-    /// Microseconds of processor time of the load generator.
+    /// CPU time of the load generator.
     pub client_micros: f64,
     /// Bytes that the servers wrote to disk.
     pub written_bytes: f64,
-    /// How often servers waited for the disk; none if they do not tell.
+    /// Number of fsyncs. `None` if the system does not report them.
     pub syncs: Option<f64>,
 }
 
-/// A change of the cluster while clients went on at a constant rate.
+/// The measurement of a cluster change under a constant load.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Change {
-    /// What happened.
     pub name: String,
     /// Operations started per second.
     pub rate: f64,
-    /// The course of latency.
+    /// Latency over time.
     pub timeline: Vec<Moment>,
-    /// Seconds from the start of the load at which the change began and ended.
+    /// Start and end of the change, in seconds since the start of the load.
     pub span: (f64, f64),
-    /// The reads that were due before the change, meanwhile and afterwards.
+    /// Reads scheduled before, during and after the change.
     pub gets: [Moment; 3],
-    /// The same of the writes.
+    /// Writes scheduled before, during and after the change.
     pub puts: [Moment; 3],
-    /// Bytes that were copied between nodes.
+    /// Bytes transferred between nodes.
     pub copied_bytes: u64,
-    /// Memory of all nodes before, and the most that they held meanwhile.
+    /// Resident memory of all nodes before the change, and its peak during the change.
     pub resident_bytes: (u64, u64),
 }
 
-/// The middle of repeated measurements, and how far they lie apart.
+/// The median and range of repeated measurements.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Spread {
-    /// The median.
     pub median: f64,
-    /// The smallest.
     pub low: f64,
-    /// The largest.
     pub high: f64,
 }
 
 impl Spread {
-    /// Of some values; nothing if there are none.
+    /// Returns `None` if `values` is empty.
     pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_by(f64::total_cmp);

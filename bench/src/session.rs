@@ -1,4 +1,4 @@
-//! A run of the benchmark: puts loads on clusters and keeps what they cost.
+//! A benchmark session: runs loads against clusters and records their cost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,64 +12,58 @@ use crate::cluster::{Cluster, Place};
 use crate::machine::{self, Usage};
 use crate::results::{Cost, Idle, Part, Results, Sample};
 
-/// Threads of the load generator at the most, as in `kvctl bench`.
+/// Maximum number of load generator threads, as in `kvctl bench`.
 const THREADS_MAX: usize = 2;
-/// A cluster is quiet when its servers use less than this share of one core beyond what they use when idle.
+/// A cluster has settled when its CPU usage exceeds its idle usage by less than this fraction of one core.
 const QUIET_SHARE: f64 = 0.2;
-/// What is left to do after a load is waited for this long at the most.
+/// Maximum wait for background work to finish after a load.
 const SETTLE_MAX: Duration = Duration::from_secs(15);
-/// Time between two looks at what servers use.
+/// Interval between CPU usage samples while a cluster settles.
 const SETTLE_LOOK: Duration = Duration::from_millis(250);
-/// Clients that write the keys before a load at the most, and bytes that they have under way.
+/// Maximum number of clients, and of bytes in flight, during a preload.
 const PRELOAD_CLIENTS: usize = 128;
 const PRELOAD_BYTES: usize = 4 << 20;
-/// How often they try.
 const PRELOAD_ATTEMPTS: usize = 3;
-/// Time for which a cluster is watched that does nothing.
+/// How long an idle cluster is measured.
 const IDLE: Duration = Duration::from_secs(3);
 
-/// A run under way.
+/// A benchmark run in progress.
 pub struct Session {
-    /// Where clusters run.
     pub place: Place,
-    /// What was found out so far.
     pub results: Results,
-    /// Set when the user wants it to end.
+    /// Set when the user interrupts the run.
     pub is_ended: Arc<AtomicBool>,
-    /// The share of a core that the cluster at hand uses when idle, where that is too much to ignore.
+    /// Idle CPU usage of the current cluster as a fraction of one core, or 0 if it is negligible.
     pub idle_share: f64,
 }
 
-/// A load, but for what the part varies.
+/// The parameters of a load.
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// Its name.
     pub name: &'static str,
-    /// Clients, each with one request in flight.
+    /// Number of clients, each with one request in flight.
     pub clients: usize,
     /// Number of keys.
     pub keys: u64,
-    /// Bytes of each value.
+    /// Size of each value.
     pub value_bytes: usize,
-    /// Share of reads.
+    /// Fraction of operations that are reads.
     pub read_share: f64,
-    /// How keys are chosen.
     pub distribution: Distribution,
-    /// Which node clients ask.
     pub sent_to: SentTo,
 }
 
-/// Which node clients ask.
+/// The node that a client sends its requests to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SentTo {
-    /// The leader of the key.
+    /// The leader of the key's partition.
     Leader,
-    /// Each client one of the nodes, as behind a load balancer.
+    /// Each client uses one fixed node, as behind a load balancer.
     AnyNode,
 }
 
 impl Load {
-    /// Small values, all keys alike.
+    /// Returns a load with 256-byte values and uniformly distributed keys.
     pub fn small(name: &'static str, read_share: f64, clients: usize, keys: u64) -> Self {
         let distribution = Distribution::Uniform;
         Self {
@@ -83,7 +77,7 @@ impl Load {
         }
     }
 
-    /// Its operations.
+    /// Returns the load's sequence of operations for `seed`.
     pub fn plan(&self, seed: u64) -> Arc<Plan> {
         Arc::new(Plan::new(PlanOptions {
             seed,
@@ -91,14 +85,14 @@ impl Load {
             read_share: self.read_share,
             distribution: self.distribution,
             value_bytes: self.value_bytes,
-            // Loads with values of one size share their keys.
+            // Loads with the same value size share their keys.
             key_prefix: format!("{}-", self.value_bytes),
         }))
     }
 }
 
 impl Session {
-    /// Puts a load on a cluster for a while, and keeps the result.
+    /// Runs a load against a cluster and records a sample.
     pub fn measure(
         &mut self,
         part: Part,
@@ -116,7 +110,7 @@ impl Session {
         let server = cluster.usage().processor.saturating_sub(usage.processor);
         let others = (machine::busy() - busy).saturating_sub(client + server).as_secs_f64();
         let capacity = started.elapsed().as_secs_f64() * self.results.machine.cores as f64;
-        // What a load leaves to be done later belongs to its cost.
+        // Include the background work caused by the load in its cost.
         self.settle(cluster)?;
         let (usage_now, syncs_now) = (cluster.usage(), cluster.syncs());
         let operations = report.operations.max(1) as f64;
@@ -128,7 +122,7 @@ impl Session {
             written_bytes: written as f64 / operations,
             syncs: syncs_now.zip(syncs).map(|(now, before)| (now - before) / operations),
         };
-        // What was still under way at the end has not failed.
+        // Operations still in flight at the end do not count as failures.
         let failures = report.errors.iter().filter(|(kind, _)| *kind != UNFINISHED);
         let failures = failures.map(|(_, count)| count).sum();
         self.results.samples.push(Sample {
@@ -146,14 +140,14 @@ impl Session {
         Ok(())
     }
 
-    /// Puts a load on a cluster without keeping what it cost.
+    /// Runs a load against a cluster without recording a sample.
     pub fn load(&self, cluster: &Cluster, load: &Load, schedule: Schedule) -> Result<Report> {
         cluster.load(load, 0, schedule, &self.intensity(load.clients))
     }
 
-    /// Writes all keys of a load once; again if a busy machine was too slow for some.
+    /// Writes every key of a load. Repeats the preload if some writes fail, which can happen on a busy machine.
     pub fn preload(&self, cluster: &Cluster, load: &Load) -> Result<()> {
-        // Large values one after the other: nodes refuse what they have no memory for.
+        // Use fewer clients for large values, because nodes reject requests that exceed their memory budget.
         let clients = (PRELOAD_BYTES / load.value_bytes).clamp(1, PRELOAD_CLIENTS);
         let mut errors = BTreeMap::new();
         for _ in 0..PRELOAD_ATTEMPTS {
@@ -167,7 +161,7 @@ impl Session {
         bail!("{}: not all keys could be written: {errors:?}", cluster.system.name())
     }
 
-    /// Watches a cluster that does nothing.
+    /// Records the resource usage of an idle cluster.
     pub fn watch_idle(&mut self, cluster: &Cluster, partitions: Option<u32>) -> Result<()> {
         self.settle(cluster)?;
         let (before, started) = (cluster.usage(), Instant::now());
@@ -182,7 +176,7 @@ impl Session {
         Ok(())
     }
 
-    /// Waits until the servers have nothing to do.
+    /// Waits until the servers are idle, for at most `SETTLE_MAX`.
     pub fn settle(&self, cluster: &Cluster) -> Result<()> {
         let deadline = Instant::now() + SETTLE_MAX;
         let mut before = cluster.usage();
@@ -199,7 +193,7 @@ impl Session {
         self.check()
     }
 
-    /// Fails if the user wants the run to end.
+    /// Fails if the run was interrupted.
     pub fn check(&self) -> Result<()> {
         match self.is_ended.load(Ordering::Relaxed) {
             true => bail!("interrupted"),
@@ -207,7 +201,7 @@ impl Session {
         }
     }
 
-    /// This many clients, until the user wants the run to end.
+    /// Returns the options for a load with `clients` connections that stops when the run is interrupted.
     pub fn intensity(&self, clients: usize) -> Intensity {
         Intensity {
             connections: clients,

@@ -1,4 +1,4 @@
-//! The parts that vary one thing, for ringkv alone.
+//! Parameter sweeps, which run on ringkv only.
 
 use anyhow::Result;
 
@@ -6,22 +6,21 @@ use crate::cluster::Cluster;
 use crate::results::Part;
 use crate::session::{Load, Session};
 
-/// Sizes of values: each sixteen times the one before.
+/// Value sizes, in steps of 16x.
 const VALUE_BYTES: [usize; 5] = [16, 256, 4 << 10, 64 << 10, 1 << 20];
-/// Numbers of clients: each four times the one before.
+/// Client counts, in steps of 4x.
 const CLIENTS: [usize; 6] = [1, 4, 16, 64, 256, 1024];
-/// Numbers of partitions: each four times the one before.
+/// Partition counts, in steps of 4x.
 const PARTITIONS: [u32; 4] = [64, 256, 1024, 4096];
-/// The cache's share of the data.
+/// Cache sizes as a fraction of the data size.
 const CACHE_SHARES: [f64; 4] = [0.1, 0.3, 0.9, 2.7];
-/// Clients where their number is not what is varied, and where values may be large: fewer, since a node
-/// refuses what it has no memory for.
+/// Client counts for the other sweeps. The value size sweep uses fewer clients, because nodes reject requests that exceed their memory budget.
 const CLIENTS_USUAL: usize = 64;
 const CLIENTS_OF_LARGE: usize = 16;
-/// Bytes of all values of one size, at the most.
+/// Maximum size of the data set for each value size.
 const BYTES_OF_SIZE: usize = 128 << 20;
 
-/// Values of different sizes, each in a cluster of its own: small ones would pay for the compaction of large ones.
+/// Sweeps the value size. Each size gets a new cluster, so that small values do not pay for the compaction of large values.
 pub fn value_sizes(session: &mut Session) -> Result<()> {
     for value_bytes in VALUE_BYTES {
         let cluster = Cluster::ringkv(&session.place, &[])?;
@@ -37,7 +36,7 @@ pub fn value_sizes(session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-/// Different numbers of clients.
+/// Sweeps the number of clients.
 pub fn clients(session: &mut Session) -> Result<()> {
     let cluster = Cluster::ringkv(&session.place, &[])?;
     let keys = session.results.effort.keys;
@@ -51,7 +50,7 @@ pub fn clients(session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-/// Clusters with different numbers of partitions, one after the other.
+/// Sweeps the number of partitions, with a new cluster for each step.
 pub fn partitions(session: &mut Session) -> Result<()> {
     for partitions in PARTITIONS {
         let cluster = Cluster::ringkv(&session.place, &["--partitions", &partitions.to_string()])?;
@@ -68,7 +67,7 @@ pub fn partitions(session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-/// Nodes with different caches, one after the other, over the same data.
+/// Sweeps the block cache size, restarting the nodes on the same data for each step.
 pub fn caches(session: &mut Session) -> Result<()> {
     let mut cluster = Cluster::ringkv(&session.place, &[])?;
     let keys = session.results.effort.keys_of_data;
@@ -78,7 +77,7 @@ pub fn caches(session: &mut Session) -> Result<()> {
     for share in CACHE_SHARES {
         let bytes = (data_bytes * share) as u64;
         cluster.restart(&["--", "--block-cache-bytes", &bytes.to_string()])?;
-        // The first one fills the cache.
+        // Warm the cache.
         session.load(&cluster, &get, session.results.effort.schedule())?;
         for _ in 0..session.results.effort.rounds_alone {
             session.measure(Part::Cache, &cluster, &get, share)?;

@@ -1,4 +1,4 @@
-//! Writes what the targets begin with into `corpus/`: from a simulated cluster that changes its members, and some requests.
+//! Writes the fuzz targets' seed inputs to `corpus/`. The seeds come from a simulated cluster that goes through membership changes, and from sample requests.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,12 +20,12 @@ use kvnode::transport::frame::{FrameKind, Sender, append_frame};
 use placement::{Epoch, PartitionId};
 use raft::eraftpb::EntryType;
 
-/// Values that a seed has: few are changed quickly, many lead further.
+/// Numbers of values per seed. Short seeds mutate quickly; long seeds reach deeper states.
 const VALUES: [usize; 4] = [3, 10, 30, 100];
-/// Commands after a cluster state.
+/// Number of commands that follow the cluster state in a `view` seed.
 const AFTER_STATE: usize = 8;
 
-/// Request lines, with what follows the host.
+/// HTTP requests. `|` separates the request line and the headers, and `||` precedes the body.
 const HTTP: [&str; 24] = [
     "GET /v1/kv/a%2Fb?consistency=stale HTTP/1.1|If-None-Match: \"1\", W/\"2\"",
     "GET /v1/kv64/YQ HTTP/1.1|KV-Route: direct|KV-Timeout-Ms: 100",
@@ -53,7 +53,7 @@ const HTTP: [&str; 24] = [
     "POST /v1/admin/scrub HTTP/1.1|Content-Type: application/json||{}",
 ];
 
-/// Requests of Redis clients; the last line is in the form that their libraries send.
+/// Redis requests. The last entry uses RESP arrays, as client libraries do; the others are inline commands.
 const REDIS: [&str; 14] = [
     "MULTI\nMSET a 1 b 2\nINCRBYFLOAT a 1.5e3\nMGET a b\nTIME\nDEL a b\nEXEC\nWATCH a\nDISCARD\n",
     "HSET h a 1 b \"\\xff\"\nHINCRBY h a 2\nHINCRBYFLOAT h c .5\nHSETNX h a 1\nHMGET h a z\nHDEL h a\n",
@@ -71,7 +71,7 @@ const REDIS: [&str; 14] = [
     "*3\r\n$3\r\nSET\r\n$1\r\na\r\n$5\r\n\r\n$1\n\r\n*1\r\n$4\r\nPING\r\n",
 ];
 
-/// Files that operators may bring, beside a certificate.
+/// Sample input files. `main` also adds a certificate.
 const FILES: [&str; 5] = [
     "name = \"n1\"\nclient_addr = \"127.0.0.1:7400\"\nseeds = [\"n2:7401\"]\nvalue_bytes_max = \"1MiB\"\n",
     "key,bytes,qps\na,10,0.5\n\"b,\",3,2\n",
@@ -108,13 +108,13 @@ fn main() -> io::Result<()> {
         write("clients", &number.to_string(), [&lines.join("\r\n")])?;
     }
     for (number, requests) in REDIS.into_iter().enumerate() {
-        // They arrive in pieces as long as the first byte says.
+        // The first byte sets the size of the chunks that are fed to the parser.
         write("redis", &number.to_string(), [format!("@{requests}")])?;
     }
     Ok(())
 }
 
-/// What a cluster has logged, and the states that it came through.
+/// Writes seeds from a cluster's Raft logs and intermediate cluster states.
 fn write_logs(seed: u64, world: &World) -> io::Result<()> {
     let group0: Vec<(u64, ClusterCommand)> = log(world, GroupId::CLUSTER)
         .into_iter()
@@ -146,7 +146,7 @@ fn write_logs(seed: u64, world: &World) -> io::Result<()> {
     Ok(())
 }
 
-/// The commands in the longest log that a node has of a group.
+/// Returns the commands in the longest log of `group` on any node.
 fn log(world: &World, group: GroupId) -> Vec<(u64, Vec<u8>)> {
     let log = |disk: &Disk| {
         let entries = disk.visible().log.range((group, 0)..=(group, u64::MAX));
@@ -158,7 +158,7 @@ fn log(world: &World, group: GroupId) -> Vec<(u64, Vec<u8>)> {
     world.nodes.iter().map(|node| log(&node.disk)).max_by_key(Vec::len).unwrap_or_default()
 }
 
-/// What a node hears from others while nothing is wrong.
+/// Writes seeds from the messages that a node receives in normal operation.
 fn write_messages(is_published: bool) -> io::Result<()> {
     let (mut trio, mut heard) = (Trio::new(is_published), Vec::new());
     for _ in 0..12 {
@@ -228,7 +228,7 @@ fn write_requests() -> io::Result<()> {
         PeerRequest::Events { cursors: vec![cursor] },
         PeerRequest::RateShares { asked: Default::default() },
     ];
-    // As `transport::hello::Hello` is written: the channel for requests, a name, an address, and nobody expected.
+    // Matches the encoding of `transport::hello::Hello`: the request channel, a node name, an address, and no expected node ID.
     let hello = codec::encode(&(1_u32, "n2", "127.0.0.1:1", None::<u128>));
     let hello = frame(FrameKind::Hello, &hello);
     for (number, request) in writes.chain(others).enumerate() {

@@ -1,4 +1,4 @@
-//! What clients send to a node over HTTP.
+//! Fuzzes a node's HTTP port with raw client input.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -1,4 +1,4 @@
-//! Files that operators bring: configurations, certificates, tokens, lists of nodes and of keys.
+//! Fuzzes the parsers for operator-supplied files: configurations, certificates, tokens, node lists and key lists.
 #![no_main]
 
 #[allow(dead_code)]

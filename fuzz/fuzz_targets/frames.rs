@@ -1,4 +1,4 @@
-//! Frames that reach the port for nodes: from members, and from whoever connects.
+//! Fuzzes the parser for frames on the peer port, which members and any other connecting process can send.
 #![no_main]
 
 use std::sync::LazyLock;
@@ -24,7 +24,7 @@ fuzz_target!(|input: &[u8]| {
     }
 });
 
-/// What is read can be written, and read again as it was.
+/// Checks that a frame body that parses also survives an encode and decode round trip.
 fn read(Frame { kind, sender: _, body }: &Frame) {
     let mut again = Vec::new();
     match kind {

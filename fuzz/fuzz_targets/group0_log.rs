@@ -1,4 +1,4 @@
-//! Commands in group 0's log: from whichever member leads it, and from disk.
+//! Fuzzes the commands in group 0's log, which come from its leader or from disk.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -1,4 +1,4 @@
-//! Messages of members, as they reach the core of a node that leads some groups and follows in others.
+//! Fuzzes peer messages to the core of a node that leads some groups and follows in others.
 #![no_main]
 
 use fuzz::trio::Trio;
@@ -16,7 +16,7 @@ fuzz_target!(|input: &[u8]| {
         (0..when >> 5).for_each(|_| trio.tick(&mut |_, _| {}));
     }
     (0..3).for_each(|_| trio.tick(&mut |_, _| {}));
-    // Whatever was taken must not keep the node from starting again.
+    // No accepted message may prevent the node from restarting.
     trio.restart();
     trio.tick(&mut |_, _| {});
 });

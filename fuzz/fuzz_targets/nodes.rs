@@ -1,4 +1,4 @@
-//! What whoever connects to a node's port for other nodes sends: a greeting, then requests.
+//! Fuzzes a running node's peer port with a handshake followed by requests.
 #![no_main]
 
 use std::sync::LazyLock;

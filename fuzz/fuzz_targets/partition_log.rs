@@ -1,4 +1,4 @@
-//! Entries of a partition's log: from whichever member leads it, and from disk.
+//! Fuzzes the entries in a partition's log, which come from its leader or from disk.
 #![no_main]
 
 use fuzz::parts;

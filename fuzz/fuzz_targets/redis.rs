@@ -1,4 +1,4 @@
-//! What clients of Redis send, in pieces, as transactions on a partition in memory.
+//! Fuzzes Redis input. The input is parsed in chunks and executed as transactions on an in-memory partition.
 #![no_main]
 
 use std::cell::RefCell;
@@ -63,7 +63,7 @@ fn exec(state: &mut PartitionState, rows: &mut RecordMap, queued: Vec<Queued>) {
     }
 }
 
-/// Nobody else writes, so every batch must commit.
+/// Runs a transaction. There are no concurrent writers, so every batch must commit.
 fn run(state: &mut PartitionState, rows: &mut RecordMap, transaction: &Transaction) -> Vec<Reply> {
     let mut source = |key: &Bytes| {
         let Ok(record) = rows.record(key);

@@ -1,4 +1,4 @@
-//! Rings: from nodes, from whoever answers a client, and from disk.
+//! Fuzzes ring decoding. Rings come from peers, from any server that responds to a client, and from disk.
 #![no_main]
 
 use std::sync::Arc;
@@ -12,7 +12,7 @@ fuzz_target!(|input: &[u8]| {
     fuzz::seal_ring(&mut bytes);
     let Ok(snapshot) = RingSnapshot::from_canonical_bytes(&bytes) else { return };
     assert_eq!(snapshot.canonical_bytes(), bytes);
-    // Looking for all owners takes a while where there are many partitions.
+    // Computing all owners is slow for rings with many partitions.
     if snapshot.partition_bits().get() > 6 {
         return;
     }

@@ -1,4 +1,4 @@
-//! Cluster states and what follows them: from members, and from disk.
+//! Fuzzes cluster states, which come from peers or from disk, and the commands applied to them.
 #![no_main]
 
 use std::collections::BTreeSet;
@@ -28,7 +28,7 @@ fuzz_target!(|input: &[u8]| {
     let _ = check_successor(&before, &state);
 });
 
-/// What a node asks of its view.
+/// Runs the queries that a node makes on its view.
 fn look_at(state: &ClusterState) {
     for group in state.groups() {
         let _ = (state.participants(group), state.members(group));

@@ -1,4 +1,4 @@
-//! What the fuzz targets share.
+//! Helpers shared by the fuzz targets.
 
 pub mod live;
 pub mod trio;
@@ -13,10 +13,10 @@ use placement::{
 };
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// Parts the values in an input, so that the fuzzer can add, drop and swap them whole.
+/// Separates the values in an input, so that the fuzzer can add, drop and swap whole values.
 pub const SEPARATOR: [u8; 4] = *b"\xfe|~\xfe";
 
-/// The values in an input.
+/// Splits an input into its values.
 pub fn parts(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(input);
     std::iter::from_fn(move || {
@@ -27,14 +27,14 @@ pub fn parts(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Gives a ring the checksum that it should have, which no fuzzer guesses.
+/// Fixes a ring's checksum, which the fuzzer cannot guess.
 pub fn seal_ring(ring: &mut [u8]) {
     if let Some((body, checksum)) = ring.split_last_chunk_mut::<16>() {
         *checksum = Checksum::of(body).as_u128().to_be_bytes();
     }
 }
 
-/// A value with all rings in it sealed. Each follows its length.
+/// Returns `value` with the checksums of all embedded rings fixed. Each ring is preceded by its length.
 pub fn sealed(value: &[u8]) -> Vec<u8> {
     let (mut value, mut from) = (value.to_vec(), 0);
     let magic = RingSnapshot::MAGIC;
@@ -50,7 +50,7 @@ pub fn sealed(value: &[u8]) -> Vec<u8> {
     value
 }
 
-/// Gives a frame the length and the checksum that it should have.
+/// Fixes a frame's length and checksum.
 pub fn seal_frame(frame: &mut [u8]) {
     let Some((header, body)) = frame.split_first_chunk_mut::<HEADER_BYTES>() else { return };
     let (covered, checksum) = header.split_at_mut(HEADER_BYTES - 8);
@@ -59,12 +59,12 @@ pub fn seal_frame(frame: &mut [u8]) {
     checksum.copy_from_slice(&xxh3_64_with_seed(body, xxh3_64(covered)).to_le_bytes());
 }
 
-/// Identity of a node.
+/// Returns the ID of the node with this index.
 pub fn node_id(number: usize) -> NodeId {
     NodeId::from_u128(1 + number as u128)
 }
 
-/// The first state of a cluster whose nodes are in two zones.
+/// Returns the bootstrap state of a cluster whose nodes are in two zones.
 pub fn cluster_of(nodes: usize, partition_bits: u8) -> ClusterState {
     let founder = |number: usize| Registration {
         id: node_id(number),

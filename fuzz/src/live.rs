@@ -1,4 +1,4 @@
-//! A node that runs in this process, alone in its cluster.
+//! An in-process, single-node cluster.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -18,23 +18,22 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-/// Whoever says nothing for so long has answered, or will say no more.
+/// A response counts as complete when the node sends nothing for this long.
 const SILENCE: Duration = Duration::from_millis(50);
 
-/// The node.
+/// A running node.
 pub struct Live {
-    /// Where clients reach it.
     pub client_address: SocketAddr,
-    /// Where other nodes reach it.
     pub peer_address: SocketAddr,
     _runtime: Runtime,
     _stop: watch::Sender<bool>,
 }
 
 impl Live {
-    /// Starts a node with an empty directory of this name, and founds a cluster.
+    /// Starts a node in an empty directory derived from `name`, and bootstraps a cluster.
     pub fn start(name: &str) -> Self {
-        // As for every Rust program that has a main function: a write to a closed connection is an error.
+        // Ignore SIGPIPE, as the Rust runtime does before `main`, so that writing to a closed connection returns an error.
+        //
         // SAFETY: no handler is installed.
         unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
         let runtime = Runtime::new().expect("a runtime starts");
@@ -92,11 +91,11 @@ impl Live {
     }
 }
 
-/// Sends bytes on a connection of their own, and waits for what there is to say to them.
+/// Sends `bytes` on a new connection, and reads and discards the response.
 pub fn send(address: SocketAddr, bytes: &[u8]) {
     let mut connection = TcpStream::connect(address).expect("the node listens");
     connection.set_read_timeout(Some(SILENCE)).expect("it is more than nothing");
-    // The node may have heard enough before the end.
+    // The node may close the connection before it has read everything.
     let _ = connection.write_all(bytes).and_then(|()| connection.shutdown(Shutdown::Write));
     let mut answer = [0; 1 << 16];
     while connection.read(&mut answer).is_ok_and(|count| count > 0) {}

@@ -1,6 +1,6 @@
-//! Three nodes of a cluster of four, in one thread and in memory: what does a message do to them?
+//! Three nodes of a four-node cluster, running in one thread and in memory, to test the effect of peer messages.
 //!
-//! The fourth is away, and a plan takes it out of the ring. So there is something to copy, to compare and to decide.
+//! The fourth node is down and a plan drains it, so snapshot transfers, digest comparisons and plan decisions are in progress.
 
 use std::sync::Arc;
 
@@ -18,14 +18,14 @@ use placement::{Change, Epoch, NodeId, PartitionId, PlanRules, TokenPolicy};
 
 use crate::{cluster_of, node_id};
 
-/// There are two partitions.
+/// Two partitions.
 const PARTITION_BITS: u8 = 1;
-/// By then every group has a leader.
+/// Number of ticks after which every group has a leader.
 const TICKS_TO_LEAD: usize = 14;
-/// How often messages go to and fro within a tick.
+/// Number of message delivery rounds per tick.
 const ROUNDS_PER_TICK: usize = 3;
 
-/// The nodes.
+/// The three running nodes.
 pub struct Trio {
     nodes: Vec<Node>,
     now: Time,
@@ -40,7 +40,7 @@ struct Node {
 }
 
 impl Trio {
-    /// A cluster in which every group has a leader, and some keys are stored.
+    /// Creates a cluster in which every group has a leader, and queues a few writes.
     pub fn new(is_published: bool) -> Self {
         let (settings, now) = (Settings::default(), Time::from_nanos(1_000_000_000));
         let view = Arc::new(with_plan(is_published));
@@ -61,18 +61,18 @@ impl Trio {
         trio
     }
 
-    /// The first node starts again, with what it has written.
+    /// Restarts the first node from its disk.
     pub fn restart(&mut self) {
         let Node { disk, .. } = self.nodes.remove(0);
         self.nodes.insert(0, boot(0, disk, &self.settings, self.now));
     }
 
-    /// Delivers messages to the first node as if they came from another.
+    /// Delivers `messages` to the first node as if `from` had sent them.
     pub fn deliver(&mut self, from: NodeId, messages: Vec<PeerMessage>) {
         self.nodes[0].inbox.push(Event::Peer { from, messages });
     }
 
-    /// A tenth of a second goes by. Shows what the first node is sent.
+    /// Advances time by one tick (100 ms). Calls `see` with each message sent to the first node.
     pub fn tick(&mut self, see: &mut dyn FnMut(NodeId, &PeerMessage)) {
         self.now = self.now + self.settings.tick;
         for _ in 0..ROUNDS_PER_TICK {
@@ -84,7 +84,7 @@ impl Trio {
                 let turn = node.core.turn(self.now, &mut node.inbox, &mut node.disk, &mut effects);
                 match turn {
                     Ok(()) => {}
-                    // It was told of entries that it had confirmed, and has to believe that.
+                    // A peer claimed that this node had acknowledged entries missing from its log. The node must trust that claim and stop.
                     Err(error) if error.what == kvcore::storage::StoreError::FORGOTTEN => {
                         node.has_ended = true
                     }
@@ -123,7 +123,7 @@ fn boot(number: usize, disk: MemoryStore, settings: &Settings, now: Time) -> Nod
     Node { core, disk, inbox: Vec::new(), has_ended: false }
 }
 
-/// The first state of the cluster, with a plan whose copies are being made, or whose ring is in force.
+/// Returns the bootstrap state with a drain plan. The plan's transfers are in progress or, if `is_published`, its ring is published.
 fn with_plan(is_published: bool) -> ClusterState {
     let mut state = cluster_of(4, PARTITION_BITS);
     let changes = vec![Change::Drain(node_id(3))];

@@ -1,5 +1,4 @@
-//! A node that was away for so long that the log it needs is gone: it comes back by snapshot, in
-//! bounded memory, also if it is killed in the middle of taking it.
+//! A node is down until the log that it needs has been truncated. It must then catch up from a snapshot, in bounded memory, even if it is killed during the transfer.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,70 +18,67 @@ use crate::plans::kvctl_ok;
 use crate::wait::wait_for;
 use crate::wire::{Exchange, Request, Wire};
 
-/// Writers that fill the partition.
+/// Concurrent writers that fill the partition.
 const WRITERS: u64 = 4;
-/// Time for one write or read.
+/// Timeout of one write or read.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Attempts of one write or read; the cluster is degraded, not broken.
+/// Attempts per write or read. The cluster is degraded, but available.
 const ATTEMPTS: usize = 20;
-/// Time for the node to catch up again, for each attempt at a snapshot.
+/// Timeout of the catch-up, for each attempt at a snapshot.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(120);
-/// Time between two looks at the memory of the processes.
+/// Interval between samples of the nodes' memory.
 const SAMPLE: Duration = Duration::from_millis(50);
-/// The node that is away, and one that stays.
+/// The node that goes down, and a node that stays up.
 const AWAY: usize = 2;
 const STAYS: usize = 0;
 
-/// What a run consists of.
 #[derive(Clone, Copy, Debug)]
 pub struct AbsenceOptions {
-    /// Number of values.
+    /// Number of keys.
     pub values: u64,
-    /// Length of each.
+    /// Length of each value.
     pub value_bytes: usize,
-    /// How often every value is written: the log grows with each, the snapshot does not.
+    /// How many times every key is written. Each round grows the log, but not the snapshot.
     pub rounds: u64,
-    /// What happens while the snapshot is being taken.
     pub midway: Midway,
 }
 
-/// What happens while a snapshot is being taken.
+/// The fault to inject during the snapshot transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Midway {
-    /// Nothing.
     Nothing,
-    /// The node that takes it is killed, and started once more.
+    /// The receiver is killed and restarted.
     ItIsKilled,
-    /// The node that gives it is killed for good.
+    /// The sender is killed, and stays down until the receiver has caught up.
     ItsSourceIsKilled,
 }
 
-/// What a run measured.
+/// The measurements of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Bytes of values that the snapshot carried.
+    /// Total size of the values in the snapshot.
     pub bytes: u64,
-    /// Time from the last start of the node until it had caught up.
+    /// Time that the node took to catch up, from its last start or from the kill of the sender.
     pub caught_up: Duration,
-    /// Bytes in the data directory of the node when it was killed midway; 0 if it was not.
+    /// Size of the node's data directory when the fault was injected, or 0 without a fault.
     pub killed_at_bytes: u64,
-    /// Installations of the partition on the node, before and after.
+    /// The generation of the node's replica before and after its absence.
     pub generations: (u64, u64),
-    /// Largest resident memory of each node while it stood by: the source, the other, the one away.
+    /// Resident memory of each node just before the absent node restarts.
     pub memory_before: [u64; 3],
-    /// Largest resident memory of each node while the snapshot was under way.
+    /// Peak resident memory of each node during the catch-up.
     pub memory_peak: [u64; 3],
 }
 
-/// Takes a node away, writes more than the log keeps, and lets it come back.
+/// Kills a node, writes more than the log retains, and restarts the node.
 ///
 /// # Errors
-/// If the node does not catch up, was not brought up to date by a snapshot, or holds other data.
+/// Fails if the node does not catch up, catches up without a snapshot, or has wrong data.
 pub async fn run(options: AbsenceOptions) -> anyhow::Result<Report> {
-    // One partition, so that its log alone outgrows what is kept.
+    // With one partition, a single log takes all writes and outgrows the retention limit.
     let cluster_options = ClusterOptions { partitions: 1, ..ClusterOptions::default() };
     let cluster = Cluster::start(cluster_options).await?;
-    // What brings a voter back is nobody's to pause.
+    // Pausing moves must not pause the snapshot that a voter needs to catch up.
     kvctl_ok(&cluster, &["migrate", "throttle", "--bytes-per-second", "0"]).await?;
     let before = replica(&cluster, AWAY).await?;
     cluster.node(AWAY).kill()?;
@@ -105,7 +101,7 @@ pub async fn run(options: AbsenceOptions) -> anyhow::Result<Report> {
     let after = replica(&cluster, AWAY).await?;
     ensure!(
         after.generation > before.generation,
-        "the node caught up without a snapshot: its log was kept, and nothing was shown ({after:?})"
+        "the node caught up without a snapshot: its log was retained, so the test proves nothing ({after:?})"
     );
     check_values(&cluster, options).await?;
     let report = Report {
@@ -120,7 +116,7 @@ pub async fn run(options: AbsenceOptions) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// Starts the node, kills it midway if asked to, and waits until it has applied what the others have.
+/// Starts the node, injects the fault, and waits until the node has applied as much as the other nodes. Returns the size of its data directory at the fault, and the catch-up time.
 async fn come_back(cluster: &Cluster, options: AbsenceOptions) -> anyhow::Result<(u64, Duration)> {
     let node = cluster.node(AWAY);
     let mut killed_at = 0;
@@ -136,7 +132,7 @@ async fn come_back(cluster: &Cluster, options: AbsenceOptions) -> anyhow::Result
         let enough = options.values * options.value_bytes as u64 * 2 / 5;
         killed_at = wait_for("half a snapshot", CATCH_UP_DEADLINE, async || {
             let bytes = bytes_below(&node.data_dir);
-            if bytes >= enough { Ok(bytes) } else { Err(format!("{bytes} bytes are there")) }
+            if bytes >= enough { Ok(bytes) } else { Err(format!("{bytes} bytes received")) }
         })
         .await?;
         let dies = if options.midway == Midway::ItIsKilled { AWAY } else { leader };
@@ -154,15 +150,15 @@ async fn come_back(cluster: &Cluster, options: AbsenceOptions) -> anyhow::Result
     .await?;
     let caught_up = started.elapsed();
     if options.midway == Midway::ItsSourceIsKilled {
-        // However slow the machine is: a source that died is not one that is waited for.
-        ensure!(!node.log().contains("no chunk received"), "the copy waited for a dead source");
+        // The receiver must detect the dead sender without waiting for a timeout, however slow the machine is.
+        ensure!(!node.log().contains("no chunk received"), "the transfer waited for a dead sender");
         cluster.restart(leader).await?;
     }
     cluster.wait_node_ready(AWAY).await?;
     Ok((killed_at, caught_up))
 }
 
-/// Every value is there: by the node's own state, and with the node as part of the only majority.
+/// Checks every value twice: with stale reads of the node's own replica, and with the node as part of the only majority.
 async fn check_values(cluster: &Cluster, options: AbsenceOptions) -> anyhow::Result<()> {
     read_all(cluster, AWAY, options, "?consistency=stale").await?;
     cluster.node(STAYS).kill()?;
@@ -200,12 +196,12 @@ async fn read_all(
         let request = Request::get(format!("/v1/kv/absent-{number}{query}"));
         let read = surely(&mut wire, &request, 200).await?;
         let want = value(number, options.rounds - 1, options.value_bytes);
-        ensure!(read == want, "absent-{number} has another value{query}");
+        ensure!(read == want, "absent-{number} has a wrong value{query}");
     }
     Ok(())
 }
 
-/// Sends a request until it is answered with a status; what it does is the same each time.
+/// Retries an idempotent request until the response has `status`.
 async fn surely(wire: &mut Wire, request: &Request, status: u16) -> anyhow::Result<Bytes> {
     let mut last = String::new();
     for _ in 0..ATTEMPTS {
@@ -218,7 +214,7 @@ async fn surely(wire: &mut Wire, request: &Request, status: u16) -> anyhow::Resu
     anyhow::bail!("{} {}: {last}", request.method, request.path)
 }
 
-/// Bytes that cannot be compressed, the same for the same number and round.
+/// Returns incompressible bytes that depend only on `number` and `round`.
 fn value(number: u64, round: u64, bytes: usize) -> Bytes {
     let mut value = vec![0; bytes];
     SmallRng::seed_from_u64(number << 8 | round).fill_bytes(&mut value);
@@ -244,12 +240,12 @@ async fn sample(cluster: &Cluster, peak: &[AtomicU64; 3], is_done: &AtomicBool) 
     }
 }
 
-/// Resident memory of each node; 0 for one that is down.
+/// Returns the resident memory of each node, or 0 if it is down.
 fn memory(cluster: &Cluster) -> [u64; 3] {
     std::array::from_fn(|node| cluster.node(node).resident_bytes().unwrap_or(0))
 }
 
-/// Bytes of all files below a directory. Files may come and go meanwhile.
+/// Returns the total size of the files below a directory. Tolerates concurrent changes.
 fn bytes_below(directory: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(directory) else { return 0 };
     entries

@@ -1,4 +1,4 @@
-//! A command that runs beside a test, whose output the test reads while it grows.
+//! A background process whose output a test can read while it runs.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use tokio::process::{Child, Command};
 use crate::cluster::READY_DEADLINE;
 use crate::wait::wait_for;
 
-/// A running command. It is killed when this is dropped.
+/// A running process, which is killed on drop.
 #[derive(Debug)]
 pub struct Background {
     _child: Child,
@@ -19,7 +19,6 @@ pub struct Background {
 }
 
 impl Background {
-    /// Starts a program.
     pub fn start(program: &Path, arguments: &[&str]) -> anyhow::Result<Self> {
         let (stdout, stderr) = (NamedTempFile::new()?, NamedTempFile::new()?);
         let child = Command::new(program)
@@ -32,12 +31,12 @@ impl Background {
         Ok(Self { _child: child, stdout, stderr })
     }
 
-    /// Its standard output so far.
+    /// Returns the standard output so far.
     pub fn stdout(&self) -> String {
         read(&self.stdout)
     }
 
-    /// Its standard error so far.
+    /// Returns the standard error so far.
     pub fn stderr(&self) -> String {
         read(&self.stderr)
     }

@@ -1,4 +1,4 @@
-//! A real browser without a window, which `chromedriver` tells what to do: the protocol is WebDriver, JSON over HTTP.
+//! A headless browser, controlled through `chromedriver` with the WebDriver protocol (JSON over HTTP).
 
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
@@ -13,23 +13,23 @@ use crate::cluster::READY_DEADLINE;
 use crate::cluster::ports::{self, Reservation};
 use crate::wait::wait_for;
 
-/// Time for one order: to start the browser takes longest.
+/// Timeout of one WebDriver command. Starting the browser is the slowest.
 const ORDER: Duration = Duration::from_secs(60);
 
 /// A browser with one tab. It is killed when dropped.
 #[derive(Debug)]
 pub struct Browser {
     http: reqwest::Client,
-    /// Where orders go.
+    /// Base URL for WebDriver commands.
     session: String,
     driver: Child,
     _port: Reservation,
-    /// What it leaves behind.
+    /// Holds the browser's temporary files.
     _files: TempDir,
 }
 
 impl Browser {
-    /// Starts a browser, which takes any certificate.
+    /// Starts a browser that accepts any certificate.
     pub async fn start() -> anyhow::Result<Self> {
         let port = ports::reserve()?;
         let files = tempfile::Builder::new().prefix("ringkv-browser-").tempdir()?;
@@ -38,7 +38,7 @@ impl Browser {
             .env("TMPDIR", files.path())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            // The browser and its helpers end with it.
+            // Killing the process group also kills the browser and its helpers.
             .process_group(0)
             .spawn()
             .context("chromedriver does not start: `make processes` installs it")?;
@@ -52,10 +52,10 @@ impl Browser {
         .await?;
         let arguments = [
             "--headless=new",
-            // Both need what containers do not give.
+            // The sandbox and `/dev/shm` need resources that containers lack.
             "--no-sandbox",
             "--disable-dev-shm-usage",
-            // It then ends when nobody holds the other end of the pipe.
+            // Makes the browser exit when the other end of the pipe is closed.
             "--remote-debugging-pipe",
             "--window-size=1280,1000",
         ];
@@ -71,17 +71,17 @@ impl Browser {
         Ok(browser)
     }
 
-    /// Goes to a page and waits until it is there.
+    /// Opens a page and waits until it has loaded.
     pub async fn open(&self, url: &str) -> anyhow::Result<()> {
         self.order("url", json!({ "url": url })).await.map(drop)
     }
 
-    /// Runs a script in the page, and tells what it returns.
+    /// Runs a script in the page and returns its result.
     pub async fn run(&self, script: &str) -> anyhow::Result<Value> {
         self.order("execute/sync", json!({ "script": script, "args": [] })).await
     }
 
-    /// Waits until the text of an element, given by its selector, contains another.
+    /// Waits until the element that matches `selector` contains `text`, and returns the element's whole text.
     pub async fn shows(&self, selector: &str, text: &str) -> anyhow::Result<String> {
         let selected = serde_json::to_string(selector)?;
         let script = format!("return document.querySelector({selected})?.textContent");
@@ -95,17 +95,17 @@ impl Browser {
         .await
     }
 
-    /// Types a text into an element; `\n` is the key that sends a form.
+    /// Types text into an element. `\n` presses Enter, which submits a form.
     pub async fn types(&self, selector: &str, text: &str) -> anyhow::Result<()> {
         let wanted = json!({ "using": "css selector", "value": selector });
         let found = self.order("element", wanted).await?;
         let element = found.as_object().and_then(|it| it.values().next()).and_then(Value::as_str);
-        let element = element.with_context(|| format!("{selector} is no element"))?;
+        let element = element.with_context(|| format!("no element matches {selector}"))?;
         let text = text.replace('\n', "\u{e007}");
         self.order(&format!("element/{element}/value"), json!({ "text": text })).await.map(drop)
     }
 
-    /// Lets pages run scripts, or not. Those of the tests do all the same.
+    /// Enables or disables the page's scripts. Scripts that the test injects always run.
     pub async fn allow_scripts(&self, is_allowed: bool) -> anyhow::Result<()> {
         let order = json!({
             "cmd": "Emulation.setScriptExecutionDisabled",
@@ -114,15 +114,14 @@ impl Browser {
         self.order("goog/cdp/execute", order).await.map(drop)
     }
 
-    /// What the browser had to complain of since it was last asked: broken scripts, what a content policy forbids, and
-    /// requests that failed.
+    /// Returns the browser's log messages since the last call: script errors, content policy violations and failed requests.
     pub async fn complaints(&self) -> anyhow::Result<Vec<String>> {
         let log = self.order("se/log", json!({ "type": "browser" })).await?;
         let lines = log.as_array().context("the browser has no log")?.iter();
         Ok(lines.filter_map(|line| Some(line["message"].as_str()?.to_owned())).collect())
     }
 
-    /// Ends the browser, so that it leaves nothing behind.
+    /// Closes the browser cleanly, so that it leaves no files behind.
     pub async fn close(self) -> anyhow::Result<()> {
         self.http.delete(&self.session).send().await?.error_for_status()?;
         Ok(())
@@ -143,7 +142,7 @@ impl Drop for Browser {
     fn drop(&mut self) {
         let group = i32::try_from(self.driver.id()).ok().and_then(Pid::from_raw);
         if let Some(group) = group {
-            // It fails only for a group that is gone.
+            // Fails only if the process group has already exited.
             let _ = kill_process_group(group, Signal::KILL);
         }
         let _ = self.driver.wait();

@@ -1,4 +1,4 @@
-//! A client that asks the node it is told to, once, and reports exactly what it learnt.
+//! An HTTP client that sends each call once, to a given node, and reports its exact outcome.
 
 use std::time::Duration;
 
@@ -14,22 +14,20 @@ pub struct Caller {
     wires: Vec<Wire>,
 }
 
-/// An outcome with what was said beside it.
+/// The outcome of a call, with the reason for a failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Told {
-    /// The outcome.
     pub outcome: Outcome,
-    /// Why, where the request did not succeed.
+    /// Why the outcome is `NotApplied` or `Unknown`. Empty otherwise.
     pub reason: String,
 }
 
 impl Caller {
-    /// A client of the nodes at these addresses.
     pub fn new(addresses: &[String]) -> Self {
         Self { wires: addresses.iter().map(Wire::new).collect() }
     }
 
-    /// Opens the connection to a node, so that the next request finds it.
+    /// Opens the connection to a node ahead of the next request.
     pub async fn connect(&mut self, node: usize, timeout: Duration) -> anyhow::Result<()> {
         self.wires[node].connect(timeout).await
     }
@@ -37,7 +35,7 @@ impl Caller {
     /// Sends a call to a node.
     ///
     /// # Errors
-    /// For an answer outside the contract: that is a defect, not an outcome.
+    /// Fails if the response violates the API contract. That is a bug, not an outcome.
     pub async fn call(
         &mut self,
         node: usize,
@@ -49,7 +47,7 @@ impl Caller {
         match self.wires[node].exchange(&request, timeout).await {
             Exchange::Answered(reply) => {
                 let outcome = outcome_of(call, &reply).with_context(|| {
-                    format!("{} {} was answered with {reply}", request.method, request.path)
+                    format!("{} {} returned {reply}", request.method, request.path)
                 })?;
                 let is_refusal = matches!(outcome, Outcome::NotApplied | Outcome::Unknown);
                 let reason = if is_refusal { reply.to_string() } else { String::new() };
@@ -60,7 +58,7 @@ impl Caller {
         }
     }
 
-    /// Writes a value until it is acknowledged, asking the nodes in turn; for preparing a story.
+    /// Retries a write on each node in turn until it is acknowledged, and returns its version. Meant for test setup.
     pub async fn put_surely(&mut self, key: &[u8], value: u64) -> anyhow::Result<u64> {
         let mut last = String::new();
         for attempt in 0..60 {
@@ -71,11 +69,11 @@ impl Caller {
                 _ => last = told.reason,
             }
         }
-        bail!("a write is not acknowledged by any node; the last said: {last}")
+        bail!("no node acknowledged the write; last error: {last}")
     }
 }
 
-/// The request that makes a call.
+/// Builds the HTTP request for a call.
 pub fn request_of(key: &[u8], call: Call) -> Request {
     let path = kv_path(key);
     match call {
@@ -96,7 +94,7 @@ pub fn request_of(key: &[u8], call: Call) -> Request {
     }
 }
 
-/// What an answer says about a call, or why it says nothing that the contract allows.
+/// Maps a response to the call's outcome. Fails if the response violates the API contract.
 pub fn outcome_of(call: Call, reply: &Reply) -> anyhow::Result<Outcome> {
     let is_read = !call.is_write();
     Ok(match reply.status {
@@ -112,15 +110,19 @@ pub fn outcome_of(call: Call, reply: &Reply) -> anyhow::Result<Outcome> {
         412 if matches!(call, Call::Create(_) | Call::Swap { .. } | Call::DeleteIf(_)) => {
             Outcome::Refused(reply.version())
         }
-        429 | 503 | 507 => match reply.problem().context("an error that is no problem")?.outcome {
-            kvapi::Outcome::NotApplied => Outcome::NotApplied,
-            kvapi::Outcome::Applied | kvapi::Outcome::Unknown => bail!("the wrong outcome"),
-        },
-        504 => match reply.problem().context("an error that is no problem")?.outcome {
-            kvapi::Outcome::Unknown => Outcome::Unknown,
-            kvapi::Outcome::NotApplied if is_read => Outcome::Unknown,
-            kvapi::Outcome::Applied | kvapi::Outcome::NotApplied => bail!("the wrong outcome"),
-        },
-        other => bail!("status {other} is not for this call"),
+        429 | 503 | 507 => {
+            match reply.problem().context("an error response without a problem document")?.outcome {
+                kvapi::Outcome::NotApplied => Outcome::NotApplied,
+                kvapi::Outcome::Applied | kvapi::Outcome::Unknown => bail!("the wrong outcome"),
+            }
+        }
+        504 => {
+            match reply.problem().context("an error response without a problem document")?.outcome {
+                kvapi::Outcome::Unknown => Outcome::Unknown,
+                kvapi::Outcome::NotApplied if is_read => Outcome::Unknown,
+                kvapi::Outcome::Applied | kvapi::Outcome::NotApplied => bail!("the wrong outcome"),
+            }
+        }
+        other => bail!("status {other} is invalid for this call"),
     })
 }

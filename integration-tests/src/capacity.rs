@@ -53,13 +53,13 @@ const TMPFS: u32 = 0x0102_1994;
 const STAGE_TIMEOUT: Duration = Duration::from_secs(1200);
 /// Timeout of one call of the Rust client, with its retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Clients under the linearizability checker, and the time between their bursts.
+/// The number of clients under the linearizability checker, and the interval between their bursts.
 const CHECKED_CLIENTS: u32 = 4;
 const CHECKED_PACE: Duration = Duration::from_millis(100);
 
 /// Runs three nodes with more data than memory through a join, a crash and an outage.
 ///
-/// The data goes to TMPDIR. The variables KVNODE and KVCTL name other binaries than those beside this one.
+/// Data is stored in TMPDIR. Set KVNODE and KVCTL to use other binaries than those in this binary's directory.
 #[derive(Clone, Debug, clap::Parser)]
 pub struct Options {
     /// Run only this case.
@@ -77,7 +77,7 @@ pub struct Options {
     /// For join: keys with values of 32 to 512 bytes. The rest of the data is in values of 4 to 256 KiB.
     #[arg(long, default_value_t = 1_000_000)]
     pub small_keys: u64,
-    /// For join: length in seconds of each phase that has no end of its own.
+    /// For join: length in seconds of each timed phase.
     #[arg(long, default_value_t = 30)]
     pub seconds: u64,
     /// For join: operations per second in the paced phases.
@@ -91,12 +91,12 @@ pub struct Options {
     pub writers: u16,
 }
 
-/// What happens to the cluster.
+/// The scenario to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Case {
     /// A fourth node joins, a node is killed and restarted, and every key is read back.
     Join,
-    /// On disks of the recommended size, a node is away while all data is overwritten. Later its disk is replaced.
+    /// On disks of the recommended size, a node is down while all data is overwritten. Later its disk is replaced.
     Outage,
 }
 
@@ -161,7 +161,7 @@ fn check_disk(needed: f64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the history of the checked clients.
+/// Runs the phases of the join case, and returns the history of the checked clients.
 async fn phases(
     cluster: &Cluster,
     clients: &Arc<Clients>,
@@ -192,7 +192,7 @@ async fn phases(
     meter.phase("mix, paced", clients.mix_during(paced, timed())).await?;
     meter.phase("n4 joins", clients.mix_during(paced, join(cluster, options))).await?;
     let kill = async {
-        // So that the node has a WAL to replay and requests in flight.
+        // Wait first, so that the node has a WAL to replay and requests in flight.
         hold(length / 10).await;
         cluster.node(KILLED).kill()?;
         timed().await
@@ -225,7 +225,7 @@ async fn join(cluster: &Cluster, options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts the killed node, and waits until it has applied all that was committed at its start.
+/// Starts the killed node, and waits until it has applied every entry that was committed before its start.
 async fn restart(cluster: &Cluster) -> anyhow::Result<()> {
     let commits = Commits::read(cluster).await?;
     let started = Instant::now();

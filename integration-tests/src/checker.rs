@@ -1,12 +1,8 @@
-//! Whether what clients saw of a key could have come from one copy of it.
+//! Checks that a history is linearizable, key by key.
 //!
-//! The model of a key: absent, or a value with a version; versions never repeat and never go back, not
-//! even over deletions. Three cheap checks with plain words come first, then a search for an order of
-//! all operations of each key (Wing and Gong's, by `porcupine_rs`).
+//! In the model, a key is absent or has a value and a version. Versions never repeat or decrease, even across deletions. Cheap checks with readable error messages run first. Then `porcupine_rs` searches for a linearization of each key's operations (the Wing and Gong algorithm).
 //!
-//! A write of unknown outcome may take effect at any moment after its call, also after the end, or
-//! never, which is the same as after the end. If somebody saw its value, then it did take effect, and
-//! with that version.
+//! A write with an unknown outcome may take effect at any time after its call. Never taking effect is equivalent to taking effect after the end of the history. If a client observed the write's value, the write took effect, with the observed version.
 
 pub mod journal;
 mod model;
@@ -22,43 +18,41 @@ use porcupine_rs::{CheckResult, check_operations_info_timeout, check_operations_
 use crate::history::{Call, Operation, Outcome};
 use model::KeyModel;
 
-/// Most operations on one key: the search is fast up to here.
+/// Maximum number of operations per key. The search is fast up to this size.
 pub const OPERATIONS_PER_KEY_MAX: usize = 300;
-/// Time to search one key. Running out of it is a failure, not a pass.
+/// Timeout of the search for one key. A timeout fails the check.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Unseen writes of unknown outcome that are tried together at first, and the time for each such try.
+/// How many unobserved writes with an unknown outcome each preliminary search includes, and the timeout of each such search.
 const UNSEEN_AT_ONCE: usize = 6;
 const TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What was checked.
+/// Statistics of a history that passed the check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// All operations.
     pub operations: usize,
-    /// Reads that were answered.
+    /// Reads that returned a result.
     pub reads: usize,
-    /// Writes that were acknowledged.
+    /// Acknowledged writes.
     pub writes: usize,
-    /// Conditions that were found false.
+    /// Conditional writes whose condition failed.
     pub refused: usize,
-    /// Writes that were surely not applied.
+    /// Writes that were definitely not applied.
     pub not_applied: usize,
-    /// Writes whose outcome is unknown.
+    /// Writes with an unknown outcome.
     pub unknown: usize,
-    /// Among these, writes whose value somebody saw.
+    /// Writes with an unknown outcome whose value a client observed.
     pub unknown_seen: usize,
-    /// Reads without an answer.
+    /// Reads that failed or got no response.
     pub reads_lost: usize,
-    /// Keys.
     pub keys: usize,
     /// Operations on the busiest key.
     pub operations_per_key_max: usize,
 }
 
-/// Checks a whole history. On a violation the operations of that key are written to `directory`.
+/// Checks a whole history. On a violation, writes the operations of the affected key to `directory`.
 ///
 /// # Errors
-/// If no order explains what was seen, or none was found in time.
+/// Fails if the history is not linearizable, or if the search times out.
 pub fn check(history: &[Operation], directory: &Path) -> anyhow::Result<Verdict> {
     let mut keys: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
     for operation in history {
@@ -96,7 +90,7 @@ fn check_key(operations: &[&Operation], verdict: &mut Verdict) -> anyhow::Result
         return Ok(());
     }
     let steps = model::operations(operations, &seen);
-    // Fewer reads may only make an order harder to find, so what is found for them holds for all.
+    // Merging reads only adds constraints, so a linearization of the merged history is valid for the original.
     let merged = model::merge_reads(&steps);
     if check_operations_timeout(&merged, SEARCH_TIMEOUT) == CheckResult::Ok {
         return Ok(());
@@ -108,8 +102,7 @@ fn check_key(operations: &[&Operation], verdict: &mut Verdict) -> anyhow::Result
     }
 }
 
-/// Each write of unknown outcome whose value nobody saw doubles the search. Any of them may never have taken effect, so an
-/// order with just a few holds for all.
+/// Searches for a linearization that includes only a few of the unobserved writes with an unknown outcome. Each such write doubles the search space. Any of them may never have taken effect, so a linearization that omits some is valid for the whole history.
 fn few_unseen_writes_explain(operations: &[&Operation], seen: &Seen) -> bool {
     let (mut unseen, others): (Vec<&Operation>, Vec<&Operation>) =
         operations.iter().partition(|it| {
@@ -139,17 +132,16 @@ fn count(operations: &[&Operation], verdict: &mut Verdict) {
     }
 }
 
-/// What was seen of the values of one key.
+/// The values of one key that clients observed.
 struct Seen {
     /// Every value that was read or acknowledged.
     values: HashSet<u64>,
-    /// The versions of those that were told with one.
+    /// The version of each value that a response reported with a version.
     version_of: HashMap<u64, u64>,
 }
 
 impl Seen {
-    /// Collects it, and refuses what cannot be whatever the order: a value that nobody wrote or that
-    /// was said not to be written, one value with two versions, two values with one version.
+    /// Collects the observed values. Fails on anomalies that no order can explain: a value that was never written or whose write was rejected, a value with two versions, or a version with two values.
     fn of(operations: &[&Operation]) -> anyhow::Result<Self> {
         let mut writers: HashMap<u64, &Operation> = HashMap::new();
         for operation in operations {
@@ -189,8 +181,7 @@ impl Seen {
     }
 }
 
-/// A version that was seen before an operation was called is not followed by an older one in its
-/// answer. The search finds that as well; this says it in words.
+/// Checks that no operation returns a version older than one that was observed before its call. The search detects this too, but this check gives a readable error.
 fn check_order_of_versions(operations: &[&Operation]) -> anyhow::Result<()> {
     let version = |operation: &Operation| match operation.outcome {
         Outcome::Found { value: _, version } | Outcome::Written(version) => Some(version),
@@ -218,7 +209,7 @@ fn check_order_of_versions(operations: &[&Operation]) -> anyhow::Result<()> {
         if let Some((newest, witness)) = newest {
             ensure!(
                 version >= newest,
-                "version {version} was answered after version {newest} was known:\n  {witness:?}\n  \
+                "version {version} was returned after version {newest} was known:\n  {witness:?}\n  \
                  {operation:?}"
             );
         }
@@ -226,12 +217,12 @@ fn check_order_of_versions(operations: &[&Operation]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Draws the longest order that was found, for people.
+/// Writes an HTML visualization of the longest partial linearization.
 fn explain(operations: &[&Operation], path: &Path) -> anyhow::Result<()> {
     let Ok(seen) = Seen::of(operations) else { return Ok(()) };
     let operations = model::operations(operations, &seen);
     let (_, info) = check_operations_info_timeout::<KeyModel>(&operations, SEARCH_TIMEOUT);
-    porcupine_rs::visualize_path::<KeyModel>(&info, path).context("cannot draw the history")
+    porcupine_rs::visualize_path::<KeyModel>(&info, path).context("cannot visualize the history")
 }
 
 #[cfg(test)]

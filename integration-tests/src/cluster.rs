@@ -1,10 +1,9 @@
-//! A cluster of real processes, in a directory of its own: on loopback, on hosts of a [network](crate::network), or in
-//! containers.
+//! A cluster of real processes with its own directory. Nodes run on loopback, on hosts of a [network](crate::network), or in containers.
 //!
 //! Invariants:
-//! - ports are reserved for as long as the cluster is there, also while a node is down;
-//! - no process outlives its cluster;
-//! - a cluster that was not [finished](Cluster::finish) leaves its logs behind and says where.
+//! - Ports stay reserved for the cluster's lifetime, even while a node is down.
+//! - No process outlives its cluster.
+//! - A cluster that is dropped without [`finish`](Cluster::finish) keeps its logs and prints their location.
 
 mod compose;
 pub mod credentials;
@@ -27,31 +26,29 @@ use crate::network::Host;
 use crate::wait::wait_for;
 use crate::wire::{Exchange, Request, Wire};
 
-/// Time for started nodes to answer, and for a founded cluster to serve.
+/// Timeout for started nodes to respond, and for a bootstrapped cluster to become ready.
 pub const READY_DEADLINE: Duration = Duration::from_secs(30);
-/// Time for one small question to a node.
+/// Timeout of one small query to a node.
 const QUESTION: Duration = Duration::from_secs(2);
-/// A node is given so many seeds at most.
+/// Maximum number of seeds per node.
 const SEEDS_MAX: usize = 16;
 /// Lines of each log that are shown when a test fails.
 const TAIL_LINES: usize = 12;
 
-/// What a cluster is made of.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// Number of nodes.
     pub nodes: usize,
-    /// Number of zones, which the nodes are put in by turns.
+    /// Number of zones. Nodes are assigned to them round-robin.
     pub zones: usize,
-    /// Number of partitions. Few keep the tests light.
+    /// Number of partitions. A small number keeps tests cheap.
     pub partitions: u32,
-    /// The program; `kvnode` beside the test if not given.
+    /// The node binary. Defaults to `kvnode`, as located by `find_binary`.
     pub program: Option<PathBuf>,
-    /// Further arguments of every node.
+    /// Extra arguments for every node.
     pub arguments: Vec<String>,
-    /// A library to load into every node, and the name of the variable with its control file.
+    /// The disk shim to preload into every node.
     pub preload: Option<crate::shim::Shim>,
-    /// Whether nodes and clients have credentials. `RINGKV_SECURE=1` has it so for all stories that do not say.
+    /// Whether nodes and clients use credentials. `RINGKV_SECURE=1` makes this the default for all tests.
     pub is_secure: bool,
 }
 
@@ -79,14 +76,14 @@ pub struct Cluster {
     arguments: Vec<String>,
     preload: Option<crate::shim::Shim>,
     credentials: Option<Credentials>,
-    /// None once it was removed or is to be kept.
+    /// `None` after the directory has been removed or persisted.
     directory: Option<TempDir>,
-    /// Where the nodes are containers.
+    /// The Compose project, if the nodes are containers.
     _project: Option<compose::Project>,
 }
 
 impl Cluster {
-    /// Starts a cluster, founds it and waits until every node serves.
+    /// Starts and bootstraps a cluster, and waits until every node is ready.
     pub async fn start(options: ClusterOptions) -> anyhow::Result<Self> {
         let cluster = Self::start_unfounded(options).await?;
         cluster.found().await?;
@@ -94,7 +91,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts the nodes and waits until each answers.
+    /// Starts the nodes and waits until each is live.
     pub async fn start_unfounded(options: ClusterOptions) -> anyhow::Result<Self> {
         let program = match &options.program {
             Some(program) => program.clone(),
@@ -153,20 +150,20 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Founds the cluster out of all its nodes.
+    /// Bootstraps the cluster with all its nodes.
     pub async fn found(&self) -> anyhow::Result<()> {
         let mut request = InitRequest::new(self.nodes.iter().map(Node::peer_address).collect());
         request.partitions = self.partitions;
-        self.client.init(&request).await.context("cannot found the cluster")?;
+        self.client.init(&request).await.context("cannot bootstrap the cluster")?;
         Ok(())
     }
 
-    /// Starts one more node, which registers as a spare; returns its position.
+    /// Starts another node, waits until it has registered as a spare, and returns its index.
     pub async fn add_spare(&mut self, zone: &str) -> anyhow::Result<usize> {
         self.add_spare_with(zone, &[]).await
     }
 
-    /// As [`Cluster::add_spare`], with arguments that no other node has.
+    /// Like [`Cluster::add_spare`], with extra arguments for the new node only.
     pub async fn add_spare_with(&mut self, zone: &str, own: &[&str]) -> anyhow::Result<usize> {
         let root = self.directory().to_owned();
         let index = self.nodes.len();
@@ -188,7 +185,7 @@ impl Cluster {
         Ok(index)
     }
 
-    /// Adds a machine with a snapshot of a node's disk, its zone and its seeds. It is not started. Returns its position.
+    /// Adds a node with a clone of the data directory of node `of`, in the same zone and with all nodes as seeds. Returns its index without starting it.
     pub fn add_clone(&mut self, of: usize, name: &str) -> anyhow::Result<usize> {
         let (index, original) = (self.nodes.len(), self.node(of));
         let root = self.directory().join(format!("machine{index}"));
@@ -202,22 +199,22 @@ impl Cluster {
         Ok(index)
     }
 
-    /// Gives a node other arguments of its own, from its next start on.
+    /// Replaces a node's own arguments. Takes effect at its next start.
     pub fn set_own_arguments(&mut self, index: usize, own: &[&str]) {
         self.nodes[index].set_own_arguments(own);
     }
 
-    /// Replaces the extra environment variables of a node, from its next start on.
+    /// Replaces a node's extra environment variables. Takes effect at its next start.
     pub fn set_environment(&mut self, index: usize, environment: Vec<(String, String)>) {
         self.nodes[index].set_environment(environment);
     }
 
-    /// Puts a node in another zone, from its next start on.
+    /// Changes a node's zone. Takes effect at its next start.
     pub fn set_zone(&mut self, index: usize, zone: &str) {
         zone.clone_into(&mut self.nodes[index].zone);
     }
 
-    /// Gives a node other seeds, from its next start on.
+    /// Replaces a node's seeds. Takes effect at its next start.
     pub fn set_seeds(&mut self, index: usize, seeds: &[String]) {
         let arguments = self.arguments_with(seeds);
         self.nodes[index].set_arguments(arguments);
@@ -227,12 +224,12 @@ impl Cluster {
         [&["--seeds".to_owned(), seeds.join(",")], &self.arguments[..]].concat()
     }
 
-    /// Has other nodes reach a node at another port, from its next start on. Returns the one that it had.
+    /// Assigns a node a new peer port, which takes effect at its next start. Returns the old reservation.
     pub fn change_peer_port(&mut self, index: usize) -> anyhow::Result<ports::Reservation> {
         Ok(std::mem::replace(&mut self.nodes[index].peer, ports::reserve()?))
     }
 
-    /// Waits until a node is in the directory.
+    /// Waits until a node has registered with the cluster.
     pub async fn wait_registered(&self, index: usize) -> anyhow::Result<()> {
         let what = format!("{} to be registered", self.node(index).name);
         wait_for(&what, READY_DEADLINE, async || {
@@ -247,43 +244,41 @@ impl Cluster {
         .await
     }
 
-    /// The binary that the cluster was started with.
+    /// Returns the binary that the cluster was started with.
     pub fn initial_program(&self) -> &Path {
         &self.program
     }
 
-    /// The nodes.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// The positions of the nodes that are started.
+    /// Returns the indexes of the started nodes.
     pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|index| self.nodes[*index].is_started()).collect()
     }
 
-    /// The hosts of those among them that are wanted.
+    /// Returns the hosts of the started nodes that match `is_wanted`.
     pub fn hosts(&self, is_wanted: impl Fn(&Node) -> bool) -> anyhow::Result<Vec<Host>> {
         self.nodes.iter().filter(|it| it.is_started() && is_wanted(it)).map(Node::host).collect()
     }
 
-    /// A node by its position, from 0.
     pub fn node(&self, index: usize) -> &Node {
         &self.nodes[index]
     }
 
-    /// The position of a node by its name.
+    /// Returns the index of the node with this name.
     pub fn index_of(&self, name: &str) -> anyhow::Result<usize> {
         let index = self.nodes.iter().position(|node| node.name == name);
         index.with_context(|| format!("no node is called {name}"))
     }
 
-    /// The library below the nodes' stores, if there is one.
+    /// Returns the disk shim that the nodes have preloaded, if any.
     pub fn disks(&self) -> Option<&crate::shim::Shim> {
         self.preload.as_ref()
     }
 
-    /// Puts a line into every node's log, for whoever looks into a failure.
+    /// Appends a marker line to every node's log, to help with debugging.
     pub fn note(&self, what: &str) -> anyhow::Result<()> {
         for node in &self.nodes {
             let mut log = File::options().append(true).open(&node.log_path)?;
@@ -292,34 +287,33 @@ impl Cluster {
         Ok(())
     }
 
-    /// Number of partitions.
     pub fn partitions(&self) -> u32 {
         self.partitions
     }
 
-    /// The cluster's credentials, if it is secure.
+    /// Returns the cluster's credentials, if it is secure.
     pub fn credentials(&self) -> Option<&Credentials> {
         self.credentials.as_ref()
     }
 
-    /// A client for questions about the cluster. It does not route by the ring.
+    /// Returns a client for admin requests. It does not route by the ring.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// A client that routes by the ring.
+    /// Connects a client that routes by the ring.
     pub async fn routing_client(&self, deadline: Duration) -> anyhow::Result<Client> {
         let security = self.credentials.as_ref().map(|it| it.security.clone());
         let options = ClientOptions { deadline, security, ..Default::default() };
         Ok(Client::connect(self.client.endpoints(), options).await?)
     }
 
-    /// The HTTP addresses of all nodes.
+    /// Returns the HTTP addresses of all nodes.
     pub fn addresses(&self) -> Vec<String> {
         self.nodes.iter().map(Node::client_address).collect()
     }
 
-    /// Waits until every started node serves.
+    /// Waits until every started node is ready.
     pub async fn wait_ready(&self) -> anyhow::Result<()> {
         for (index, node) in self.nodes.iter().enumerate() {
             if node.is_started() {
@@ -329,31 +323,30 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until one node serves.
     pub async fn wait_node_ready(&self, index: usize) -> anyhow::Result<()> {
         self.wait_status(index, "/readyz", 200).await
     }
 
-    /// Starts a node that is down and waits until it serves.
+    /// Starts a node that is down and waits until it is ready.
     pub async fn restart(&self, index: usize) -> anyhow::Result<()> {
         self.node(index).start()?;
         self.wait_node_ready(index).await
     }
 
-    /// What a node says about itself and its replicas.
+    /// Queries a node for its state and its replicas.
     pub async fn info(&self, index: usize) -> anyhow::Result<NodeInfo> {
         let path = format!("{}?replicas=true", kvapi::admin::NODE_PATH);
         let reply = self.ask(index, &path).await?;
-        serde_json::from_slice(&reply).context("the answer about the node is not understood")
+        serde_json::from_slice(&reply).context("cannot parse the node info")
     }
 
-    /// Where a node says that a key lives.
+    /// Queries a node for the location of a key.
     pub async fn locate(&self, index: usize, key: &[u8]) -> anyhow::Result<LocateAnswer> {
         let reply = self.ask(index, &kvapi::paths::locate_path(key)).await?;
-        serde_json::from_slice(&reply).context("the answer about the key is not understood")
+        serde_json::from_slice(&reply).context("cannot parse the locate response")
     }
 
-    /// The node that leads a key's partition, by what `index` says; waits until it knows one.
+    /// Returns the leader of a key's partition according to node `index`. Waits until that node knows a leader.
     pub async fn leader_of(&self, index: usize, key: &[u8]) -> anyhow::Result<usize> {
         let what = format!("a leader for {:?}", String::from_utf8_lossy(key));
         let name = wait_for(&what, READY_DEADLINE, async || {
@@ -365,7 +358,7 @@ impl Cluster {
         self.index_of(&name)
     }
 
-    /// The node that leads group 0, by what `index` says.
+    /// Returns the leader of group 0 according to node `index`.
     pub async fn cluster_leader(&self, index: usize) -> anyhow::Result<usize> {
         let name = wait_for("a leader of group 0", READY_DEADLINE, async || {
             let status = self.status(index).await.map_err(|error| format!("{error:#}"))?;
@@ -375,12 +368,12 @@ impl Cluster {
         self.index_of(&name)
     }
 
-    /// The cluster as a node describes it.
+    /// Queries a node for the cluster status.
     pub async fn status(&self, index: usize) -> anyhow::Result<kvapi::ClusterStatus> {
         Ok(serde_json::from_slice(&self.ask(index, kvapi::admin::STATUS_PATH).await?)?)
     }
 
-    /// Asks a node a question whose answer is 200.
+    /// Sends a `GET` to a node and returns the body. Fails unless the status is 200.
     pub async fn ask(&self, index: usize, path: &str) -> anyhow::Result<Vec<u8>> {
         let node = self.node(index);
         let mut wire = Wire::new(node.client_address());
@@ -391,7 +384,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until a path of a node answers with a status.
+    /// Waits until a `GET` of `path` on a node returns `status`.
     pub async fn wait_status(&self, index: usize, path: &str, status: u16) -> anyhow::Result<()> {
         let node = self.node(index);
         let what = format!("{status} from {} of {}", path, node.name);
@@ -407,8 +400,7 @@ impl Cluster {
         .await
     }
 
-    /// Ends a cluster after a story that went well: every node that should run still runs, none
-    /// panicked, and nothing is left behind.
+    /// Shuts down the cluster after a successful test and removes its directory. Fails if a node has exited unexpectedly or panicked.
     pub fn finish(mut self) -> anyhow::Result<()> {
         for node in &self.nodes {
             node.check_running()?;
@@ -425,7 +417,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Where the nodes' directories are.
+    /// Returns the parent of the nodes' directories.
     pub fn directory(&self) -> &Path {
         self.directory.as_ref().map_or(Path::new(""), TempDir::path)
     }
@@ -452,7 +444,7 @@ impl Drop for Cluster {
         let directory = directory.keep();
         if std::env::var_os("RINGKV_KEEP_DATA").is_none() {
             for node in self.nodes.iter().filter(|node| node.data_dir.starts_with(&directory)) {
-                // Logs are what is looked at; data fills the disk.
+                // Keep only the logs, because the data would fill the disk.
                 let _ = std::fs::remove_dir_all(&node.data_dir);
             }
         }
@@ -460,15 +452,15 @@ impl Drop for Cluster {
     }
 }
 
-/// A program of this workspace: named by a variable, or beside the one that runs.
+/// Locates a binary of this workspace: at the path in the environment variable `variable`, or else next to the current executable.
 pub fn find_program(name: &str, variable: &str) -> anyhow::Result<PathBuf> {
     if let Some(path) = std::env::var_os(variable) {
         let path = PathBuf::from(path);
-        ensure!(path.is_file(), "{variable} names {}, which is no file", path.display());
+        ensure!(path.is_file(), "{variable} names {}, which is not a file", path.display());
         return Ok(path);
     }
-    let own = std::env::current_exe().context("the path of this program is not known")?;
-    // The long runs are beside the binaries. scripts/test sets the variable.
+    let own = std::env::current_exe().context("cannot find the path of the current executable")?;
+    // The long runs are in the same directory as the binaries. For tests, `scripts/test` sets the variable.
     let places = own.ancestors().skip(1).take(2).map(|directory| directory.join(name));
     let found = places.into_iter().find(|path| path.is_file());
     found.with_context(|| {
@@ -476,26 +468,26 @@ pub fn find_program(name: &str, variable: &str) -> anyhow::Result<PathBuf> {
     })
 }
 
-/// Why a test is [skipped](crate::skip) when there is no [`previous_program`].
+/// The reason to [skip](crate::skip) a test if there is no [`previous_binary`].
 pub const NO_PREVIOUS_PROGRAM: &str =
     "KVNODE_PREVIOUS is not set: set it to the output of scripts/previous";
 
-/// The node of the previous release, if `make processes` could build it.
+/// Returns the `kvnode` of the previous release, if `make processes` could build it.
 pub fn previous_program() -> Option<PathBuf> {
     program_in("KVNODE_PREVIOUS")
 }
 
-/// The `kvctl` beside the [`previous_program`].
+/// Returns the `kvctl` next to the [`previous_binary`].
 pub fn previous_kvctl() -> Option<PathBuf> {
     let node = previous_program()?;
     Some(node.with_file_name(node.file_name()?.to_str()?.replacen("kvnode", "kvctl", 1)))
 }
 
-/// Why a test is [skipped](crate::skip) when there is no [`b1dad7d_program`].
+/// The reason to [skip](crate::skip) a test if there is no [`b1dad7d_binary`].
 pub const NO_B1DAD7D_PROGRAM: &str =
     "KVNODE_B1DAD7D is not set: set it to the output of `scripts/previous b1dad7d`";
 
-/// The node of release 0.1.0, which has feature level 6.
+/// Returns the `kvnode` of release 0.1.0, which has feature level 6.
 pub fn b1dad7d_program() -> Option<PathBuf> {
     program_in("KVNODE_B1DAD7D")
 }

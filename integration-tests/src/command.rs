@@ -1,10 +1,10 @@
-//! Other people's programs that end soon.
+//! Runs short-lived external commands.
 
 use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-/// Runs a command that must succeed, and returns what it printed.
+/// Runs a command that must succeed, and returns its trimmed standard output.
 pub fn output_of(command: &mut Command) -> anyhow::Result<String> {
     let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
     ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));

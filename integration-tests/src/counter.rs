@@ -1,5 +1,4 @@
-//! A counter that many clients increment while the nodes that hold it are killed or paused. Each client repeats what
-//! it does not know the outcome of; in the end the number is that of the increments, no more and no less.
+//! Many clients increment a counter while its leaders are killed or paused. Clients retry increments with an unknown outcome. The final value must equal the number of increments.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,39 +12,35 @@ use crate::cluster::{Cluster, ClusterOptions};
 use crate::wait::hold;
 
 const KEY: &[u8] = b"counter";
-/// A call may take this long; faults last a fraction of it.
+/// Timeout of one call, with its retries. It is much longer than a fault.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// A node is gone for this long, and all are there for as long again.
+/// How long each fault lasts, and how long all nodes are up between faults.
 const GONE: Duration = Duration::from_millis(1500);
 
-/// What is counted.
 #[derive(Clone, Copy, Debug)]
 pub struct CounterOptions {
-    /// Increments in all.
+    /// Total number of increments.
     pub increments: u64,
-    /// Clients that make them.
+    /// Number of concurrent clients.
     pub clients: u64,
 }
 
-/// What was counted.
+/// The results of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counted {
-    /// The number in the end.
+    /// The counter's final value.
     pub number: u64,
-    /// Increments that had taken effect before their answer arrived.
+    /// Increments whose response came from a retry of an attempt that had already taken effect.
     pub repeated: u64,
-    /// Nodes that were killed.
     pub kills: u32,
-    /// Nodes that were paused.
     pub pauses: u32,
-    /// How long it took.
     pub took: Duration,
 }
 
-/// Counts, and checks the number.
+/// Runs the increments under faults, and checks the final value.
 ///
 /// # Errors
-/// When a client gave up, or the number is another.
+/// Fails if an increment fails despite its retries, or if the final value is wrong.
 pub async fn run(options: CounterOptions) -> anyhow::Result<Counted> {
     let CounterOptions { increments, clients } = options;
     let cluster = Cluster::start(ClusterOptions::default()).await?;
@@ -82,12 +77,12 @@ pub async fn run(options: CounterOptions) -> anyhow::Result<Counted> {
         hold(GONE).await;
     }
     while let Some(ended) = workers.join_next().await {
-        ended?.context("a client gave up")?;
+        ended?.context("an increment failed")?;
     }
     counted.took = started.elapsed();
     counted.repeated = repeated.load(Ordering::Relaxed);
     let value = cluster.client().get(KEY, GetOptions::default()).await?;
-    let value = value.into_value().context("the counter is gone")?;
+    let value = value.into_value().context("the counter is missing")?;
     counted.number = std::str::from_utf8(&value.bytes)?.parse()?;
     ensure!(counted.number == increments, "{increments} increments gave {counted:?}");
     cluster.finish()?;

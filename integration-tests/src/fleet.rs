@@ -1,7 +1,6 @@
-//! A cluster of the largest supported size, as processes on one machine: it grows by a node, loses a zone and gets it
-//! back. The clients of [hot keys](crate::hot_keys) run under the linearizability checker meanwhile.
+//! Runs a cluster of the largest supported size as processes on one machine. A node joins, then a zone is killed and restarted. The clients of [hot keys](crate::hot_keys) run under the linearizability checker meanwhile.
 //!
-//! No time makes the run fail. A lost write, a history that is not linearizable, or a node that exits does.
+//! Durations are only reported. The run fails on a lost write, a history that is not linearizable, or a node that exits.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,7 +25,7 @@ use crate::plans::{wait_check, wait_plan};
 use crate::wait::{hold, wait_for};
 
 const STAGE_TIMEOUT: Duration = Duration::from_secs(900);
-/// Clients under the linearizability checker, and the time between their bursts.
+/// The number of clients under the linearizability checker, and the interval between their bursts.
 const CHECKED_CLIENTS: u32 = 4;
 const CHECKED_PACE: Duration = Duration::from_millis(500);
 /// Requests in flight while every partition is written or read.
@@ -35,9 +34,9 @@ const VALUE_BYTES: usize = 16 << 10;
 const LOST_ZONE: &str = "z3";
 const IDLE: Duration = Duration::from_secs(15);
 
-/// Starts many nodes in three zones, joins one more, kills a zone and starts it again.
+/// Starts many nodes in three zones, joins one more, and then kills and restarts a zone.
 ///
-/// The data goes to TMPDIR. The variables KVNODE and KVCTL name other binaries than those beside this one.
+/// Data is stored in TMPDIR. Set KVNODE and KVCTL to use other binaries than those in this binary's directory.
 #[derive(Clone, Debug, clap::Parser)]
 pub struct Options {
     /// Number of nodes before the join.
@@ -143,7 +142,7 @@ async fn grow(cluster: &mut Cluster, stages: &mut Stages) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// A key of each partition, with a value that follows from it.
+/// Returns one key per partition, with a value derived from the key.
 fn records(partitions: u32, stem: &str) -> impl Iterator<Item = (String, Vec<u8>)> {
     (0..partitions).map(move |number| {
         let key = key_in(PartitionId::new(number), partitions, stem);
@@ -154,7 +153,7 @@ fn records(partitions: u32, stem: &str) -> impl Iterator<Item = (String, Vec<u8>
 
 async fn write_everywhere(client: &Client, partitions: u32, stem: &str) -> anyhow::Result<()> {
     let write = async |(key, value): (String, Vec<u8>)| {
-        // A write with an unknown outcome can be repeated, because each key has only one value.
+        // A write with an unknown outcome is safe to retry, because each key has only one value.
         let put = async || {
             client
                 .put(key.as_bytes(), value.clone().into(), &PutOptions::default())
@@ -175,7 +174,7 @@ async fn read_everywhere(client: &Client, partitions: u32, stem: &str) -> anyhow
     stream::iter(records(partitions, stem)).map(read).buffer_unordered(WORKERS).try_collect().await
 }
 
-/// Prints what each stage has taken.
+/// Prints the duration and resource usage of each stage.
 struct Stages {
     began: Instant,
     /// The CPU time of each node when the stage began.

@@ -1,5 +1,4 @@
-//! Plans that follow one another while clients and faults go on: nodes join, and then they drain, the join is rolled back, or
-//! the cluster gives a node up by itself.
+//! Runs a series of membership changes concurrently with clients and faults. Nodes join; then they are drained, the join is rolled back, or the cluster evicts a node automatically.
 
 use std::time::{Duration, Instant};
 
@@ -12,34 +11,34 @@ use crate::network::Outage;
 use crate::plans::{PLAN_DEADLINE, kvctl, newest_plan, wait_plan};
 use crate::wait::wait_for;
 
-/// The positions of the spares that the plans need, one in each zone.
+/// The indexes of the spares that the plans need, one in each zone.
 const SPARES: std::ops::Range<usize> = 3..6;
-/// Time for kvctl to get an order through: group 0 may just have lost its leader.
+/// Timeout for retrying a `kvctl` command. Group 0 may just have lost its leader.
 const ORDER_DEADLINE: Duration = Duration::from_secs(60);
 
-/// What a plan is about.
+/// The kind of membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
-    /// All nodes join that are no members.
+    /// All nodes that are not members join.
     Join,
-    /// Three drain.
+    /// Three nodes are drained.
     Drain,
-    /// The last join is undone.
+    /// The last join is rolled back.
     Rollback,
-    /// One dies for good, and is given up.
+    /// A node is killed, stays down, and is evicted.
     Loss,
-    /// One is given up although it lives and clients reach it: it is cut off from all other nodes.
+    /// A node is cut off from all other nodes and evicted, while it is running and clients can reach it.
     Isolation,
 }
 
-/// Plans, one at a time.
+/// Runs membership plans, one at a time.
 #[derive(Debug)]
 pub struct Growth {
-    /// What follows a join, by turns.
+    /// The changes that follow a join, in rotation.
     reductions: Vec<Change>,
-    /// Nodes that are no members once the plan under way has ended.
+    /// The nodes that are not members after the current plan.
     outside: Vec<usize>,
-    /// Id of the last plan.
+    /// ID of the last plan.
     last: u64,
     under_way: Option<UnderWay>,
     told: Vec<String>,
@@ -50,24 +49,24 @@ struct UnderWay {
     change: Change,
     nodes: Vec<usize>,
     since: Instant,
-    /// What happened meanwhile.
+    /// The faults that were injected during the plan.
     meanwhile: Vec<String>,
 }
 
 impl Growth {
-    /// Plans for a cluster whose network may be cut, or not.
+    /// `may_cut` enables the change that needs network faults.
     pub fn new(may_cut: bool) -> Self {
         let mut reductions = vec![Change::Drain, Change::Rollback, Change::Loss];
         reductions.extend(may_cut.then_some(Change::Isolation));
         Self { reductions, outside: SPARES.collect(), last: 0, under_way: None, told: Vec::new() }
     }
 
-    /// A line about each plan that came to serve.
+    /// Returns a summary line for each plan whose new replicas began to serve.
     pub fn told(&self) -> &[String] {
         &self.told
     }
 
-    /// Starts the next plan, once the one under way has come to its end or serves and can be rolled back.
+    /// Finishes the current plan and starts the next. Before a rollback, waits only until the current plan serves.
     pub async fn go_on(&mut self, cluster: &Cluster, random: &mut impl Rng) -> anyhow::Result<()> {
         let mut change = Change::Join;
         if self.outside.is_empty() {
@@ -77,10 +76,12 @@ impl Growth {
         let nodes = match change {
             Change::Join => self.outside.clone(),
             Change::Drain => SPARES.collect(),
-            Change::Rollback => self.serve(cluster).await?.context("nobody has joined")?.nodes,
-            // The first node is the one that tests ask.
+            Change::Rollback => {
+                self.serve(cluster).await?.context("there is no join to roll back")?.nodes
+            }
+            // Spare the first node, because tests query it.
             Change::Loss => vec![random.random_range(1..SPARES.end)],
-            // Compose would start one of the others again and again.
+            // Pick a spare, because Compose would keep restarting any other node.
             Change::Isolation => vec![random.random_range(SPARES)],
         };
         self.end(cluster).await?;
@@ -106,7 +107,7 @@ impl Growth {
             Change::Join => begin(cluster, &staged("join"), self.last).await,
             Change::Drain => begin(cluster, &staged("drain"), self.last).await,
             Change::Rollback => {
-                // By its number, since the order may be repeated.
+                // Name the plan by its ID, because the command may be retried.
                 let last = self.last.to_string();
                 begin(cluster, &[vec!["migrate", "rollback", &last, "--yes"]], self.last).await
             }
@@ -129,13 +130,13 @@ impl Growth {
                 .await?;
                 outage.heal()?;
                 let status = lost.ended(READY_DEADLINE).await?;
-                ensure!(status.success(), "{} came too late, and ended with {status}", lost.name);
+                ensure!(status.success(), "the evicted node {} exited with {status}", lost.name);
                 Ok(plan)
             }
         }
     }
 
-    /// Makes the cluster impatient until it has begun a repair. Other faults would set off further ones.
+    /// Shortens `repair-after` until a repair has started. Then raises it again, so that other faults do not trigger more repairs.
     async fn let_repair(&self, cluster: &Cluster) -> anyhow::Result<PlanRecord> {
         order(cluster, &["settings", "--repair-after", "3s"]).await?;
         let plan = wait_plan(cluster, "a repair", self.last, PLAN_DEADLINE, |_| true).await?;
@@ -143,18 +144,17 @@ impl Growth {
         Ok(plan)
     }
 
-    /// Notes what is about to happen to the cluster, with the stages in which it finds the moves. Returns whether some do
-    /// not serve yet.
+    /// Records a fault that is about to be injected, with the current stages of the moves. Returns whether any move is not serving yet.
     pub async fn note(&mut self, cluster: &Cluster, what: &str) -> bool {
         let Some(under_way) = &mut self.under_way else { return false };
-        // Nobody may be there to ask.
+        // The query fails if no node responds.
         let plan = newest_plan(cluster).await.ok();
         let stages = plan.as_ref().map_or("unknown".to_owned(), PlanRecord::stages);
         under_way.meanwhile.push(format!("{what} ({stages})"));
         plan.is_some_and(|plan| !has_moved(&plan))
     }
 
-    /// Brings the plan under way to its end. Who has left comes back as a spare, with an empty disk if it was given up.
+    /// Finishes the current plan. Nodes that left restart as spares; an evicted node is wiped first.
     pub async fn end(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
         let Some(UnderWay { change, nodes, .. }) = self.serve(cluster).await? else {
             return Ok(());
@@ -169,7 +169,11 @@ impl Growth {
                 Change::Join | Change::Rollback => continue,
                 Change::Drain => {
                     let status = node.ended(READY_DEADLINE).await?;
-                    ensure!(status.success(), "{} left with {status}", node.name);
+                    ensure!(
+                        status.success(),
+                        "the drained node {} exited with {status}",
+                        node.name
+                    );
                 }
                 Change::Loss | Change::Isolation => node.wipe()?,
             }
@@ -179,7 +183,7 @@ impl Growth {
         Ok(())
     }
 
-    /// Waits until the plan under way serves, and tells of it.
+    /// Waits until the current plan serves, and records its summary.
     async fn serve(&mut self, cluster: &Cluster) -> anyhow::Result<Option<UnderWay>> {
         let Some(under_way) = self.under_way.take() else { return Ok(None) };
         let what =
@@ -196,7 +200,7 @@ impl Growth {
     }
 }
 
-/// Time for the moves of a plan, of which there are more with more partitions.
+/// Returns the timeout for a plan's moves, which grows with the number of partitions.
 fn deadline(cluster: &Cluster) -> Duration {
     PLAN_DEADLINE * cluster.partitions().div_ceil(64)
 }
@@ -213,14 +217,13 @@ fn has_moved(plan: &PlanRecord) -> bool {
     plan.is_serving() || is_finished(plan)
 }
 
-/// Gives the orders that start a plan. They may be lost with the leader that took them; the records say whether
-/// they were.
+/// Runs the commands that start a plan, and retries until a plan newer than `after` exists. A command can be lost with the leader that accepted it.
 pub(crate) async fn begin(
     cluster: &Cluster,
     orders: &[Vec<&str>],
     after: u64,
 ) -> anyhow::Result<PlanRecord> {
-    wait_for(&format!("{orders:?} to be under way"), ORDER_DEADLINE, async || {
+    wait_for(&format!("{orders:?} to start a plan"), ORDER_DEADLINE, async || {
         match newest_plan(cluster).await {
             Ok(plan) if plan.id > after => return Ok(()),
             Ok(_) | Err(_) => {}
@@ -231,12 +234,12 @@ pub(crate) async fn begin(
         Ok(())
     })
     .await?;
-    wait_plan(cluster, "the plan on record", after, PLAN_DEADLINE, |_| true).await
+    wait_plan(cluster, "the plan's record", after, PLAN_DEADLINE, |_| true).await
 }
 
-/// Gives an order until it is taken.
+/// Retries a `kvctl` command until it succeeds.
 pub(crate) async fn order(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<()> {
-    wait_for(&format!("{arguments:?} to be taken"), ORDER_DEADLINE, async || {
+    wait_for(&format!("{arguments:?} to succeed"), ORDER_DEADLINE, async || {
         run(cluster, arguments).await.map_err(|error| format!("{error:#}"))
     })
     .await

@@ -1,34 +1,24 @@
-//! What clients did to keys and what they were told, with the times of call and return.
+//! The history of client operations: calls and their outcomes, with call and return times.
 //!
-//! Values are unique numbers, so that an observed value names the write it came from.
+//! Values are unique numbers, so an observed value identifies its write.
 
 use std::time::Instant;
 
 use serde::Serialize;
 
-/// What a client asked for.
+/// A client's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub enum Call {
     /// Read the key.
     Get,
     /// Write this value.
     Put(u64),
-    /// Write this value for a time.
-    PutFor {
-        /// The value.
-        value: u64,
-        /// After how many milliseconds it expires.
-        ttl_ms: u32,
-    },
+    /// Write this value with a TTL.
+    PutFor { value: u64, ttl_ms: u32 },
     /// Write this value if the key is absent.
     Create(u64),
     /// Write this value if the key has this version.
-    Swap {
-        /// The version that it must have.
-        version: u64,
-        /// The value.
-        value: u64,
-    },
+    Swap { version: u64, value: u64 },
     /// Delete the key.
     Delete,
     /// Delete the key if it has this version.
@@ -36,7 +26,7 @@ pub enum Call {
 }
 
 impl Call {
-    /// The value that it would write.
+    /// Returns the value that the call writes, if any.
     pub fn value(self) -> Option<u64> {
         match self {
             Self::Put(value)
@@ -47,74 +37,63 @@ impl Call {
         }
     }
 
-    /// Whether it can change anything.
     pub fn is_write(self) -> bool {
         self != Self::Get
     }
 }
 
-/// What a client was told.
+/// The result of a call, as the client observed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
 pub enum Outcome {
     /// The key has this value and version.
-    Found {
-        /// The value.
-        value: u64,
-        /// Its version.
-        version: u64,
-    },
-    /// The key has this value; the version was not told.
+    Found { value: u64, version: u64 },
+    /// The key has this value. The response has no version.
     Holds(u64),
     /// The key is absent.
     Absent,
     /// The value was written and has this version.
     Written(u64),
-    /// The value was written; the version was not told.
+    /// The value was written. The response has no version.
     Stored,
     /// The key was deleted.
     Deleted,
-    /// The condition is false; the key has this version, or is absent.
+    /// The condition failed. The key has this version, or is absent if `None`.
     Refused(Option<u64>),
-    /// Nothing was written, as the key exists.
+    /// Nothing was written, because the key exists.
     Exists,
-    /// Nothing was done and nothing will be.
+    /// The call did not take effect, and never will.
     NotApplied,
-    /// It may have been done, or may still be. A read without an answer is this, too.
+    /// The call may have taken effect, or may still do so. Also used for a read without a response.
     Unknown,
 }
 
 /// One call with its outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Operation {
-    /// The client.
     pub client: u32,
-    /// The node that it asked.
+    /// The index of the node that received the call.
     pub node: usize,
-    /// The key.
     pub key: String,
-    /// What it asked for.
     pub call: Call,
-    /// What it was told.
     pub outcome: Outcome,
-    /// When it called, in nanoseconds since the run began.
+    /// Call time, in nanoseconds since the start of the run.
     pub called: i64,
-    /// When it was told, likewise.
+    /// Return time, on the same clock.
     pub returned: i64,
 }
 
-/// The clock of one run.
+/// The monotonic clock of one run.
 #[derive(Clone, Copy, Debug)]
 pub struct RunClock {
     started: Instant,
 }
 
 impl RunClock {
-    /// A clock that starts now.
     pub fn start() -> Self {
         Self { started: Instant::now() }
     }
 
-    /// Nanoseconds since the start.
+    /// Returns the nanoseconds since the start.
     pub fn now(&self) -> i64 {
         i64::try_from(self.started.elapsed().as_nanos()).unwrap_or(i64::MAX)
     }

@@ -1,4 +1,4 @@
-//! Clients that fight over a few keys, with every kind of call, asking random nodes with little patience.
+//! Clients that contend for a few keys. They send every kind of call to random nodes, with short timeouts.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,28 +14,27 @@ use crate::checker::OPERATIONS_PER_KEY_MAX;
 use crate::history::{Call, Operation, Outcome, RunClock};
 use crate::redis::RedisCaller;
 
-/// What the names of all keys begin with.
 pub const KEY_PREFIX: &str = "hot-";
-/// Keys in use at the same time.
+/// Number of keys in use at a time.
 const HOT_KEYS: usize = 6;
-/// Reads that a client sends at the same time: a follower serves those that come while it asks its leader for another.
+/// Reads that a client sends concurrently. This exercises follower reads that arrive while the follower is already querying its leader for another read.
 const READS_AT_ONCE: usize = 3;
-/// Decisions of clients after which a key is replaced by a fresh one. All of them may be to read.
+/// Number of draws after which a key is replaced. In the worst case, every draw is a set of concurrent reads.
 const DECISIONS_PER_KEY: usize = OPERATIONS_PER_KEY_MAX / READS_AT_ONCE;
 /// Operations that a client sends without a pause.
 const BURST: usize = 3;
-/// How long values live that expire.
+/// Range of the TTLs of expiring values.
 const TTL_MS: std::ops::Range<u32> = 50..800;
 
-/// The keys in use. A key that has had enough operations is replaced by a fresh one.
+/// The keys in use. A key is replaced before its history grows too long to check.
 #[derive(Debug, Default)]
 pub struct HotKeys {
-    /// Per key in use: how often it was replaced, and how often it was drawn since.
+    /// For each slot: how many times its key was replaced, and how many times the current key was drawn.
     slots: Mutex<[(usize, usize); HOT_KEYS]>,
 }
 
 impl HotKeys {
-    /// The key in a slot, for one operation.
+    /// Returns the key in a slot, and counts one draw.
     pub fn draw(&self, slot: usize) -> String {
         let mut slots = self.slots();
         let (generation, drawn) = &mut slots[slot];
@@ -47,7 +46,7 @@ impl HotKeys {
         name(slot, *generation)
     }
 
-    /// The keys in use now.
+    /// Returns the keys that are currently in use.
     pub fn current(&self) -> Vec<String> {
         let slots = self.slots();
         slots.iter().enumerate().map(|(slot, (generation, _))| name(slot, *generation)).collect()
@@ -62,7 +61,7 @@ fn name(slot: usize, generation: usize) -> String {
     format!("{KEY_PREFIX}{slot}-{generation}")
 }
 
-/// What the clients of a run have in common.
+/// The state that the clients of a run share.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     pub keys: HotKeys,
@@ -72,7 +71,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Counts what was decided, and writes whose outcome is unknown.
+    /// Counts an operation, unless it was not applied or is a read without a response.
     fn count(&self, operation: &Operation) {
         let is_unknown = operation.outcome == Outcome::Unknown;
         if operation.outcome == Outcome::NotApplied || is_unknown && !operation.call.is_write() {
@@ -83,25 +82,24 @@ impl Shared {
     }
 }
 
-/// What a client speaks.
+/// The protocol that a client uses.
 pub(crate) enum Protocol {
-    /// HTTP, with only what the first release knew.
+    /// HTTP, limited to the features of the first release.
     Plain,
-    /// HTTP.
     Http,
-    /// That of Redis, to the node with this address.
+    /// The Redis protocol, to the node at this address.
     Redis(String),
 }
 
 pub(crate) struct HotClient {
     number: u32,
-    /// One for each read at the same time; the first one writes.
+    /// One caller per concurrent read. The first also sends the writes.
     callers: Vec<Caller>,
-    /// In their place, for clients of Redis.
+    /// Used instead of `callers` by Redis clients.
     redis: Option<RedisCaller>,
     nodes: usize,
     random: SmallRng,
-    /// The last version seen of the key in each slot.
+    /// The last observed version of the key in each slot.
     versions: Vec<(String, u64)>,
     values: u64,
     shared: Arc<Shared>,
@@ -135,7 +133,7 @@ impl HotClient {
         }
     }
 
-    /// Sends a burst every so often, until it is told to stop.
+    /// Sends a burst every `pace` until `stop` is set, and returns the history.
     pub async fn run(mut self, pace: Duration, clock: RunClock) -> anyhow::Result<Vec<Operation>> {
         let mut pace = interval(pace);
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);

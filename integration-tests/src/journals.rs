@@ -1,5 +1,4 @@
-//! Clients that write [journals](crate::checker::journal) over HTTP. They repeat what they do not know the outcome of,
-//! under the same name, at other nodes.
+//! Clients that write [journals](crate::checker::journal) over HTTP. They retry a batch with an unknown outcome on random nodes, with the same idempotency key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,32 +17,31 @@ use crate::checker::journal::{COUNT, Call, Journal, Outcome, PARTS, entry, key};
 use crate::history::RunClock;
 use crate::wire::{Exchange, Reply, Request, Wire};
 
-/// Journals in use.
+/// Number of journals in use at a time.
 const JOURNALS: usize = 4;
-/// Time after which others take their place, since each read and write costs as much as a journal is long.
+/// Time after which the journals are replaced, because the cost of each read and write grows with a journal's length.
 const LIFE: Duration = Duration::from_secs(20);
-/// How often an entry is sent at most.
+/// Maximum number of attempts per entry.
 const ATTEMPTS_MAX: u32 = 6;
-/// Times that a journal is read in the end until it is there.
+/// Maximum number of attempts for the final read of a journal's key.
 const LAST_READS_MAX: usize = 50;
 
-/// What a client did to the journals, with the times of call and return.
+/// A client's history: `(journal, (call time, return time, call))`.
 pub type Calls = Vec<(usize, (u64, u64, Call))>;
 
-/// What the check of all journals found.
+/// Statistics of the journals that passed the check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// Entries that were acknowledged.
+    /// Acknowledged entries.
     pub entered: usize,
-    /// Entries that were refused, as a part of their batch could not be done.
+    /// Entries whose batch was rejected as a whole.
     pub refused: usize,
-    /// Entries of which the outcome stayed unknown.
+    /// Entries whose outcome remained unknown.
     pub unknown: usize,
-    /// Values that were seen.
+    /// Reads that returned a result.
     pub reads: usize,
 }
 
-/// A client of the journals.
 #[derive(Debug)]
 pub struct JournalClient {
     number: u64,
@@ -54,17 +52,16 @@ pub struct JournalClient {
 }
 
 impl JournalClient {
-    /// A client of the nodes at these addresses.
     pub fn new(number: u64, addresses: &[String], seed: u64, clock: RunClock) -> Self {
         let random = SmallRng::seed_from_u64(seed ^ (number + 1) << 48);
         let wires = addresses.iter().map(Wire::new).collect();
         Self { number, wires, random, clock, entries: 0 }
     }
 
-    /// Writes or reads every so often, until it is told to stop.
+    /// Sends a write or a read every `pace` until `stop` is set.
     ///
     /// # Errors
-    /// For an answer outside the contract.
+    /// Fails if a response violates the API contract.
     pub async fn run(mut self, pace: Duration, stop: Arc<AtomicBool>) -> anyhow::Result<Calls> {
         let mut pace = interval(pace);
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -93,7 +90,7 @@ impl JournalClient {
         u64::try_from(self.clock.now()).unwrap_or(0)
     }
 
-    /// Sends a request to any node; none if there was no answer.
+    /// Sends a request to a random node. Returns `None` if there was no response.
     async fn ask(&mut self, request: &Request) -> Option<Reply> {
         let node = self.random.random_range(0..self.wires.len());
         let timeout = Duration::from_millis(self.random.random_range(200..900));
@@ -121,14 +118,14 @@ impl JournalClient {
             match reply.status {
                 200 => {
                     let answer: BatchAnswer = serde_json::from_slice(&reply.body)?;
-                    ensure!(!is_doomed, "what cannot be done was done: {reply}");
+                    ensure!(!is_doomed, "a batch with a false condition was applied: {reply}");
                     ensure!(answer.results.len() == PARTS, "{reply}");
                     return Ok(Call::Enter(entry, Outcome::Entered));
                 }
                 412 if is_doomed => return Ok(Call::Enter(entry, Outcome::Refused)),
                 409 | 504 => outcome = Outcome::Unknown,
                 429 | 503 | 507 => {}
-                _ => bail!("a batch was answered with {reply}"),
+                _ => bail!("a batch returned {reply}"),
             }
         }
         Ok(Call::Enter(entry, outcome))
@@ -141,7 +138,7 @@ impl JournalClient {
             200 => Ok(Some(reply.body.into())),
             404 => Ok(Some(Bytes::new())),
             429 | 503 | 504 => Ok(None),
-            _ => bail!("a read was answered with {reply}"),
+            _ => bail!("a read returned {reply}"),
         }
     }
 }
@@ -168,10 +165,10 @@ fn batch(journal: usize, entry: &Bytes, is_doomed: bool) -> anyhow::Result<Batch
     Ok(BatchRequest { ops, atomic: true })
 }
 
-/// Reads all journals and checks what clients did to them and saw.
+/// Reads the final state of all journals, and checks the clients' calls against it.
 ///
 /// # Errors
-/// If no order explains what was seen, or a journal cannot be read.
+/// Fails if the history is not linearizable, or if a journal cannot be read.
 pub async fn check(addresses: &[String], calls: Calls) -> anyhow::Result<Verdict> {
     let mut verdict = Verdict::default();
     let mut of_journal: BTreeMap<usize, Vec<_>> = BTreeMap::new();

@@ -1,8 +1,6 @@
-//! How long partitions cannot be written to after the node that leads them is killed.
+//! Measures how long partitions are unavailable for writes after their leader is killed.
 //!
-//! For every partition that the victim leads there are writers at both surviving nodes, one write under
-//! way each. Measured is the time from the signal to the first acknowledgement of a write that was
-//! sent after it.
+//! Every partition that the victim leads has a writer on each of the two surviving nodes, with one write in flight. The outage lasts from the signal to the first acknowledgement of a write that was sent after the signal.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,37 +20,34 @@ use crate::ledger::{Ledger, Totals};
 use crate::measure::{Times, key_in};
 use crate::wait::{hold, wait_for};
 
-/// Time that a writer waits for one answer: a write that went the way of the dead leader is given up.
+/// Timeout of one write. It is short, so that a writer abandons a write that was forwarded to the dead leader.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(300);
-/// Shortest time between two writes of one writer.
+/// Minimum interval between the writes of one writer.
 const PACE: Duration = Duration::from_millis(20);
-/// A partition that is not written to again within this time is dead.
+/// The run fails if a partition accepts no write within this time.
 const LIVENESS_DEADLINE: Duration = Duration::from_secs(30);
 
-/// What a run consists of.
 #[derive(Clone, Copy, Debug)]
 pub struct KillOptions {
-    /// Number of kills.
     pub kills: usize,
-    /// Number of partitions.
     pub partitions: u32,
 }
 
-/// What a run measured.
+/// The measurements of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Per partition that a victim led: time to its first acknowledgement.
+    /// The time to the first acknowledgement, for each partition that a victim led.
     pub outages: Times,
-    /// Per kill: the same of the partition that took longest.
+    /// The longest outage of each kill.
     pub slowest: Times,
-    /// What became of the writes.
+    /// The outcomes of the writes.
     pub totals: Totals,
 }
 
-/// Kills leaders and measures.
+/// Kills leaders and measures the outages.
 ///
 /// # Errors
-/// If an acknowledged write is lost, a partition does not come back, or a node ends by itself.
+/// Fails if an acknowledged write is lost, a partition does not recover, or a node exits unexpectedly.
 pub async fn run(options: KillOptions) -> anyhow::Result<Report> {
     let cluster_options =
         ClusterOptions { partitions: options.partitions, ..ClusterOptions::default() };
@@ -82,7 +77,7 @@ pub async fn run(options: KillOptions) -> anyhow::Result<Report> {
     Ok(Report { outages: Times::of(outages), slowest: Times::of(slowest), totals })
 }
 
-/// The partitions that a node leads, once it leads some: it takes its own back after a restart.
+/// Waits until a node leads at least half of its share of the partitions, and returns those that it leads. A restarted node takes a while to regain its leaderships.
 async fn wait_for_led(cluster: &Cluster, node: usize) -> anyhow::Result<Vec<PartitionId>> {
     let asked = (node + 1) % cluster.nodes().len();
     let name = cluster.node(node).name.as_str();
@@ -166,7 +161,7 @@ struct Writer {
     stem: String,
     caller: Caller,
     ledger: Arc<Ledger>,
-    /// Partition, time of sending and time of acknowledgement.
+    /// Sends `(partition, send time, acknowledgement time)`.
     report: mpsc::UnboundedSender<(PartitionId, Instant, Instant)>,
 }
 
@@ -185,7 +180,7 @@ impl Writer {
             let call = Call::Put(number);
             let told = self.caller.call(self.node, key.as_bytes(), call, WRITE_TIMEOUT).await?;
             if let Outcome::Written(_) = told.outcome {
-                // Nobody listens any longer once every partition has answered.
+                // The send may fail, because the results are not needed after every partition has recovered.
                 let _ = self.report.send((self.partition, sent, Instant::now()));
             }
             self.ledger.note(key, number, told.outcome)?;

@@ -1,5 +1,4 @@
-//! What must be there after a disaster: every key is written once, so whatever was acknowledged is
-//! either readable for ever or lost.
+//! Records writes, to verify their durability after faults. Every key is written once, so an acknowledged write must stay readable forever.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,43 +12,40 @@ use crate::cluster::{Cluster, Node, READY_DEADLINE};
 use crate::history::{Call, Outcome};
 use crate::wait::wait_for;
 
-/// Readers at a time while a ledger is read back.
+/// Number of concurrent readers during a check.
 const READERS: usize = 8;
-/// Time for one read; the cluster is healthy when a ledger is read back.
+/// Timeout of one read. The cluster is healthy during a check.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a read is sent again after a refusal.
+/// Maximum number of attempts per read.
 const READ_ATTEMPTS: usize = 20;
 
-/// What became of the one write of a key.
+/// The outcome of a key's only write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It must be there with this version.
+    /// The key must exist with this version.
     Acknowledged(u64),
-    /// It must not be there.
+    /// The key must be absent.
     NotApplied,
-    /// It may be there.
+    /// The key may exist or be absent.
     Unknown,
 }
 
-/// All writes of a run. Keys and values are derived from one number.
+/// All writes of a run: the value and status of each key.
 #[derive(Debug, Default)]
 pub struct Ledger {
     fates: Mutex<BTreeMap<String, (u64, Fate)>>,
 }
 
-/// How many writes met which fate.
+/// The number of writes with each status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Acknowledged.
     pub acknowledged: usize,
-    /// Surely not applied.
     pub not_applied: usize,
-    /// Unknown.
     pub unknown: usize,
 }
 
 impl Ledger {
-    /// Notes the fate of a key's write.
+    /// Records the outcome of a key's write.
     pub fn note(&self, key: String, value: u64, outcome: Outcome) -> anyhow::Result<()> {
         let fate = match outcome {
             Outcome::Written(version) => Fate::Acknowledged(version),
@@ -61,14 +57,13 @@ impl Ledger {
             | Outcome::Stored
             | Outcome::Deleted
             | Outcome::Refused(_)
-            | Outcome::Exists => bail!("{outcome:?} is no answer to a write"),
+            | Outcome::Exists => bail!("{outcome:?} is not an outcome of a put"),
         };
         let before = self.fates().insert(key, (value, fate));
         ensure!(before.is_none(), "a key of the ledger was written twice");
         Ok(())
     }
 
-    /// How many writes met which fate.
     pub fn totals(&self) -> Totals {
         let mut totals = Totals::default();
         for (_, fate) in self.fates().values() {
@@ -84,7 +79,7 @@ impl Ledger {
     /// Waits until `count` more writes are acknowledged.
     ///
     /// # Errors
-    /// If that takes longer than [`READY_DEADLINE`].
+    /// Fails if that takes longer than [`READY_DEADLINE`].
     pub async fn wait_acknowledged(&self, count: usize) -> anyhow::Result<()> {
         let goal = self.totals().acknowledged + count;
         wait_for(&format!("{goal} acknowledged writes"), READY_DEADLINE, async || {
@@ -94,18 +89,15 @@ impl Ledger {
         .await
     }
 
-    /// Reads every key through a node and compares.
+    /// Reads every key through a node, and compares it with the ledger.
     ///
     /// # Errors
-    /// For the first keys that are not as they must be.
+    /// Lists up to ten keys that do not match.
     pub async fn check_through(&self, addresses: &[String], node: usize) -> anyhow::Result<()> {
         self.check(addresses, node, is_as_it_must_be).await
     }
 
-    /// As [`Ledger::check_through`], at another cluster that took everything over: there, versions are higher.
-    ///
-    /// # Errors
-    /// For the first keys that are not as they must be.
+    /// Like [`Ledger::check_through`], but for another cluster to which the data was copied. Versions must be higher there.
     pub async fn check_copy(&self, addresses: &[String], node: usize) -> anyhow::Result<()> {
         let is_copied = |value, fate, outcome| match (fate, outcome) {
             (Fate::Acknowledged(before), Outcome::Found { version, .. }) => {
@@ -135,7 +127,7 @@ impl Ledger {
                 for (key, (value, fate)) in part {
                     let outcome = read(&mut caller, node, &key).await?;
                     if !is_right(value, fate, outcome) {
-                        wrong.push(format!("{key}: {fate:?}, and reading it says {outcome:?}"));
+                        wrong.push(format!("{key}: {fate:?}, but a read returned {outcome:?}"));
                     }
                 }
                 anyhow::Ok(wrong)
@@ -149,13 +141,13 @@ impl Ledger {
         ensure!(
             wrong.is_empty(),
             "{} through node {node}, among others:\n{}",
-            "keys are not as they must be",
+            "keys do not match the ledger",
             wrong.join("\n")
         );
         Ok(())
     }
 
-    /// Reads every key through each node that runs.
+    /// Checks every key through each running node.
     pub async fn check_everywhere(&self, cluster: &Cluster) -> anyhow::Result<()> {
         let running = cluster.nodes().iter().filter(|node| node.is_started());
         let running: Vec<String> = running.map(Node::client_address).collect();

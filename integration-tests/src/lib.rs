@@ -1,14 +1,10 @@
-//! What the integration tests are made of: real processes, a client that records what it saw,
-//! faults, and a checker that decides whether what was seen could have happened.
+//! The integration test harness: clusters of real processes, clients that record their histories, fault injection, and a linearizability checker.
 //!
-//! The stories are in `tests/process`, one file each. The long runs are programs of this crate:
-//! `linearizability`, `kills`, `absence` and others. Nothing here is used by the store itself.
+//! The tests are in `tests/process`. The long runs are binaries of this crate: `linearizability`, `kills`, `absence` and others. The server does not use this crate.
 //!
-//! The simulator in `simulation` (feature `faults`) needs none of it: it runs the core alone, in one thread.
+//! The simulator in `simulation` (feature `faults`) starts no processes: it runs only the core, in one thread.
 //!
-//! Reading order: [`wait`], [`cluster`], [`shim`], [`wire`], [`caller`], [`ledger`], [`load`], [`browser`]; then
-//! [`history`], [`checker`], [`hot_keys`], [`journals`], [`set`], [`registers`], [`growth`], [`network`] and [`nemesis`],
-//! which [`linearizability`] puts together.
+//! Reading order: [`wait`], [`cluster`], [`shim`], [`wire`], [`caller`], [`ledger`], [`load`], [`browser`]; then [`history`], [`checker`], [`hot_keys`], [`journals`], [`set`], [`registers`], [`churn`], [`network`] and [`nemesis`], which [`linearizability`] combines.
 
 pub mod absence;
 pub mod background;

@@ -1,8 +1,6 @@
-//! A run under faults: clients of [hot keys](crate::hot_keys), [journals], [a set](crate::set) and [registers] go on while
-//! processes are killed, stopped and cut off, and nodes come and go; then all that they saw is checked.
+//! A linearizability run under faults. Clients of [hot keys](crate::hot_keys), [journals], [a set](crate::set) and [registers] run while nodes are killed, paused, cut off, added and removed. Their histories are checked at the end.
 //!
-//! All choices come from one seed. The interleaving does not, as the processes are real: the seed
-//! repeats the plan of a run, not its every step.
+//! All random choices derive from one seed. The processes are real, so the seed reproduces the choices of a run, but not its interleaving.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -31,54 +29,53 @@ use crate::shim::Shim;
 use crate::wait::hold;
 use crate::watching::Watching;
 
-/// Clients that write journals.
+/// Number of clients that write journals.
 const JOURNAL_CLIENTS: u64 = 2;
-/// Time between two batches of a client of the registers.
+/// Interval between the batches of one register client.
 const BATCH_PACE: Duration = Duration::from_millis(200);
 
-/// What a run is asked for. It goes on until all minimums are reached.
+/// The parameters of a run. The run continues until all minimums are reached.
 #[derive(Clone, Debug)]
 pub struct RunOptions {
-    /// Where all choices come from.
+    /// Seed for all random choices.
     pub seed: u64,
-    /// Operations that were answered or whose outcome is unknown.
+    /// Minimum number of completed operations, including writes with an unknown outcome.
     pub operations_min: usize,
-    /// Among them, writes whose outcome is unknown.
+    /// Minimum number of writes with an unknown outcome.
     pub unknown_min: usize,
-    /// Faults.
     pub faults_min: usize,
-    /// Kinds of faults.
+    /// The kinds of faults to inject.
     pub kinds: Vec<Fault>,
-    /// Time under faults.
+    /// Minimum duration of fault injection.
     pub duration_min: Duration,
-    /// After how many faults the next plan begins, if nodes are to come and go.
+    /// Number of faults after which the next plan starts. `None` disables membership changes.
     pub faults_per_plan: Option<usize>,
-    /// Clients of the hot keys.
+    /// Number of hot-key clients.
     pub clients: u32,
-    /// Time between two bursts of one of them.
+    /// Interval between the bursts of one hot-key client.
     pub pace: Duration,
-    /// Clients of the registers.
+    /// Number of register clients.
     pub batch_clients: u64,
     /// Whether the nodes are the containers of `docker-compose.yml`.
     pub uses_compose: bool,
-    /// Whether nodes and clients have credentials.
+    /// Whether nodes and clients use credentials.
     pub is_secure: bool,
-    /// Time for the whole run but the check.
+    /// Timeout of the whole run, excluding the check.
     pub deadline: Duration,
-    /// The program and further arguments of every node; `kvnode` if not given.
+    /// The node binary. Defaults to `kvnode`.
     pub program: Option<PathBuf>,
-    /// Further arguments of every node.
+    /// Extra arguments for every node.
     pub arguments: Vec<String>,
-    /// Whether clients write only what the first release knew: older programs may take part.
+    /// Whether clients use only the features of the first release, so that older binaries can take part.
     pub is_plain: bool,
-    /// Whether every other client speaks the protocol of Redis.
+    /// Whether every second hot-key client uses the Redis protocol.
     pub uses_redis: bool,
-    /// Whether a violation is what the run is after, so that nothing needs to be kept for people.
+    /// Whether the run is meant to find a violation, in which case no logs are kept for debugging.
     pub is_violation_expected: bool,
 }
 
 impl RunOptions {
-    /// The run that is part of the test command.
+    /// Returns the options of the short run in the test suite.
     pub fn small(seed: u64) -> Self {
         Self {
             seed,
@@ -102,7 +99,7 @@ impl RunOptions {
         }
     }
 
-    /// The run with plans in which nodes join and leave, and the faults that strike meanwhile.
+    /// Returns the options of a run in which nodes join and leave during the faults.
     pub fn growing(seed: u64) -> Self {
         let kinds = vec![Fault::Kill, Fault::KillLeader, Fault::PauseLeader, Fault::Transfer];
         Self {
@@ -115,7 +112,7 @@ impl RunOptions {
         }
     }
 
-    /// The long run.
+    /// Returns the options of the long run.
     pub fn full(seed: u64, operations_min: usize) -> Self {
         Self {
             operations_min,
@@ -126,7 +123,7 @@ impl RunOptions {
         }
     }
 
-    /// A piece of the soak: all that can strike here, under a load that leaves room for other pieces on a small machine.
+    /// Returns the options of one soak run: every fault that this machine supports, with a load light enough for several runs to share a small machine.
     pub fn soak(seed: u64, duration_min: Duration) -> Self {
         let cuts = Cut::ALL.into_iter().filter(|_| network::is_own()).map(Fault::Network);
         Self {
@@ -145,50 +142,47 @@ impl RunOptions {
     }
 }
 
-/// What a run found.
+/// The results of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// The check's result.
+    /// Statistics of the hot keys.
     pub verdict: Verdict,
-    /// What was found of batches that take effect together.
+    /// Statistics of the atomic batches.
     pub journals: journals::Verdict,
-    /// What was found of the set.
     pub set: set::Verdict,
-    /// What was found of the registers.
     pub registers: registers::Verdict,
-    /// Faults that found moves under way.
+    /// Number of faults that were injected while moves were in progress.
     pub amid_moves: usize,
-    /// Faults by kind.
+    /// Number of faults of each kind.
     pub faults: BTreeMap<Fault, usize>,
-    /// A line about each plan, with what struck while it was under way.
+    /// A summary line for each plan, with the faults that were injected during it.
     pub plans: Vec<String>,
-    /// Reads that were answered by a node that had just been resumed.
+    /// Reads that got a response from a node that had just been resumed.
     pub late_reads: usize,
-    /// Reads that followers served, as far as their processes lived on.
+    /// Reads that followers served. A node's count resets when it restarts.
     pub follower_reads: u64,
-    /// Changes that a watch was told.
+    /// Number of events that the watch received.
     pub events: usize,
     /// Time under load.
     pub ran: Duration,
-    /// Time to check.
+    /// Duration of the checks.
     pub checked: Duration,
 }
 
 impl Report {
-    /// Operations that had a request of their own, and were checked.
+    /// Returns the number of checked operations that each had a request of their own.
     pub fn requests(&self) -> usize {
         let Self { verdict: keys, journals, set, .. } = self;
         let of_journals = journals.entered + journals.refused + journals.reads;
         keys.reads + keys.writes + keys.refused + of_journals + set.elements + set.listings
     }
 
-    /// Faults of all kinds.
     pub fn strikes(&self) -> usize {
         self.faults.values().sum()
     }
 }
 
-/// The seed in `RINGKV_SEED`, else one from the clock; it is printed, so that it can be given again.
+/// Returns the seed in `RINGKV_SEED`, or else a random seed. Prints the seed, so that the run can be repeated.
 pub fn seed_from_environment() -> anyhow::Result<u64> {
     let seed = match std::env::var("RINGKV_SEED") {
         Ok(seed) => seed.parse().context("RINGKV_SEED is not a number")?,
@@ -198,11 +192,10 @@ pub fn seed_from_environment() -> anyhow::Result<u64> {
     Ok(seed)
 }
 
-/// Starts a cluster, runs clients and faults, and checks what the clients saw.
+/// Starts a cluster, runs clients and faults, and checks the clients' histories.
 ///
 /// # Errors
-/// If the history is not linearizable, an answer is outside the contract, a node ends by itself or the
-/// cluster does not recover from a fault.
+/// Fails if a history is not linearizable, a response violates the API contract, a node exits unexpectedly, or the cluster does not recover from a fault.
 pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
     let redis = options.uses_redis.then(ports::reserve).transpose()?;
     let cluster = start_cluster(options, redis.as_ref()).await?;
@@ -239,7 +232,7 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
         Err(violation) => return Err(violation),
     };
     let registers = registers::check(accesses)?;
-    // Only now: a wrong answer is worse news than a cluster that has stopped serving.
+    // Reported after the checks above, because a safety violation matters more than a loss of availability.
     struck?;
     ensure!(options.batch_clients == 0 || registers.writes > 0, "no batch has written anything");
     let set = clients.set.join_next().await.transpose()?.transpose()?.unwrap_or_default();
@@ -251,7 +244,7 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
     if !options.is_plain {
         wait_check(&cluster, PLAN_DEADLINE).await?;
         let scrub = timeout(PLAN_DEADLINE, kvctl_ok(&cluster, &["scrub"]));
-        scrub.await.context("the copies are not compared in time")??;
+        scrub.await.context("the scrub timed out")??;
     }
     let follower_reads = follower_reads(&cluster).await?;
     cluster.finish()?;
@@ -291,11 +284,11 @@ async fn start_cluster(
         for zone in ["z1", "z2", "z3"] {
             cluster.add_spare(zone).await?;
         }
-        // One move at a time to and from a node, so that many a fault finds some under way.
+        // One move per node at a time, so that many faults hit moves in progress.
         kvctl_ok(&cluster, &["migrate", "throttle", "--moves-per-node", "1"]).await?;
     }
     if let Some(port) = redis {
-        // It holds no data, so every command goes to another node.
+        // A spare holds no data, so it forwards every command to another node.
         cluster.add_spare_with("z1", &["--redis-addr", &port.address()]).await?;
     }
     Ok(cluster)
@@ -349,7 +342,7 @@ impl Clients {
     }
 }
 
-/// What clients that were told to stop have seen.
+/// Waits for the stopped clients, and concatenates their histories.
 async fn gather<T: 'static>(
     mut clients: JoinSet<anyhow::Result<Vec<T>>>,
 ) -> anyhow::Result<Vec<T>> {
@@ -360,7 +353,7 @@ async fn gather<T: 'static>(
     Ok(all)
 }
 
-/// How many reads the running nodes have served as followers.
+/// Returns the number of reads that the running nodes have served as followers.
 async fn follower_reads(cluster: &Cluster) -> anyhow::Result<u64> {
     let mut served = 0;
     for node in 0..cluster.nodes().len() {
@@ -383,7 +376,7 @@ async fn strike_until_enough(
     clock: RunClock,
     started: Instant,
 ) -> anyhow::Result<()> {
-    // Some calm at the start and between faults, so that there is something to lose.
+    // Pause at the start and between faults, so that there are acknowledged writes to lose.
     hold(Duration::from_millis(500)).await;
     loop {
         let operations = shared.operations.load(Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! A steady load of writes, each to a key of its own, until it is told to stop.
+//! A steady write load, in which every write has its own key.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,21 +11,20 @@ use crate::caller::Caller;
 use crate::history::{Call, Outcome};
 use crate::ledger::Ledger;
 
-/// What a load consists of.
 #[derive(Clone, Debug)]
 pub struct LoadOptions {
-    /// First part of every key's name.
+    /// Prefix of all keys.
     pub prefix: &'static str,
-    /// Number of writers, each with one write under way at a time.
+    /// Number of writers, each with one write in flight.
     pub writers: u32,
-    /// Shortest time between two writes of one writer.
+    /// Minimum interval between the writes of one writer.
     pub pace: Duration,
-    /// Time that a writer waits for an answer.
+    /// Timeout of one write.
     pub timeout: Duration,
 }
 
 impl LoadOptions {
-    /// A pace for writers that send the next write as soon as the last one is answered.
+    /// The pace at which a writer sends its next write as soon as the previous write has returned.
     pub const NO_PAUSE: Duration = Duration::from_nanos(1);
 }
 
@@ -40,7 +39,7 @@ impl Default for LoadOptions {
     }
 }
 
-/// A load that runs.
+/// A running load.
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
@@ -48,7 +47,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts writers that ask the nodes at these addresses in turn.
+    /// Starts writers that send to `addresses` round-robin.
     pub fn start(addresses: &[String], options: &LoadOptions, ledger: &Arc<Ledger>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let mut writers = JoinSet::new();
@@ -65,10 +64,10 @@ impl Load {
         Self { stop, writers }
     }
 
-    /// Stops the writers; the longest time that one of them went without an acknowledgement.
+    /// Stops the writers, and returns the longest time that any writer went without an acknowledgement.
     ///
     /// # Errors
-    /// If an answer was outside the contract.
+    /// Fails if a response violated the API contract.
     pub async fn stop(mut self) -> anyhow::Result<Duration> {
         self.stop.store(true, Ordering::Relaxed);
         let mut longest = Duration::ZERO;

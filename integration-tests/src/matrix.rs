@@ -1,7 +1,6 @@
-//! The kill matrix: who is killed, in which stage of a join or a drain, and what is there afterwards.
+//! The kill matrix: kills each kind of victim in each stage of a join and a drain, and verifies the data afterwards.
 //!
-//! Stages are hit on purpose: the nodes hold their plans back in one step for as long as a file says
-//! so. A cell counts only if the record of a move was in that step when its victim died.
+//! Stages are hit deterministically: nodes hold their plans in the step that a hold file names. A cell passes only if a move was recorded in that step when the victim was killed.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,79 +20,76 @@ use crate::plans::{HoldFile, kvctl_ok, newest_plan, wait_check, wait_plan};
 use crate::wait::hold;
 use kvapi::plans::{MoveRecord, MoveStage, PlanPhase, PlanRecord};
 
-/// Time for a plan to come to a stage, and for it to end once nothing holds it back.
+/// Timeout for a plan to reach a stage, and for a released plan to finish.
 const PLAN_DEADLINE: Duration = Duration::from_secs(120);
-/// Time for which the cluster is without its victims.
+/// How long the victims stay down.
 const ABSENCE: Duration = Duration::from_millis(1500);
-/// Shortest time between two writes of one writer.
+/// Minimum interval between the writes of one writer.
 const PACE: Duration = Duration::from_millis(20);
-/// Keys that are written and deleted again in every cell.
+/// Number of keys that each cell writes and then deletes.
 const DOOMED: usize = 40;
 
-/// Nodes that are not upgraded.
+/// The nodes that run an earlier release.
 #[derive(Clone, Debug)]
 pub struct Older {
     /// `kvnode-faults` of an earlier release.
     pub program: PathBuf,
-    /// Their numbers, from 1. The fourth node joins and leaves, and shares its zone with the first.
+    /// Node numbers, counting from 1. The fourth node joins and leaves, and shares its zone with the first.
     pub nodes: Vec<usize>,
 }
 
-/// What the plan does.
+/// The membership change of a cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// A fourth node joins.
     Join,
-    /// It leaves.
+    /// The fourth node is drained.
     Drain,
 }
 
-/// Where the victim dies.
+/// The point in a plan at which the victim is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// Moves wait for their turn.
+    /// Moves are pending.
     Joining,
-    /// New replicas take their snapshot.
+    /// New replicas receive their snapshots.
     Copying,
-    /// New replicas take the log.
+    /// New replicas replay the log.
     CatchingUp,
     /// The first move is verified.
     Verified,
-    /// All moves are verified, the epoch is not published.
+    /// All moves are verified, but the epoch is not published.
     BeforePublish,
-    /// The epoch is published, no group has changed its voters.
+    /// The epoch is published, but no group has changed its voters.
     AfterPublish,
     /// Groups are in their joint configuration.
     Swapping,
-    /// Old owners follow.
+    /// The grace period, in which the old owners keep replicating.
     Grace,
-    /// Old replicas are on their way out.
+    /// Old replicas are being removed.
     Retiring,
 }
 
-/// Who dies.
+/// The node to kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Victim {
-    /// The node that loses the copy.
+    /// The node that loses the replica.
     Source,
-    /// The node that gains it.
+    /// The node that gains the replica.
     Target,
     /// The leader of the partition.
     Leader,
     /// The leader of group 0.
     GroupZero,
-    /// Target and source at once.
+    /// Both the target and the source.
     TargetAndSource,
 }
 
 /// One cell of the matrix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cell {
-    /// What the plan does.
     pub operation: Operation,
-    /// Where the victim dies.
     pub place: Place,
-    /// Who dies.
     pub victim: Victim,
 }
 
@@ -104,7 +100,7 @@ impl fmt::Display for Cell {
 }
 
 impl Place {
-    /// All places, in the order of a plan.
+    /// All kill points, in the order in which a plan reaches them.
     pub const ALL: [Self; 9] = [
         Self::Joining,
         Self::Copying,
@@ -117,7 +113,7 @@ impl Place {
         Self::Retiring,
     ];
 
-    /// The step that the victim's move is recorded in.
+    /// Returns the stage in which the move is recorded at this point.
     pub fn step(self) -> MoveStage {
         match self {
             Self::Joining => MoveStage::Pending,
@@ -130,7 +126,7 @@ impl Place {
         }
     }
 
-    /// What the hold file says.
+    /// Returns the content of the hold file for this point.
     pub fn held(self) -> &'static str {
         match self {
             Self::Swapping => "joint",
@@ -138,7 +134,7 @@ impl Place {
         }
     }
 
-    /// Whether the plan has come to the place.
+    /// Returns whether the plan has reached this point.
     pub fn is_reached(self, plan: &PlanRecord) -> bool {
         let there = plan.at(self.step()).count();
         match self {
@@ -149,12 +145,11 @@ impl Place {
 }
 
 impl Victim {
-    /// All victims.
     pub const ALL: [Self; 5] =
         [Self::Source, Self::Target, Self::Leader, Self::GroupZero, Self::TargetAndSource];
 }
 
-/// The cells in the order in which they are run: joins and drains in turn.
+/// Returns all cells in execution order, with joins and drains alternating.
 pub fn cells() -> Vec<Cell> {
     let pairs = Place::ALL.into_iter().flat_map(|place| Victim::ALL.map(|victim| (place, victim)));
     pairs
@@ -164,18 +159,17 @@ pub fn cells() -> Vec<Cell> {
         .collect()
 }
 
-/// One of several parts of the matrix. A join and the drain after it stay together, so that neither
-/// has to be made up for.
+/// Returns one of `parts` parts of the matrix. A join stays together with the following drain, so that no extra plan is needed between cells.
 pub fn part_of(cells: &[Cell], part: usize, parts: usize) -> Vec<Cell> {
     let parts = parts.max(1);
     let pairs = cells.chunks(2).enumerate().filter(|(number, _)| number % parts == part % parts);
     pairs.flat_map(|(_, pair)| pair.to_vec()).collect()
 }
 
-/// Runs cells one after the other on one cluster and returns a line about each.
+/// Runs cells sequentially on one cluster, and returns a summary line for each.
 ///
 /// # Errors
-/// At the first cell after which something is not as it must be.
+/// Stops at the first cell that fails.
 pub async fn run(cells: &[Cell], older: Option<&Older>) -> anyhow::Result<Vec<String>> {
     let mut stage = Stage::open(older).await?;
     let mut lines = Vec::new();
@@ -188,7 +182,7 @@ pub async fn run(cells: &[Cell], older: Option<&Older>) -> anyhow::Result<Vec<St
     let mut acknowledged = 0;
     let mut unknown = 0;
     for ledger in &stage.ledgers {
-        // What an earlier cell wrote must have come through the later ones.
+        // The writes of earlier cells must have survived the later cells.
         ledger.check_through(&stage.cluster.addresses(), 0).await?;
         acknowledged += ledger.totals().acknowledged;
         unknown += ledger.totals().unknown;
@@ -200,10 +194,10 @@ pub async fn run(cells: &[Cell], older: Option<&Older>) -> anyhow::Result<Vec<St
 
 struct Stage {
     cluster: Cluster,
-    /// What each cell wrote.
+    /// The writes of each cell.
     ledgers: Vec<Arc<Ledger>>,
     hold_file: HoldFile,
-    /// Position of the node that comes and goes.
+    /// Index of the node that joins and is drained.
     guest: usize,
     is_member: bool,
     plan: u64,
@@ -239,7 +233,7 @@ impl Stage {
         self.cluster.node(self.guest).name.clone()
     }
 
-    /// A drain needs the guest as a member, a join as a spare.
+    /// Makes the extra node a member before a drain, or a spare before a join.
     async fn bring_to_start_of(&mut self, operation: Operation) -> anyhow::Result<()> {
         match (operation, self.is_member) {
             (Operation::Join, true) => self.change("drain").await,
@@ -248,7 +242,7 @@ impl Stage {
         }
     }
 
-    /// Joins or drains the guest without a disturbance.
+    /// Joins or drains the extra node without faults.
     async fn change(&mut self, verb: &str) -> anyhow::Result<()> {
         self.start_plan(verb).await?;
         self.finish_plan().await?;
@@ -262,14 +256,14 @@ impl Stage {
         Ok(())
     }
 
-    /// Lets the plan go on to its end.
+    /// Releases the plan and waits until it has finished.
     async fn finish_plan(&mut self) -> anyhow::Result<()> {
         self.hold_file.release()?;
         let serving = |plan: &PlanRecord| plan.is_serving() || plan.phase == PlanPhase::Finished;
         let plan =
             wait_plan(&self.cluster, "a plan that serves", self.plan, PLAN_DEADLINE, serving)
                 .await?;
-        // Without a grace period the plan may finish at any moment, and a finished plan rejects the command.
+        // Without a grace period the plan may finish at any time, and a finished plan rejects the command.
         if plan.grace_ends_at.is_some() {
             kvctl_ok(&self.cluster, &["migrate", "finish", "--yes"]).await?;
         }
@@ -279,7 +273,7 @@ impl Stage {
         self.plan = plan.id;
         self.is_member = !self.is_member;
         if !self.is_member {
-            // Who has left stops by itself, and comes back as a spare.
+            // A drained node exits automatically. Restart it as a spare.
             let status = self.cluster.node(self.guest).ended(READY_DEADLINE).await?;
             ensure!(status.success(), "the drained node ended with {status}");
             self.cluster.node(self.guest).start()?;
@@ -309,10 +303,12 @@ impl Stage {
             kvctl_ok(&self.cluster, &["migrate", "finish", "--yes"]).await?;
         }
         let reached = |plan: &PlanRecord| cell.place.is_reached(plan);
-        let plan = wait_plan(&self.cluster, "the place", self.plan, PLAN_DEADLINE, reached).await?;
-        let subject = plan.at(cell.place.step()).next().context("no move is there")?.clone();
+        let plan =
+            wait_plan(&self.cluster, "the kill point", self.plan, PLAN_DEADLINE, reached).await?;
+        let subject =
+            plan.at(cell.place.step()).next().context("no move is in that stage")?.clone();
         let victims = self.victims(cell.victim, &subject).await?;
-        // Nothing takes the move on while it is held, but for its victim's death.
+        // A held move does not advance, so it is still in this stage when the victim is killed.
         let recorded = self.recorded(&subject).await?;
         for victim in &victims {
             self.cluster.node(*victim).kill()?;
@@ -349,13 +345,13 @@ impl Stage {
         ))
     }
 
-    /// The record of a move, as a survivor has it.
+    /// Fetches the current record of a move.
     async fn recorded(&self, subject: &MoveRecord) -> anyhow::Result<MoveRecord> {
         let plan = newest_plan(&self.cluster).await?;
         let same = |moved: &&MoveRecord| {
             moved.partition == subject.partition && moved.gain == subject.gain
         };
-        plan.moves.iter().find(same).cloned().context("the move is not on record any more")
+        plan.moves.iter().find(same).cloned().context("the move's record has disappeared")
     }
 
     async fn victims(&self, victim: Victim, subject: &MoveRecord) -> anyhow::Result<Vec<usize>> {
@@ -377,7 +373,7 @@ impl Stage {
         Ok(victims)
     }
 
-    /// Writes keys and deletes them again: none of them may come back.
+    /// Writes keys and deletes them, to check later that none reappears.
     async fn doom(&mut self, round: usize) -> anyhow::Result<()> {
         let mut caller = Caller::new(&self.cluster.addresses());
         for number in 0..DOOMED {
@@ -395,8 +391,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Everything acknowledged is there through every node, nothing deleted is, and the cluster says
-    /// that all is well.
+    /// Checks that `kvctl check` passes, that every acknowledged write is readable through every node, and that no deleted key has reappeared.
     async fn check(&self, ledger: &Ledger) -> anyhow::Result<()> {
         self.cluster.wait_ready().await?;
         wait_check(&self.cluster, PLAN_DEADLINE).await?;
@@ -408,7 +403,11 @@ impl Stage {
         for (number, key) in self.doomed.iter().enumerate() {
             let node = number % addresses.len();
             let told = caller.call(node, key.as_bytes(), Call::Get, READY_DEADLINE).await?;
-            ensure!(told.outcome == Outcome::Absent, "{key} came back: {:?}", told.outcome);
+            ensure!(
+                told.outcome == Outcome::Absent,
+                "the deleted key {key} reappeared: {:?}",
+                told.outcome
+            );
         }
         Ok(())
     }

@@ -1,33 +1,33 @@
-//! Keys for chosen partitions, and distributions in one line.
+//! Helpers for measurements: keys in a chosen partition, and percentiles of durations.
 
 use std::fmt;
 use std::time::Duration;
 
 use placement::{PartitionBits, PartitionId, key_hash};
 
-/// A key of a partition: the first of `{stem}-0`, `{stem}-1`, ... that lies in it.
+/// Returns the first of the keys `{stem}-0`, `{stem}-1`, ... that belongs to `partition`.
 pub fn key_in(partition: PartitionId, partitions: u32, stem: &str) -> String {
-    let bits = PartitionBits::from_count(partitions).expect("the cluster was founded with it");
+    let bits = PartitionBits::from_count(partitions)
+        .expect("the cluster was bootstrapped with this partition count");
     (0_u64..)
         .map(|number| format!("{stem}-{number}"))
         .find(|key| bits.partition_of(key_hash(key.as_bytes())) == partition)
         .expect("hashes reach every partition")
 }
 
-/// Times, for a line of percentiles.
+/// A distribution of durations, displayed as one line of percentiles.
 #[derive(Clone, Debug, Default)]
 pub struct Times {
     sorted: Vec<Duration>,
 }
 
 impl Times {
-    /// Sorts the times.
     pub fn of(mut times: Vec<Duration>) -> Self {
         times.sort_unstable();
         Self { sorted: times }
     }
 
-    /// The time that this share of all times does not exceed; zero without any.
+    /// Returns the nearest-rank quantile for `share` in 0 to 1, or zero if there are no samples.
     pub fn quantile(&self, share: f64) -> Duration {
         let last = self.sorted.len().saturating_sub(1);
         #[expect(
@@ -39,17 +39,15 @@ impl Times {
         self.sorted.get(index.saturating_sub(1).min(last)).copied().unwrap_or_default()
     }
 
-    /// The longest.
     pub fn max(&self) -> Duration {
         self.sorted.last().copied().unwrap_or_default()
     }
 
-    /// All of them, the shortest first.
+    /// Returns all samples in ascending order.
     pub fn all(&self) -> impl Iterator<Item = Duration> + '_ {
         self.sorted.iter().copied()
     }
 
-    /// How many there are.
     pub fn count(&self) -> usize {
         self.sorted.len()
     }

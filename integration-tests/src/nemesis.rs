@@ -1,7 +1,6 @@
-//! Faults, drawn from a seed: processes that die, hang, leave or lose power, and the leader of a busy
-//! key among them on purpose.
+//! Injects faults that are chosen from a seed: kills, pauses, shutdowns, power loss, disk stalls and network faults. Some faults target the leader of a hot key.
 //!
-//! After each fault everything runs again and serves; a cluster that does not is a failure by itself.
+//! After each fault, the cluster must recover and serve again. Otherwise the run fails.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,78 +23,76 @@ use crate::power_cut::{Loss, lose_unsynced};
 use crate::wait::{hold, wait_for};
 use crate::wire::Connection;
 
-/// Time that a node has to leave by itself.
+/// Timeout of a graceful shutdown.
 const LEAVE_DEADLINE: Duration = Duration::from_secs(10);
-/// Time for the cluster to take writes on every hot key again.
+/// Timeout for the partitions of all hot keys to accept writes again.
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(30);
-/// Time for one of these writes: two round trips on the slowest network fit in.
+/// Timeout of one probe write. It allows two round trips on the slowest network.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a network that flaps comes back.
+/// How many times a flapping network recovers.
 const FLAPS: usize = 4;
-/// Reads that wait in the sockets of a stopped node.
+/// Number of reads that are queued in the sockets of a paused node.
 const LATE_READS: u32 = 24;
-/// Time for these reads to be answered once the node goes on.
+/// Timeout of these reads, which covers the time after the node resumes.
 const LATE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Numbers of the clients that send them begin here.
+/// The first client ID of these reads.
 const LATE_CLIENT_FIRST: u32 = 1000;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
-    /// SIGKILL of a random node, which comes back after a while without what it had not synced.
+    /// SIGKILL of a random node, which restarts after a while without its unsynced data.
     Kill,
-    /// SIGKILL of a leader, which comes back at once.
+    /// SIGKILL of a leader, which restarts immediately.
     KillLeader,
-    /// SIGSTOP of a leader for longer than an election takes; reads wait in its sockets.
+    /// SIGSTOP of a leader for longer than an election takes, with reads queued in its sockets.
     PauseLeader,
     /// SIGSTOP of a random node for about as long as leases and elections take.
     PauseBriefly,
     /// SIGSTOP of two nodes at the same time.
     PauseTwo,
-    /// SIGTERM of a random node, which comes back.
+    /// SIGTERM of a random node, which then restarts.
     Leave,
-    /// SIGKILL of all nodes, which come back without what they had not synced.
+    /// SIGKILL of all nodes, which restart without their unsynced data.
     PowerOff,
-    /// A random node's disk makes nothing durable for a while.
+    /// The syncs of a random node block for a while.
     StallDisk,
-    /// An operator moves the leadership of every hot key's partition, and of some twice.
+    /// One or two leadership transfers for the partition of every hot key.
     Transfer,
-    /// SIGTERM of a random node, which comes back with the previous version if it ran this one, and the other way
-    /// round.
+    /// SIGTERM of a random node, which restarts with the other of the current and the previous release.
     ChangeVersion,
-    /// The network fails around the zone of a leader.
+    /// A network fault around the zone of a leader.
     Network(Cut),
 }
 
-/// How the network fails around a zone.
+/// A network fault around one zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Cut {
-    /// It is cut off.
+    /// The zone is isolated.
     Zone,
-    /// The connections that it dials are dead, and those that it accepts work.
+    /// Connections that the zone opens are dead, while connections that it accepts work.
     Outbound,
-    /// The other way round.
+    /// Connections that the zone accepts are dead, while connections that it opens work.
     Inbound,
-    /// What it sends arrives, and nothing reaches it.
+    /// The zone can send packets, but receives none.
     Deaf,
-    /// The other way round.
+    /// The zone receives packets, but the packets that it sends are lost.
     Mute,
-    /// It is cut off from one zone, and the third reaches both.
+    /// The zone is cut off from a second zone, while the third zone reaches both.
     Partial,
-    /// One of its nodes is cut off from one other node.
+    /// One node of the zone is cut off from one other node.
     Pair,
-    /// It is cut off again and again, for about as long as an election takes.
+    /// The zone is isolated repeatedly, each time for about as long as an election takes.
     Flapping,
-    /// One packet in twenty is lost, everywhere.
+    /// All links in the cluster lose 5% of their packets.
     Lossy,
-    /// Its packets and those for it are late and out of order, some by more than a lease lasts.
+    /// Packets to and from the zone are delayed and reordered, some by longer than a lease.
     Slow,
-    /// It is cut off, and as it comes back a node of another zone loses its power.
+    /// The zone is isolated. Just before the network heals, a node in another zone loses power.
     Crash,
 }
 
 impl Cut {
-    /// Every kind.
     pub const ALL: [Self; 11] = [
         Self::Zone,
         Self::Outbound,
@@ -112,7 +109,7 @@ impl Cut {
 }
 
 impl Fault {
-    /// Every kind but cuts and other versions, which need a cluster made for them.
+    /// All kinds except network faults and version changes, which need a specially configured cluster.
     pub const ALL: [Self; 9] = [
         Self::Kill,
         Self::KillLeader,
@@ -126,7 +123,7 @@ impl Fault {
     ];
 }
 
-/// Commits faults.
+/// Injects faults into a cluster.
 #[derive(Debug)]
 pub struct Nemesis<'a> {
     cluster: &'a Cluster,
@@ -135,57 +132,56 @@ pub struct Nemesis<'a> {
     struck: BTreeMap<Fault, usize>,
     amid_moves: usize,
     growth: Growth,
-    /// What the late readers saw.
+    /// The reads that were queued on paused nodes.
     seen: Vec<Operation>,
 }
 
 impl<'a> Nemesis<'a> {
-    /// Faults of these kinds, in an order that the random numbers decide.
+    /// Creates a nemesis that injects faults of these kinds in random order.
     pub fn new(cluster: &'a Cluster, kinds: Vec<Fault>, random: SmallRng) -> Self {
         let growth = Growth::new(kinds.iter().any(|kind| matches!(kind, Fault::Network(_))));
         let (struck, seen) = (BTreeMap::new(), Vec::new());
         Self { cluster, random, kinds, struck, amid_moves: 0, growth, seen }
     }
 
-    /// How many faults found moves under way.
+    /// Returns the number of faults that were injected while moves were in progress.
     pub fn amid_moves(&self) -> usize {
         self.amid_moves
     }
 
-    /// Starts the next plan, and lets it get somewhere.
+    /// Starts the next plan, and waits a random time for it to make progress.
     pub async fn start_plan(&mut self) -> anyhow::Result<()> {
         self.growth.go_on(self.cluster, &mut self.random).await?;
         self.hold_for(0..2000).await;
         Ok(())
     }
 
-    /// How often each kind was committed.
+    /// Returns the number of injected faults of each kind.
     pub fn struck(&self) -> &BTreeMap<Fault, usize> {
         &self.struck
     }
 
-    /// How many faults were committed.
+    /// Returns the total number of injected faults.
     pub fn total(&self) -> usize {
         self.struck.values().sum()
     }
 
-    /// Brings the plan under way to its end.
+    /// Finishes the current plan.
     pub async fn end(&mut self) -> anyhow::Result<()> {
         self.growth.end(self.cluster).await
     }
 
-    /// A line about each plan that came to serve.
+    /// Returns a summary line for each plan whose new replicas began to serve.
     pub fn plans(&self) -> &[String] {
         self.growth.told()
     }
 
-    /// What was read from nodes that had just been resumed.
+    /// Returns the reads that were queued on paused nodes.
     pub fn into_seen(self) -> Vec<Operation> {
         self.seen
     }
 
-    /// Commits one fault and waits until the cluster serves again. Each kind has its turn before one
-    /// comes again.
+    /// Injects one fault and waits until the cluster has recovered. No kind repeats until all kinds have been injected equally often.
     pub async fn strike(&mut self, keys: &HotKeys, clock: RunClock) -> anyhow::Result<()> {
         let count = |kind: &Fault| self.struck.get(kind).copied().unwrap_or(0);
         let fewest = self.kinds.iter().map(count).min().unwrap_or(0);
@@ -207,7 +203,7 @@ impl<'a> Nemesis<'a> {
         keys: &HotKeys,
         clock: RunClock,
     ) -> anyhow::Result<()> {
-        // A kill would hide that a node has ended by itself.
+        // A kill would hide that a node has already exited unexpectedly.
         self.cluster.nodes().iter().try_for_each(Node::check_running)?;
         let mut running = self.cluster.running();
         running.shuffle(&mut self.random);
@@ -239,7 +235,7 @@ impl<'a> Nemesis<'a> {
             }
             Fault::Leave => {
                 let (took, status) = self.cluster.node(any).terminate(LEAVE_DEADLINE).await?;
-                ensure!(status.success(), "a node left with {} after {took:?}", describe(status));
+                ensure!(status.success(), "a node exited with {} after {took:?}", describe(status));
                 self.hold_for(0..500).await;
                 self.cluster.node(any).start()?;
             }
@@ -256,7 +252,7 @@ impl<'a> Nemesis<'a> {
             }
             Fault::StallDisk => {
                 let name = &self.cluster.node(any).name;
-                let disks = self.cluster.disks().context("these disks cannot be held")?;
+                let disks = self.cluster.disks().context("the cluster has no disk shim")?;
                 disks.hold(name, true)?;
                 self.hold_for(200..3000).await;
                 disks.hold(name, false)?;
@@ -271,7 +267,7 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Kills nodes. Where it is known what they have synced, the rest is lost.
+    /// Kills nodes. If the disk shim tracks their syncs, also discards their unsynced data.
     fn cut_power(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         let nodes = nodes.iter().map(|node| self.cluster.node(*node));
         nodes.clone().try_for_each(|node| node.check_running().and_then(|()| node.kill()))?;
@@ -282,8 +278,7 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Lets the network fail for a while. Two zones still reach each other, and must take writes meanwhile if they have all
-    /// their nodes.
+    /// Injects a network fault for a while. The other two zones stay connected, and must accept writes during the fault if all their nodes are running.
     async fn cut(&mut self, cut: Cut, keys: &HotKeys, running: &[usize]) -> anyhow::Result<()> {
         let cluster = self.cluster;
         let leader = self.leader(keys).await?;
@@ -336,11 +331,11 @@ impl<'a> Nemesis<'a> {
             self.cut_power(&[asked])?;
             cluster.node(asked).start()?;
         }
-        ensure!(outage.heal()? > 0, "no packet has met it");
+        ensure!(outage.heal()? > 0, "the network fault affected no packets");
         Ok(())
     }
 
-    /// A node that is cut from some others serves through a relay, and `status` says so on every node.
+    /// Waits until a partially connected node serves through a relay, and `status` reports the broken link on every node.
     async fn wait_relayed(&self, keys: &HotKeys, node: usize) -> anyhow::Result<()> {
         self.wait_recovered(keys, node).await?;
         for asked in self.cluster.running() {
@@ -355,13 +350,16 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Orders leaderships about. An order may be refused, as another leader may have come up; what
-    /// matters is what clients see meanwhile.
+    /// Requests leadership transfers to random nodes. A request may be rejected, for example after a leader change. Errors are ignored, because only the clients' histories matter.
     async fn transfer(&mut self, keys: &HotKeys) -> anyhow::Result<()> {
         for key in keys.current() {
             let partition = self.cluster.locate(0, key.as_bytes()).await?.partition;
             for _ in 0..self.random.random_range(1..=2) {
-                let to = *self.cluster.running().choose(&mut self.random).context("nobody runs")?;
+                let to = *self
+                    .cluster
+                    .running()
+                    .choose(&mut self.random)
+                    .context("no node is running")?;
                 let to = NodeName::parse(&self.cluster.node(to).name)?;
                 let order = TransferRequest { partition, to };
                 let _ = self.cluster.client().transfer(&order).await;
@@ -370,8 +368,7 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// Stops a leader until others have taken over and been written to, and puts reads into its
-    /// sockets before it goes on: they are what it finds first when it wakes.
+    /// Pauses a leader until its successors have accepted writes. Queues reads in its sockets before resuming it, so that the stale leader handles them first.
     async fn pause_leader(&mut self, keys: &HotKeys, clock: RunClock) -> anyhow::Result<()> {
         let leader = self.leader(keys).await?;
         let node = self.cluster.node(leader);
@@ -415,11 +412,11 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// The leader of a random hot key.
+    /// Returns the leader of a random hot key.
     async fn leader(&mut self, keys: &HotKeys) -> anyhow::Result<usize> {
         let current = keys.current();
         let key = current.choose(&mut self.random).map_or("", String::as_str);
-        wait_for("a leader that runs", RECOVERY_DEADLINE, async || {
+        wait_for("a running leader", RECOVERY_DEADLINE, async || {
             match self.cluster.leader_of(0, key.as_bytes()).await {
                 Ok(leader) if self.cluster.node(leader).is_started() => Ok(leader),
                 other => Err(format!("{other:?}")),
@@ -428,7 +425,7 @@ impl<'a> Nemesis<'a> {
         .await
     }
 
-    /// Waits until every hot key's partition has taken a write through a node. The keys of these writes are others.
+    /// Waits until the partition of every hot key has accepted a write through `node`. The writes use separate probe keys.
     async fn wait_recovered(&self, keys: &HotKeys, node: usize) -> anyhow::Result<()> {
         let mut caller = crate::caller::Caller::new(&self.cluster.addresses());
         for key in keys.current() {

@@ -1,7 +1,6 @@
-//! A network that loses and delays packets between real nodes, without a word to either end.
+//! Silently drops and delays packets between real nodes.
 //!
-//! Each node has a network namespace, a [`Host`], whose nftables act on packets as they arrive: a sender would be told of
-//! those that cannot leave. Clients reach all nodes at all times.
+//! Each node has a network namespace, a [`Host`]. Its nftables rules act on incoming packets, because dropping outgoing packets would return an error to the sender. Clients can always reach all nodes.
 
 mod detour;
 mod host;
@@ -13,37 +12,36 @@ use std::time::Duration;
 use detour::{Detour, ENTRANCE};
 pub use host::Host;
 
-/// Whether this process runs under `scripts/own-network`, where each node is given a host.
+/// Returns whether this process runs under `scripts/own-network`, where each node gets its own host.
 pub fn is_own() -> bool {
     std::env::var_os("RINGKV_OWN_NETWORK").is_some()
 }
 
-/// Which packets are lost.
+/// The packets to drop.
 #[derive(Clone, Copy, Debug)]
 pub enum Packets {
-    /// All.
     All,
-    /// Those of connections that the sender has dialled.
+    /// Packets of connections that the sender opened.
     Dialled,
-    /// So many in a hundred.
+    /// This percentage of all packets, chosen at random.
     Percent(u8),
 }
 
-/// What is wrong with the network.
+/// A set of active network faults.
 #[derive(Debug, Default)]
-#[must_use = "it lasts until it is healed"]
+#[must_use = "the outage lasts until `heal` is called"]
 pub struct Outage {
     hosts: BTreeMap<Ipv4Addr, Host>,
     detours: Vec<Detour>,
 }
 
 impl Outage {
-    /// All packets between two sets of hosts are lost.
+    /// Drops all packets between two sets of hosts, in both directions.
     pub fn cut(one: &[Host], other: &[Host]) -> anyhow::Result<Self> {
         Self::default().lose(one, other, Packets::All)?.lose(other, one, Packets::All)
     }
 
-    /// Packets from some hosts to others are lost.
+    /// Drops packets from the hosts `from` to the hosts `to`.
     pub fn lose(mut self, from: &[Host], to: &[Host], packets: Packets) -> anyhow::Result<Self> {
         for host in to {
             let which = match packets {
@@ -56,7 +54,7 @@ impl Outage {
         Ok(self)
     }
 
-    /// Packets from some hosts to others are about so late.
+    /// Delays packets from the hosts `from` to the hosts `to` by about `by`.
     pub async fn delay(mut self, from: &[Host], to: &[Host], by: Duration) -> anyhow::Result<Self> {
         for host in to {
             self.detours.push(Detour::open(host, by).await?);
@@ -65,7 +63,7 @@ impl Outage {
         Ok(self)
     }
 
-    /// Ends it. Returns how many packets it has met.
+    /// Removes the faults, and returns the number of packets that they affected.
     pub fn heal(self) -> anyhow::Result<u64> {
         let mut met = 0;
         for host in self.hosts.values() {

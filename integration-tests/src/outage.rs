@@ -1,5 +1,4 @@
-//! Tools for tests in which a node is away while data is overwritten: [disks of a given size](volume), a
-//! [bulk load](bulk), and measures of the catch-up.
+//! Tools for tests in which a node is down while data is overwritten: [disks of a given size](volume), a [bulk load](bulk), and measurements of the catch-up.
 
 pub mod bulk;
 pub mod volume;
@@ -15,12 +14,12 @@ use placement::PartitionId;
 use crate::cluster::{Cluster, Node, READY_DEADLINE};
 use crate::wait::wait_for;
 
-/// The commit index of every partition at one moment.
+/// The commit index of every partition at one point in time.
 #[derive(Debug)]
 pub struct Commits(HashMap<PartitionId, u64>);
 
 impl Commits {
-    /// The highest commit indexes that the running nodes know.
+    /// Reads each partition's highest commit index among the running nodes.
     pub async fn read(cluster: &Cluster) -> anyhow::Result<Self> {
         let mut commits = HashMap::new();
         for node in cluster.running() {
@@ -33,7 +32,7 @@ impl Commits {
         Ok(Self(commits))
     }
 
-    /// The committed entries of all partitions together.
+    /// Returns the number of committed entries across all partitions.
     pub fn entries(&self) -> u64 {
         self.0.values().sum()
     }
@@ -66,7 +65,7 @@ impl Commits {
     }
 }
 
-/// The most resident memory that a node has had since its last start, as the kernel recorded it.
+/// Returns a node's peak resident memory since its last start, as recorded by the kernel.
 pub fn peak_resident_bytes(node: &Node) -> anyhow::Result<u64> {
     let pid = node.pid().with_context(|| format!("{} is not running", node.name))?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;

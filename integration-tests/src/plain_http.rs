@@ -1,8 +1,8 @@
-//! An ordinary HTTP client, for requests whose timing and repetition do not matter.
+//! An ordinary HTTP client, for requests whose timing and retries do not matter.
 
-/// A client for servers on this machine that speak no TLS.
+/// Returns a client builder for local servers without TLS.
 pub fn client() -> reqwest::ClientBuilder {
-    // reqwest wants one even then. It fails only if that was done before.
+    // reqwest needs a crypto provider even without TLS. The call fails only if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     reqwest::Client::builder().no_proxy()
 }

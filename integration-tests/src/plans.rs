@@ -1,4 +1,4 @@
-//! Changes of membership as an operator makes them: with kvctl, and looking at the records.
+//! Makes membership changes as an operator would: runs `kvctl` and polls the plan records.
 
 use std::fs;
 use std::process::Output;
@@ -13,7 +13,7 @@ use tokio::process::Command;
 use crate::cluster::{Cluster, ClusterOptions, Node, find_program};
 use crate::wait::wait_for;
 
-/// Time for a plan to come to where it is waited for.
+/// Timeout for a plan to reach an awaited state.
 pub const PLAN_DEADLINE: Duration = Duration::from_secs(90);
 
 /// Runs kvctl against a cluster.
@@ -22,7 +22,7 @@ pub async fn kvctl(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Outp
     kvctl_through(&running, arguments).await
 }
 
-/// Runs kvctl, which knows of these nodes only.
+/// Runs kvctl with only `nodes` as its endpoints.
 pub async fn kvctl_through(nodes: &[&Node], arguments: &[&str]) -> anyhow::Result<Output> {
     let program = find_program("kvctl", "KVCTL")?;
     let endpoints: Vec<String> = nodes.iter().map(|node| node.client_address()).collect();
@@ -50,33 +50,33 @@ pub async fn kvctl_ok(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<S
     Ok(text)
 }
 
-/// Sends a signal to a kvctl that runs.
+/// Sends a signal to a running kvctl.
 pub fn signal(kvctl: &tokio::process::Child, signal: Signal) -> anyhow::Result<()> {
     let pid = kvctl.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
-    Ok(kill_process(pid.context("it has ended")?, signal)?)
+    Ok(kill_process(pid.context("kvctl has exited")?, signal)?)
 }
 
-/// Applies what was staged and waits until every group has its new voters.
+/// Applies the staged changes and waits until every group has its new voters.
 pub async fn serve(cluster: &Cluster, after: u64) -> anyhow::Result<PlanRecord> {
     kvctl_ok(cluster, &["plan", "apply", "--yes"]).await?;
     wait_plan(cluster, "a plan that serves", after, PLAN_DEADLINE, PlanRecord::is_serving).await
 }
 
-/// Ends the grace and waits until nothing is left to do.
+/// Ends the grace period and waits until the plan has finished.
 pub async fn finish(cluster: &Cluster, after: u64) -> anyhow::Result<PlanRecord> {
     kvctl_ok(cluster, &["migrate", "finish", "--yes"]).await?;
     let finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
     wait_plan(cluster, "the plan's end", after, PLAN_DEADLINE, finished).await
 }
 
-/// A file that tells nodes in which step they hold plans back. It goes when dropped.
+/// A file that names the step in which nodes hold their plans. It is deleted on drop.
 #[derive(Debug)]
 pub struct HoldFile {
     directory: TempDir,
 }
 
 impl HoldFile {
-    /// Holds plans back in this step; nowhere, if it is empty.
+    /// Creates a file that holds plans in `step`. An empty string holds nothing.
     pub fn new(step: &str) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new().prefix("ringkv-hold-").tempdir()?;
         let file = Self { directory };
@@ -84,7 +84,7 @@ impl HoldFile {
         Ok(file)
     }
 
-    /// A cluster whose nodes follow the file.
+    /// Returns the options for a cluster whose nodes read this file.
     pub fn options(&self) -> anyhow::Result<ClusterOptions> {
         let path = self.directory.path().join("hold");
         Ok(ClusterOptions {
@@ -94,30 +94,29 @@ impl HoldFile {
         })
     }
 
-    /// Names another step. No node reads anything in between, so that a plan that is held goes no
-    /// further than to the new step.
+    /// Changes the step. The file is replaced atomically, so a held plan cannot advance past the new step.
     pub fn set(&self, step: &str) -> anyhow::Result<()> {
         let next = self.directory.path().join("next");
         fs::write(&next, step)?;
         fs::rename(next, self.directory.path().join("hold")).context("cannot set the hold file")
     }
 
-    /// Lets plans go on.
+    /// Stops holding plans.
     pub fn release(&self) -> anyhow::Result<()> {
         self.set("")
     }
 }
 
-/// The plans on record at a node, newest first.
+/// Returns a node's plan records, newest first.
 pub async fn plans(cluster: &Cluster, node: usize) -> anyhow::Result<Vec<PlanRecord>> {
     let reply = cluster.ask(node, MIGRATIONS_PATH).await?;
     let told: Migrations = serde_json::from_slice(&reply)?;
     Ok(told.plans)
 }
 
-/// The newest plan at any node that answers.
+/// Returns the newest plan from the first running node that reports one.
 pub async fn newest_plan(cluster: &Cluster) -> anyhow::Result<PlanRecord> {
-    let mut last = anyhow::anyhow!("no node runs");
+    let mut last = anyhow::anyhow!("no node is running");
     for (index, node) in cluster.nodes().iter().enumerate() {
         if !node.is_started() {
             continue;
@@ -125,7 +124,7 @@ pub async fn newest_plan(cluster: &Cluster) -> anyhow::Result<PlanRecord> {
         match plans(cluster, index).await {
             Ok(plans) => match plans.into_iter().max_by_key(|plan| plan.id) {
                 Some(plan) => return Ok(plan),
-                None => last = anyhow::anyhow!("{} knows no plan", node.name),
+                None => last = anyhow::anyhow!("{} reports no plan", node.name),
             },
             Err(error) => last = error,
         }
@@ -133,7 +132,7 @@ pub async fn newest_plan(cluster: &Cluster) -> anyhow::Result<PlanRecord> {
     Err(last)
 }
 
-/// Waits until the newest plan, later than `after`, is as wanted.
+/// Waits until the newest plan has an ID above `after` and satisfies `wanted`.
 pub async fn wait_plan(
     cluster: &Cluster,
     what: &str,
@@ -153,7 +152,7 @@ pub async fn wait_plan(
     .await
 }
 
-/// Waits until `kvctl check` passes and no plan is under way: a grace is no complaint.
+/// Waits until `kvctl check` passes and no plan is in progress. The check alone also passes during a grace period.
 pub async fn wait_check(cluster: &Cluster, deadline: Duration) -> anyhow::Result<()> {
     wait_for("kvctl check to pass", deadline, async || {
         let output = kvctl(cluster, &["check"]).await.map_err(|error| format!("{error:#}"))?;

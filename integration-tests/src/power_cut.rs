@@ -1,8 +1,6 @@
-//! What a power cut does to files, and SIGKILL does not: bytes and names that were never synced are lost.
+//! Simulates a power cut. Unlike SIGKILL, a power cut loses file data and directory entries that were never synced.
 //!
-//! The [shim](crate::shim) notes with each file how long it was when its last sync began. Only what was appended is lost.
-//! With each directory it notes where an image of it is: hard links to the files that it had at its last sync. A directory
-//! either stays as it is or goes back to its image, whatever the others do.
+//! The [shim](crate::shim) records each file's length at the start of its last sync. Only appended data is lost. For each directory, the shim records the path of an image: hard links to the files that the directory had at its last sync. Each directory independently stays as it is or reverts to its image.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -12,24 +10,23 @@ use rand::Rng;
 use rustix::fs::{XattrFlags, fgetxattr, fsetxattr, getxattr, setxattr};
 use rustix::io::Errno;
 
-/// The extended attribute in which the shim notes it.
+/// The extended attribute in which the shim records a file's synced length.
 const SYNCED: &str = "user.ringkv.synced";
-/// The one with the path of a directory's image, which is empty if none could be made.
+/// The extended attribute with the path of a directory's image. It is empty if no image could be created.
 const NAMES: &str = "user.ringkv.names";
-/// What a disk writes as a whole.
+/// The unit that a disk writes atomically.
 const SECTOR_BYTES: u64 = 512;
 
-/// What becomes of bytes that were not synced.
+/// How unsynced bytes are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Each file ends somewhere among them, as where a file's length is written after its data.
+    /// Each file is truncated within its unsynced part, as on a file system that writes the length after the data.
     Tail,
-    /// Each file keeps its length, and any of their sectors read as zeros: writes were reordered and torn.
+    /// Each file keeps its length, but random unsynced sectors are zeroed, as after reordered and torn writes.
     Sectors,
 }
 
-/// Does that to the files in a directory, whose process has been killed, and loses names. Returns how many bytes were
-/// lost of the files that are left. New images are kept beside the directory.
+/// Applies a power cut to the files and directories below `directory`, whose process must have been killed. Returns the number of bytes lost from the remaining files. New images are stored next to `directory`.
 pub fn lose_unsynced(directory: &Path, loss: Loss, random: &mut impl Rng) -> anyhow::Result<u64> {
     let images = directory.with_extension("images");
     fs::create_dir_all(&images)?;
@@ -49,7 +46,7 @@ fn lose_names(directory: &Path, images: &Path, random: &mut impl Rng) -> anyhow:
     let mut noted = [0_u8; 4096];
     let image = match getxattr(directory, NAMES, &mut noted[..]) {
         Ok(0) | Err(Errno::NOTSUP) => return Ok(()),
-        // It was never synced.
+        // The directory was never synced.
         Err(Errno::NODATA) => {
             let empty = tempfile::tempdir_in(images)?.keep();
             setxattr(directory, NAMES, empty.as_os_str().as_encoded_bytes(), XattrFlags::empty())?;
@@ -60,7 +57,7 @@ fn lose_names(directory: &Path, images: &Path, random: &mut impl Rng) -> anyhow:
     if random.random() { mirror(&image, directory) } else { mirror(directory, &image) }
 }
 
-/// Gives a directory the names that another has. Directories that both have keep their contents.
+/// Makes the entries of `to` match the entries of `from`. Subdirectories that exist in both keep their contents.
 fn mirror(from: &Path, to: &Path) -> anyhow::Result<()> {
     for path in entries(to)? {
         if !path.is_dir() {
@@ -79,7 +76,7 @@ fn mirror(from: &Path, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// In order, so that a seed loses the same again.
+/// Returns a directory's entries, sorted so that the same seed loses the same data.
 fn entries(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(directory)?.map(|entry| Ok(entry?.path()));
     let mut paths = paths.collect::<anyhow::Result<Vec<_>>>()?;
@@ -89,7 +86,7 @@ fn entries(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
 
 fn lose_in(file: &File, loss: Loss, random: &mut impl Rng) -> anyhow::Result<u64> {
     let mut noted = [0_u8; 8];
-    // On a file system without such attributes it stays a kill. A file without one was never synced.
+    // Without extended attributes nothing is lost, as with a plain kill. A file that lacks the attribute was never synced.
     if fgetxattr(file, SYNCED, &mut noted[..]) == Err(Errno::NOTSUP) {
         return Ok(0);
     }
@@ -114,7 +111,7 @@ fn lose_in(file: &File, loss: Loss, random: &mut impl Rng) -> anyhow::Result<u64
             }
         }
     }
-    // What is left is on the disk.
+    // The remaining data is durable.
     fsetxattr(file, SYNCED, &file.metadata()?.len().to_ne_bytes(), XattrFlags::empty())?;
     Ok(lost)
 }

@@ -1,4 +1,4 @@
-//! A client of the Redis port, by hand: it sends each command once and reports exactly what it learnt.
+//! A minimal Redis client that sends each command once and reports its exact outcome.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::history::{Call, Outcome};
 
-/// Longer than a node takes to answer, whatever happens.
+/// Longer than a node can take to reply, even under faults.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A connection that speaks RESP2.
@@ -30,30 +30,31 @@ impl Redis {
         Ok(Self(BufReader::new(security.connect(stream, address).await?)))
     }
 
-    /// Sends a command and does not wait.
+    /// Sends a command without waiting for the reply.
     pub async fn send(&mut self, words: &[&[u8]]) -> anyhow::Result<()> {
         self.send_bytes(&encode(words)).await
     }
 
-    /// Sends [encoded](encode) commands and does not wait.
+    /// Sends [encoded](encode) commands without waiting for the replies.
     pub async fn send_bytes(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
         self.0.write_all(bytes).await?;
         Ok(self.0.flush().await?)
     }
 
-    /// Closes the sending direction.
+    /// Shuts down the write half of the connection.
     pub async fn finish_sending(&mut self) -> anyhow::Result<()> {
         Ok(self.0.shutdown().await?)
     }
 
     /// Checks that the server closes the connection without sending more.
     pub async fn expect_end(&mut self) -> anyhow::Result<()> {
-        let rest = timeout(PATIENCE, self.0.fill_buf()).await.context("it stays open")??;
+        let rest =
+            timeout(PATIENCE, self.0.fill_buf()).await.context("the connection stays open")??;
         ensure!(rest.is_empty(), "unexpected reply: {}", rest.escape_ascii());
         Ok(())
     }
 
-    /// The next reply: a value, or the line of everything else, `$-1` for no value.
+    /// Reads the next reply. Returns the content of a bulk string, or else the raw line, such as `$-1` for nil.
     pub async fn reply(&mut self) -> anyhow::Result<String> {
         let mut line = String::new();
         timeout(PATIENCE, self.0.read_line(&mut line)).await.context("no reply")??;
@@ -63,18 +64,18 @@ impl Redis {
             return Ok(line);
         };
         let mut value = vec![0; length + 2];
-        timeout(PATIENCE, self.0.read_exact(&mut value)).await.context("half a reply")??;
+        timeout(PATIENCE, self.0.read_exact(&mut value)).await.context("incomplete reply")??;
         value.truncate(length);
         Ok(value.escape_ascii().to_string())
     }
 
-    /// Sends a command, and returns its whole reply. An array is written as `[one, two]`.
+    /// Sends a command, and returns its whole reply. An array is formatted as `[one, two]`.
     pub async fn call(&mut self, words: &[&str]) -> anyhow::Result<String> {
         self.send(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>()).await?;
         self.whole_reply().await
     }
 
-    /// The next reply with all its items.
+    /// Reads the next reply, including all items of an array.
     pub async fn whole_reply(&mut self) -> anyhow::Result<String> {
         let head = self.reply().await?;
         let Some(count) = head.strip_prefix('*').and_then(|it| it.parse::<usize>().ok()) else {
@@ -99,7 +100,7 @@ impl Redis {
         Ok(())
     }
 
-    /// Sends commands of words without spaces in one write, and returns their whole replies.
+    /// Sends inline commands in one write, and returns their whole replies. Arguments must not contain spaces.
     pub async fn pipeline(&mut self, lines: &[&str]) -> anyhow::Result<Vec<String>> {
         self.send_bytes(format!("{}\r\n", lines.join("\r\n")).as_bytes()).await?;
         let mut replies = Vec::new();
@@ -109,14 +110,14 @@ impl Redis {
         Ok(replies)
     }
 
-    /// Sends a command of words without spaces, and waits for its reply.
+    /// Splits `line` at spaces, sends it as a command, and waits for the reply.
     pub async fn ask(&mut self, line: &str) -> anyhow::Result<String> {
         self.send(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>()).await?;
         self.reply().await
     }
 }
 
-/// The bytes of a command.
+/// Encodes a command in RESP.
 pub fn encode(words: &[&[u8]]) -> Vec<u8> {
     let mut request = format!("*{}\r\n", words.len()).into_bytes();
     for word in words {
@@ -126,7 +127,7 @@ pub fn encode(words: &[&[u8]]) -> Vec<u8> {
     request
 }
 
-/// A client that connects again where it has to.
+/// A client that reconnects when necessary.
 #[derive(Debug)]
 pub struct RedisCaller {
     address: String,
@@ -134,7 +135,6 @@ pub struct RedisCaller {
 }
 
 impl RedisCaller {
-    /// A client of the node with this Redis address.
     pub fn new(address: String) -> Self {
         Self { address, connection: None }
     }
@@ -142,7 +142,7 @@ impl RedisCaller {
     /// Sends a call.
     ///
     /// # Errors
-    /// For a reply that a client of Redis would not understand: that is a defect, not an outcome.
+    /// Fails on a reply that a Redis client would not understand. That is a bug, not an outcome.
     pub async fn call(
         &mut self,
         key: &str,
@@ -157,11 +157,11 @@ impl RedisCaller {
             },
         };
         let Ok(Ok(reply)) = timeout(patience, connection.ask(&command_of(key, call)?)).await else {
-            // A reply that comes too late would be taken for the next one.
+            // Drop the connection, because a late reply would be mistaken for the reply to the next command.
             return Ok(Outcome::Unknown);
         };
         self.connection = Some(connection);
-        outcome_of(call, &reply).with_context(|| format!("{call:?} was answered with {reply}"))
+        outcome_of(call, &reply).with_context(|| format!("{call:?} returned {reply}"))
     }
 }
 
@@ -185,6 +185,6 @@ fn outcome_of(call: Call, reply: &str) -> anyhow::Result<Outcome> {
         (Call::Put(_) | Call::PutFor { .. } | Call::Create(_), "+OK") => Outcome::Stored,
         (Call::Create(_), "$-1") => Outcome::Exists,
         (Call::Delete, ":0" | ":1") => Outcome::Deleted,
-        _ => bail!("that is no reply to this command"),
+        _ => bail!("invalid reply for this command"),
     })
 }

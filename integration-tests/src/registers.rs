@@ -1,8 +1,6 @@
-//! Clients that read, write and compare-and-set many keys in each request. Their histories are too long to be searched, and are
-//! checked [by their versions](crate::checker::versioned).
+//! Clients that read, write and compare-and-set many keys per request. Their histories are too long to search, so they are checked [by version](crate::checker::versioned).
 //!
-//! Most requests are about all keys of one tag, and go to the node that was last known to lead them, which may be cut off or
-//! deposed by now. The others are about any keys, and go to any node.
+//! Most requests cover all keys of one tag, and go to its last known leader, which may since have been cut off or deposed. The other requests cover random keys, and go to a random node.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -26,13 +24,13 @@ use crate::cluster::{Cluster, READY_DEADLINE};
 use crate::history::{Call, Outcome, RunClock};
 use crate::wire::{Exchange, Request, Wire};
 
-/// Tags in use. The keys of a tag are in one partition.
+/// Number of tags. The keys of a tag are in one partition.
 const TAGS: usize = 16;
-/// Keys of each.
+/// Number of keys per tag.
 const KEYS: usize = 500;
-/// Keys in a request that is scattered over all tags.
+/// Number of keys in a request that spans all tags.
 const SCATTERED: usize = 40;
-/// Time for a request.
+/// Timeout of one request.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// An operation on a register.
@@ -45,31 +43,29 @@ pub struct Access {
     returned: u64,
 }
 
-/// What was checked. What has no answer and left no trace is not counted.
+/// Statistics of the checked operations. Operations with no response and no observed effect are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// Reads, and conditions that were found false.
+    /// Reads and failed conditions.
     pub reads: usize,
     /// Writes that took effect.
     pub writes: usize,
 }
 
-/// A client of the registers.
 #[derive(Debug)]
 pub struct RegisterClient {
     wires: Vec<Wire>,
     names: Vec<String>,
     random: SmallRng,
     clock: RunClock,
-    /// The last version seen of each.
+    /// The last observed version of each register.
     versions: Vec<Option<u64>>,
-    /// The node that is taken for the leader of each tag.
+    /// The last known leader of each tag.
     leaders: [Option<usize>; TAGS],
     value: u64,
 }
 
 impl RegisterClient {
-    /// A client of all nodes.
     pub fn new(number: u64, cluster: &Cluster, random: SmallRng, clock: RunClock) -> Self {
         let wires = cluster.addresses().iter().map(Wire::new).collect();
         let names = cluster.nodes().iter().map(|node| node.name.clone()).collect();
@@ -84,10 +80,10 @@ impl RegisterClient {
         }
     }
 
-    /// Sends a request every so often until it is told to stop.
+    /// Sends a request every `pace` until `stop` is set.
     ///
     /// # Errors
-    /// For an answer outside the contract.
+    /// Fails if a response violates the API contract.
     pub async fn run(
         mut self,
         pace: Duration,
@@ -114,7 +110,7 @@ impl RegisterClient {
         Ok(history)
     }
 
-    /// Reads every register, so that no write is lost unseen.
+    /// Reads every register, so that no lost write goes undetected.
     pub async fn read_all(mut self) -> anyhow::Result<Vec<Access>> {
         let mut history = Vec::new();
         let until = Instant::now() + READY_DEADLINE;
@@ -149,7 +145,7 @@ impl RegisterClient {
         Ok(accesses.collect())
     }
 
-    /// Who is taken for the leader of a tag. Every other time a node is asked.
+    /// Returns the last known leader of a tag. Half of the calls first refresh it from the node `queried`.
     async fn leader(&mut self, tag: usize, asked: usize) -> Option<usize> {
         if self.random.random() {
             let request = Request::get(locate_path(name(tag * KEYS).as_bytes()));
@@ -177,7 +173,7 @@ impl RegisterClient {
         let body = serde_json::to_vec(&BatchRequest { ops, atomic: false })?;
         let request = Request { body: body.into(), ..Request::new("POST", BATCH_PATH) }
             .header("content-type", "application/json")
-            // So that partitions that serve are heard of while others do not.
+            // A short timeout, so that available partitions return their results while others are unavailable.
             .header("kv-timeout-ms", self.random.random_range(200..1000).to_string());
         let of_all = match self.wires[node].exchange(&request, TIMEOUT).await {
             Exchange::Answered(reply) if reply.status == 200 => {
@@ -190,7 +186,7 @@ impl RegisterClient {
                     .collect();
             }
             Exchange::Answered(reply) if matches!(reply.status, 429 | 503) => Outcome::NotApplied,
-            Exchange::Answered(reply) => bail!("a batch was answered with {reply}"),
+            Exchange::Answered(reply) => bail!("a batch returned {reply}"),
             Exchange::NotSent(_) => Outcome::NotApplied,
             Exchange::Lost(_) => Outcome::Unknown,
         };
@@ -229,14 +225,11 @@ fn outcome_of(call: Call, result: &OpResult) -> anyhow::Result<Outcome> {
         (504, is_write, ..) if !is_write || result.outcome == kvapi::Outcome::Unknown => {
             Outcome::Unknown
         }
-        _ => bail!("{call:?} was answered with {result:?}"),
+        _ => bail!("{call:?} returned {result:?}"),
     })
 }
 
-/// Checks what all clients saw.
-///
-/// # Errors
-/// If no order explains it.
+/// Checks that the history of every register is linearizable.
 pub fn check(mut history: Vec<Access>) -> anyhow::Result<Verdict> {
     history.sort_unstable_by_key(|access| access.register);
     let mut verdict = Verdict::default();
@@ -251,7 +244,7 @@ pub fn check(mut history: Vec<Access>) -> anyhow::Result<Verdict> {
     Ok(verdict)
 }
 
-/// The operations on one register, each with the version that it wrote or saw.
+/// Converts the accesses of one register into operations with the version that each wrote or observed.
 fn versioned(accesses: &[Access]) -> anyhow::Result<Vec<versioned::Operation>> {
     let possible =
         accesses.iter().filter(|it| matches!(it.outcome, Outcome::Written(_) | Outcome::Unknown));
@@ -261,7 +254,10 @@ fn versioned(accesses: &[Access]) -> anyhow::Result<Vec<versioned::Operation>> {
         if let (_, Outcome::Found { value, version }) | (Some(value), Outcome::Written(version)) =
             (access.call.value(), access.outcome)
         {
-            ensure!(possible.contains(&value), "its write was refused or never sent: {access:?}");
+            ensure!(
+                possible.contains(&value),
+                "the value's write was rejected or never sent: {access:?}"
+            );
             let first = *version_of.entry(value).or_insert(version);
             ensure!(first == version, "{value} has version {version} and version {first}");
         }
@@ -277,7 +273,10 @@ fn versioned(accesses: &[Access]) -> anyhow::Result<Vec<versioned::Operation>> {
             (None, Outcome::Found { version, .. }) => Did::Read(Some(Version(version))),
             (None, Outcome::Absent | Outcome::Refused(None)) => Did::Read(None),
             (None, Outcome::Refused(Some(version))) if versions.contains(&version) => {
-                ensure!(condition_of(call) != Some(version), "{call:?} was refused, and was true");
+                ensure!(
+                    condition_of(call) != Some(version),
+                    "{call:?} was rejected although its condition held"
+                );
                 Did::Read(Some(Version(version)))
             }
             (None, Outcome::Refused(Some(version))) => {
@@ -291,7 +290,7 @@ fn versioned(accesses: &[Access]) -> anyhow::Result<Vec<versioned::Operation>> {
                     Some(version) > condition_of(call) && accesses.iter().any(explains);
                 ensure!(
                     is_possible,
-                    "{call:?} was refused for version {version}, which nobody wrote"
+                    "{call:?} was rejected with version {version}, which was never written"
                 );
                 continue;
             }
@@ -307,7 +306,7 @@ fn versioned(accesses: &[Access]) -> anyhow::Result<Vec<versioned::Operation>> {
 mod tests {
     use super::*;
 
-    /// Checks calls that follow each other, after 1 was written with version 10.
+    /// Checks sequential calls that follow a write of value 1 with version 10.
     fn is_legal(calls: &[(Call, Outcome)]) -> bool {
         let calls = [(Call::Put(1), Outcome::Written(10))].iter().chain(calls);
         let access = |(called, &(call, outcome))| Access {

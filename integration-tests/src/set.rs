@@ -1,5 +1,4 @@
-//! A set that only grows, listed again and again under faults: each listing has all that was acknowledged or listed before it
-//! began, nothing that was refused, and nothing twice.
+//! A grow-only set that is listed repeatedly under faults. Each listing must contain every element that was acknowledged or listed before the listing began, no element whose write was rejected, and no duplicates.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,36 +17,35 @@ use crate::cluster::{Cluster, READY_DEADLINE};
 use crate::history::{Call, Outcome};
 use crate::wait::{hold, wait_for};
 
-/// What the names of all elements begin with.
+/// Prefix of all elements' keys.
 const PREFIX: &str = "set-";
-/// Elements that are added between two listings.
+/// Number of elements that are added between two listings.
 const ADDED_BETWEEN: u64 = 25;
-/// Time between two of them.
+/// Interval between additions.
 const PACE: Duration = Duration::from_millis(40);
-/// Time for one request.
+/// Timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What was checked.
+/// Statistics of the checked set.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Verdict {
-    /// Elements in the end.
+    /// The final number of elements.
     pub elements: usize,
-    /// Listings that came to their end.
+    /// Number of completed listings.
     pub listings: usize,
 }
 
-/// The client that adds and lists.
+/// The client that adds elements and lists the set.
 #[derive(Debug)]
 pub struct SetClient {
     caller: Caller,
-    /// One for each node.
+    /// One client per node.
     listers: Vec<Client>,
     random: SmallRng,
     known: Known,
 }
 
 impl SetClient {
-    /// A client of all nodes.
     pub fn new(cluster: &Cluster, random: SmallRng) -> anyhow::Result<Self> {
         let addresses = cluster.addresses();
         let security = cluster.credentials().map(|it| it.security.clone());
@@ -57,10 +55,10 @@ impl SetClient {
         Ok(Self { caller: Caller::new(&addresses), listers, random, known: Known::default() })
     }
 
-    /// Adds and lists until it is told to stop, and then lists through every node.
+    /// Adds and lists elements until `stop` is set, and then lists the set through every node.
     ///
     /// # Errors
-    /// For a listing that is wrong.
+    /// Fails if a listing is wrong.
     pub async fn run(mut self, stop: Arc<AtomicBool>) -> anyhow::Result<Verdict> {
         for element in (1_u64..).take_while(|_| !stop.load(Ordering::Relaxed)) {
             let node = self.random.random_range(0..self.listers.len());
@@ -76,7 +74,7 @@ impl SetClient {
             }
             hold(PACE).await;
         }
-        ensure!(self.known.listings > 0, "no listing came to its end under faults");
+        ensure!(self.known.listings > 0, "no listing completed under faults");
         for lister in self.listers {
             let look = async move || list(&lister, ScanOrder::Key).await;
             self.known.check(wait_for("a last listing", READY_DEADLINE, look).await?)?;
@@ -91,7 +89,7 @@ async fn list(client: &Client, order: ScanOrder) -> Result<Vec<String>, String> 
     keys.try_collect().await.map_err(|error| error.to_string())
 }
 
-/// What is known of the set.
+/// The expected content of the set.
 #[derive(Debug, Default)]
 struct Known {
     surely: BTreeSet<String>,

@@ -1,9 +1,6 @@
-//! A disk that can hang, be slow and fail: a small C library, compiled here and loaded into the
-//! nodes in front of libc.
+//! Makes a node's disk hang, slow down or fail. The shim is a small C library that is compiled at test time and loaded into nodes with `LD_PRELOAD`.
 //!
-//! A killed process does not show a missing sync, as what it wrote survives in the page cache. A sync
-//! that is held does: whatever is acknowledged meanwhile was acknowledged without it.
-//! Only calls through libc are seen, not those by raw system call.
+//! Killing a process does not reveal a missing sync, because its writes survive in the page cache. Holding a sync does: any write that is acknowledged meanwhile did not wait for the sync. The shim intercepts only libc calls, not raw system calls.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -17,7 +14,7 @@ use tempfile::TempDir;
 
 const SOURCE: &str = include_str!("shim/sync.c");
 const CONTROL_BYTES: u64 = 8192;
-/// Places in the control file, whose layout is in the library's source.
+/// Offsets in the control file, whose layout is defined in `shim/sync.c`.
 const HOLD_AT: u64 = 0;
 const DELAY_AT: u64 = 32;
 const CALLS_AT: u64 = 36;
@@ -32,25 +29,25 @@ pub struct Shim {
     directory: Arc<TempDir>,
 }
 
-/// How often data was made durable.
+/// Counts of a process's sync calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Syncs {
     /// Calls of `fdatasync`.
     pub fdatasyncs: u64,
     /// Calls of `fsync`.
     pub fsyncs: u64,
-    /// Calls of `sync_file_range`, which promise nothing.
+    /// Calls of `sync_file_range`, which does not guarantee durability.
     pub ranges: u64,
 }
 
 impl Syncs {
-    /// The calls that promise durability.
+    /// Returns the number of calls that guarantee durability.
     pub fn durable(&self) -> u64 {
         self.fdatasyncs + self.fsyncs
     }
 }
 
-/// A kind of calls to the disk.
+/// A class of disk calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Calls {
     /// Reads of files.
@@ -61,16 +58,16 @@ pub enum Calls {
     Syncs = 4,
 }
 
-/// What happens at a chosen call.
+/// The fault to inject at a chosen call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// It fails with EIO.
+    /// The call fails with EIO.
     FailOnce(Calls),
-    /// So do all later ones.
+    /// The call and all later calls of its class fail with EIO.
     FailFromThenOn(Calls),
     /// The process is killed before a sync.
     Kill,
-    /// All writes from then on fail with ENOSPC.
+    /// The write and all later writes fail with ENOSPC.
     NoSpace,
 }
 
@@ -91,8 +88,7 @@ impl Shim {
         Ok(Self { directory: Arc::new(directory) })
     }
 
-    /// The variables with which a process loads the library and finds its control file, which is
-    /// made if it is not there.
+    /// Returns the environment variables that make a process load the library and find its control file. Creates the file if it does not exist.
     pub fn environment(&self, name: &str) -> anyhow::Result<Vec<(String, String)>> {
         let path = self.control_path(name);
         let file = File::options().create(true).truncate(false).write(true).open(&path)?;
@@ -104,22 +100,22 @@ impl Shim {
         ])
     }
 
-    /// Holds the syncs of a process from now on, or lets them go.
+    /// Blocks or unblocks the syncs of a process.
     pub fn hold(&self, name: &str, is_held: bool) -> anyhow::Result<()> {
         self.set(name, HOLD_AT, &u32::from(is_held).to_ne_bytes())
     }
 
-    /// Lets the syncs of a process fail from now on, as a disk does that is broken.
+    /// Makes all further syncs of a process fail, as on a broken disk.
     pub fn fail(&self, name: &str) -> anyhow::Result<()> {
         self.set(name, HOLD_AT, &2_u32.to_ne_bytes())
     }
 
-    /// Lets each sync of a process take so much longer from now on.
+    /// Adds `delay` to every further sync of a process.
     pub fn delay(&self, name: &str, delay: Duration) -> anyhow::Result<()> {
         self.set(name, DELAY_AT, &u32::try_from(delay.as_millis())?.to_ne_bytes())
     }
 
-    /// Has a fault strike after so many calls for what is in a directory. The count goes on over restarts.
+    /// Arms `fault` for the files in `directory`. The first `after` matching calls succeed, and the count continues across restarts.
     pub fn arm(
         &self,
         name: &str,
@@ -140,7 +136,7 @@ impl Shim {
         self.set(name, CALLS_AT, &(calls as u32).to_ne_bytes())
     }
 
-    /// Ends the fault of [`Shim::arm`]; returns whether it has struck.
+    /// Cancels the fault of [`Shim::arm`], and returns whether it was triggered.
     pub fn disarm(&self, name: &str) -> anyhow::Result<bool> {
         self.set(name, CALLS_AT, &0_u32.to_ne_bytes())?;
         let mut passing = [0; 8];
@@ -154,14 +150,14 @@ impl Shim {
         Ok(())
     }
 
-    /// How many calls of a process are being held.
+    /// Returns the number of a process's calls that are currently blocked.
     pub fn held(&self, name: &str) -> anyhow::Result<u32> {
         let mut number = [0; 4];
         File::open(self.control_path(name))?.read_exact_at(&mut number, 4)?;
         Ok(u32::from_ne_bytes(number))
     }
 
-    /// The calls of a process since its control file was made.
+    /// Returns the sync calls of a process since its control file was created.
     pub fn syncs(&self, name: &str) -> anyhow::Result<Syncs> {
         let file = File::open(self.control_path(name))?;
         let number = |offset| -> anyhow::Result<u64> {
@@ -182,7 +178,7 @@ mod tests {
     use super::*;
     use crate::wait::wait_for;
 
-    /// A program that syncs a file once, through libc.
+    /// Spawns a process that calls `fdatasync` and `fsync` once each, through libc.
     fn syncing_program(shim: &Shim, name: &str) -> anyhow::Result<std::process::Child> {
         let file = shim.directory.path().join("synced");
         let script = "import os, sys; f = open(sys.argv[1], 'wb'); f.write(b'x'); f.flush(); \
@@ -213,7 +209,7 @@ mod tests {
             }
         })
         .await?;
-        assert!(held.try_wait()?.is_none(), "it went on although its sync is held");
+        assert!(held.try_wait()?.is_none(), "the process continued although its sync is held");
         shim.hold("held", false)?;
         assert!(held.wait()?.success());
         assert_eq!(shim.syncs("held")?, want);

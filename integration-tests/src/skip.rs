@@ -11,7 +11,7 @@ use anyhow::ensure;
 /// Reports that the current test is skipped. Return the result from the test.
 ///
 /// # Errors
-/// If `CI` is `true`.
+/// Fails if `CI` is `true`.
 pub fn skip(reason: &str) -> anyhow::Result<()> {
     let is_ci = std::env::var_os("CI").is_some_and(|value| value == "true");
     match std::env::var_os("RINGKV_SKIPS") {

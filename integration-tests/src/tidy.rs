@@ -1,4 +1,4 @@
-//! Rules of the code base that a compiler does not check.
+//! Tests for rules of the code base that the compiler does not check.
 
 #[cfg(test)]
 mod tests {
@@ -137,14 +137,14 @@ mod tests {
                 let others = used.filter(|other| *other != module).map(str::to_owned);
                 uses.entry(module.to_owned()).or_default().extend(others);
             });
-            // Whoever uses nobody that is left is taken away; what remains is in a circle, or uses one.
+            // Repeatedly remove modules that depend on no remaining module. The rest are in a cycle, or depend on one.
             while let Some(free) =
                 uses.iter().find(|(_, used)| used.iter().all(|it| !uses.contains_key(it)))
             {
                 let free = free.0.clone();
                 uses.remove(&free);
             }
-            assert!(uses.is_empty(), "{name} has a circle: {uses:#?}");
+            assert!(uses.is_empty(), "{name} has a dependency cycle: {uses:#?}");
         }
     }
 
@@ -191,7 +191,7 @@ mod tests {
         let names = |text: &str| -> BTreeSet<String> {
             let is_in_name = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit() || it == '_';
             let words = text.split(|it| !is_in_name(it)).filter(|it| it.starts_with("ringkv_"));
-            // Otherwise it is the name of a file, with the version.
+            // A digit after the prefix marks a file name with a version, not a metric.
             words
                 .filter(|it| !it["ringkv_".len()..].starts_with(char::is_numeric))
                 .map(str::to_owned)
@@ -212,12 +212,12 @@ mod tests {
             let family = of_a_distribution.filter_map(|it| name.strip_suffix(it)).next();
             existing.contains(name) || family.is_some_and(|it| existing.contains(it))
         };
-        // Several at once are named by how they begin: `ringkv_store_*`.
+        // A trailing underscore marks a prefix pattern, such as `ringkv_store_*`.
         named.retain(|name| !exists(name) && !name.ends_with('_'));
         assert!(named.is_empty(), "there is no {named:?}");
     }
 
-    /// A renamed test would silently lose its place in the schedule.
+    /// A renamed test would silently drop out of the schedule.
     #[test]
     fn every_test_that_the_schedule_names_exists() {
         let (slow, schedule) = (read(".config/slow-tests.txt"), read(".config/nextest.toml"));
@@ -267,7 +267,7 @@ mod tests {
         }
     }
 
-    /// Shows all files below a folder whose names end so.
+    /// Calls `visitor` with the path and content of every file below `dir` that has one of `extensions`.
     fn visit(folder: &Path, extensions: &[&str], see: &mut dyn FnMut(&Path, &str)) {
         let Ok(entries) = std::fs::read_dir(folder) else { return };
         for entry in entries.map(|entry| entry.unwrap().path()) {

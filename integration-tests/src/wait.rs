@@ -1,6 +1,4 @@
-//! Waiting for conditions. Nothing in these tests waits for time to pass in the hope that something
-//! has happened by then; what is waited for is looked at, until a deadline, and the failure says what
-//! was last seen.
+//! Polls for conditions. Tests never sleep in the hope that something has happened by then. They poll until a deadline, and a failure reports the last observed state.
 
 use std::time::Duration;
 
@@ -8,16 +6,15 @@ use anyhow::bail;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Pause between the first looks at a condition. Later it is a twentieth of the wait so far: looks take processor time from
-/// what is waited for.
+/// The initial polling interval. It grows to a twentieth of the elapsed time, because polling takes CPU time from the cluster.
 const POLL_MIN: Duration = Duration::from_millis(20);
-/// The longest pause.
+/// The maximum polling interval.
 const POLL_MAX: Duration = Duration::from_millis(200);
 
-/// Looks again and again until `look` finds what it is after; its error is what it saw instead.
+/// Calls `poll` until it returns `Ok`. An `Err` describes the state that it observed instead.
 ///
 /// # Errors
-/// At the deadline, with what was last seen.
+/// Fails at the deadline, with the last observed state.
 pub async fn wait_for<T>(
     what: &str,
     deadline: Duration,
@@ -30,7 +27,7 @@ pub async fn wait_for<T>(
         match timeout_at(until, look()).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(seen)) => last = seen,
-            Err(_) => bail!("{what}: a look did not end within {deadline:?}; last saw: {last}"),
+            Err(_) => bail!("{what}: a poll did not end within {deadline:?}; last saw: {last}"),
         }
         let pause = (since.elapsed() / 20).clamp(POLL_MIN, POLL_MAX);
         if Instant::now() + pause >= until {
@@ -40,12 +37,12 @@ pub async fn wait_for<T>(
     }
 }
 
-/// Lets a fault last. Time is the stimulus here: nothing is expected to have happened afterwards.
+/// Sleeps to make a fault last. The delay is the stimulus itself; do not use it to wait for a condition.
 pub async fn hold(duration: Duration) {
     sleep(duration).await;
 }
 
-/// Runs until SIGINT or SIGTERM. The run is dropped then, which kills its nodes and removes their data.
+/// Runs `run` until it ends, or until SIGINT or SIGTERM. A signal drops the run, which kills its nodes and removes their data.
 pub async fn until_interrupted(
     run: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
@@ -80,7 +77,7 @@ mod tests {
     async fn a_look_that_hangs_ends_at_the_deadline() {
         let deadline = Duration::from_millis(50);
         let hangs = async || std::future::pending::<Result<(), String>>().await;
-        let failure = wait_for("an answer", deadline, hangs).await.expect_err("it hangs");
+        let failure = wait_for("a response", deadline, hangs).await.expect_err("it hangs");
         assert!(failure.to_string().contains("did not end"), "{failure}");
     }
 }

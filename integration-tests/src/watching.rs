@@ -1,5 +1,4 @@
-//! Somebody who watches the keys of a run: each change that was acknowledged is told once, in the order of its key's
-//! versions.
+//! Watches the keys of a run, and checks that each acknowledged change is delivered once, in the version order of its key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,13 +13,13 @@ use crate::cluster::Cluster;
 use crate::history::{Operation, Outcome};
 use crate::wait::wait_for;
 
-/// Time to hear of everything after the last write.
+/// Timeout for all events to arrive after the last write.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(30);
 
-/// What was told of each key: the version of each change, and whether it left a value.
+/// The received events of each key: the version of each change, and whether it was a put.
 type Told = BTreeMap<String, BTreeMap<u64, bool>>;
 
-/// A watch that goes on until it is dropped.
+/// A watch that records its events in the background.
 #[derive(Debug)]
 pub struct Watching {
     told: Arc<Mutex<Told>>,
@@ -28,7 +27,7 @@ pub struct Watching {
 }
 
 impl Watching {
-    /// Watches the keys with a prefix through any node. Returns once it has begun.
+    /// Watches the keys with `prefix` through any node. Returns when the watch is established.
     pub async fn begin(cluster: &Cluster, prefix: &str) -> anyhow::Result<Self> {
         let addresses: Result<Vec<_>, _> =
             cluster.addresses().iter().map(|it| it.parse()).collect();
@@ -55,7 +54,7 @@ impl Watching {
                     let mut told = told.lock().unwrap_or_else(PoisonError::into_inner);
                     let versions = told.entry(key.clone()).or_default();
                     let last = versions.last_key_value().map(|(last, _)| *last);
-                    ensure!(last < Some(version), "{key}: {version} was told after {last:?}");
+                    ensure!(last < Some(version), "{key}: {version} was delivered after {last:?}");
                     versions.insert(version, is_put);
                 }
                 bail!("the watch ended")
@@ -64,10 +63,10 @@ impl Watching {
         Ok(Self { told, task })
     }
 
-    /// Holds what was told against what clients saw. Returns the number of changes.
+    /// Compares the received events with the clients' history, and returns the number of events.
     ///
     /// # Errors
-    /// For a value that clients saw and the watch was not told of, and for one that was told and nobody wrote.
+    /// Fails if the watch missed a value that a client observed, or delivered a value that no client wrote.
     pub async fn check(self, history: &[Operation]) -> anyhow::Result<usize> {
         let mut seen: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
         let mut unknown: BTreeMap<&str, usize> = BTreeMap::new();
@@ -97,15 +96,15 @@ impl Watching {
                 let is_told =
                     |version: &u64| puts.and_then(|puts| puts.get(version)) == Some(&true);
                 let missed = versions.iter().find(|version| !is_told(version))?;
-                Some(format!("{key}: nothing was told of version {missed}"))
+                Some(format!("{key}: no event for version {missed}"))
             })
         };
-        wait_for("the watch to tell everything", CATCH_UP_DEADLINE, async || {
+        wait_for("the watch to deliver all events", CATCH_UP_DEADLINE, async || {
             missing().filter(|_| !self.task.is_finished()).map_or(Ok(()), Err)
         })
         .await?;
         if self.task.is_finished() {
-            return self.task.await?.map(|()| 0).context("the watch broke off");
+            return self.task.await?.map(|()| 0).context("the watch failed");
         }
         self.task.abort();
         let told = told();
@@ -114,7 +113,10 @@ impl Watching {
             let puts = versions.iter().filter(|(_, is_put)| **is_put);
             let strange = puts.filter(|(version, _)| known.is_none_or(|it| !it.contains(version)));
             let (strange, unknown) = (strange.count(), unknown.get(key.as_str()).copied());
-            ensure!(strange <= unknown.unwrap_or(0), "{key}: {strange} values are nobody's");
+            ensure!(
+                strange <= unknown.unwrap_or(0),
+                "{key}: {strange} delivered values were never written"
+            );
         }
         Ok(told.values().map(BTreeMap::len).sum())
     }

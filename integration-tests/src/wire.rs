@@ -1,5 +1,4 @@
-//! HTTP/1.1 by hand over one connection: full control over when a request leaves and when its answer
-//! is read, and no decision of a library about sending again.
+//! A minimal HTTP/1.1 client over one connection. The test controls when a request is sent and when its response is read, and nothing is retried implicitly.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -15,14 +14,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
-/// Longest answer that is read.
+/// Maximum size of a response body.
 const REPLY_BYTES_MAX: usize = 64 << 20;
 
-/// Nodes that take encrypted connections only, by address. Ports are reserved for their cluster, so that none belongs to
-/// two.
+/// The security settings of nodes that require TLS, by address. Ports are reserved, so an address belongs to only one cluster at a time.
 static SECURE: LazyLock<Mutex<HashMap<String, Security>>> = LazyLock::new(Mutex::default);
 
-/// From now on, the node at this address is reached in this way.
+/// Makes all further connections to `address` use `security`.
 pub fn secure(address: String, security: Security) {
     SECURE.lock().unwrap_or_else(PoisonError::into_inner).insert(address, security);
 }
@@ -31,31 +29,27 @@ fn security_of(address: &str) -> Option<Security> {
     SECURE.lock().unwrap_or_else(PoisonError::into_inner).get(address).cloned()
 }
 
-/// A request before it is bound to a node.
+/// An HTTP request that is not bound to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The method.
     pub method: &'static str,
-    /// Path and query, as they stand in the request line.
+    /// The path and query, exactly as in the request line.
     pub path: String,
-    /// Further headers.
+    /// Extra headers.
     pub headers: Vec<(&'static str, String)>,
-    /// The body.
     pub body: Bytes,
 }
 
 impl Request {
-    /// A request without body.
+    /// Creates a request without a body.
     pub fn new(method: &'static str, path: impl Into<String>) -> Self {
         Self { method, path: path.into(), headers: Vec::new(), body: Bytes::new() }
     }
 
-    /// A `GET`.
     pub fn get(path: impl Into<String>) -> Self {
         Self::new("GET", path)
     }
 
-    /// A `PUT` with a body.
     pub fn put(path: impl Into<String>, body: impl Into<Bytes>) -> Self {
         Self { body: body.into(), ..Self::new("PUT", path) }
     }
@@ -67,7 +61,7 @@ impl Request {
         self
     }
 
-    /// The bytes on the wire.
+    /// Encodes the request for `host`.
     pub fn bytes(&self, host: &str) -> Vec<u8> {
         let mut text = format!("{} {} HTTP/1.1\r\nhost: {host}\r\n", self.method, self.path);
         let is_named = self.headers.iter().any(|(name, _)| *name == "authorization");
@@ -89,29 +83,26 @@ impl Request {
     }
 }
 
-/// An answer.
+/// An HTTP response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reply {
-    /// The status.
     pub status: u16,
-    /// The headers, names in lower case.
+    /// The headers, with names in lower case.
     pub headers: Vec<(String, String)>,
-    /// The body.
     pub body: Vec<u8>,
 }
 
 impl Reply {
-    /// The value of a header.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
     }
 
-    /// The version in its `ETag`.
+    /// Returns the version in the `ETag` header.
     pub fn version(&self) -> Option<u64> {
         kvapi::headers::parse_etag(self.header("etag")?)
     }
 
-    /// The problem that it states.
+    /// Parses the body as a problem document, if it has that content type.
     pub fn problem(&self) -> Option<Problem> {
         let is_problem = self.header("content-type") == Some(kvapi::headers::CONTENT_TYPE_PROBLEM);
         if is_problem { serde_json::from_slice(&self.body).ok() } else { None }
@@ -125,18 +116,17 @@ impl fmt::Display for Reply {
     }
 }
 
-/// How an exchange ended.
+/// The result of sending a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Exchange {
-    /// The node answered.
     Answered(Reply),
-    /// No byte left.
+    /// No byte was sent.
     NotSent(String),
-    /// The request may have left, and no whole answer came.
+    /// The request may have been sent, but no complete response arrived.
     Lost(String),
 }
 
-/// A connection with what was read too far.
+/// A connection with its read buffer.
 #[derive(Debug)]
 pub struct Connection {
     stream: Stream,
@@ -144,7 +134,6 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Opens a connection.
     pub async fn open(address: &str) -> std::io::Result<Self> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
@@ -155,18 +144,18 @@ impl Connection {
         Ok(Self { stream, read: Vec::new() })
     }
 
-    /// Sends bytes as they are.
+    /// Sends raw bytes.
     pub async fn send(&mut self, bytes: &[u8]) -> std::io::Result<()> {
         self.stream.write_all(bytes).await?;
         self.stream.flush().await
     }
 
-    /// Reads one answer. The answer to a `HEAD` has no body, whatever its length says.
+    /// Reads one response. The response to a `HEAD` has no body, regardless of its `Content-Length`.
     pub async fn receive(&mut self, is_head: bool) -> anyhow::Result<Reply> {
         let (head, mut reply) = loop {
             if let Some(end) = find(&self.read, b"\r\n\r\n") {
                 let reply = parse_head(&self.read[..end])?;
-                // An interim answer is followed by the real one.
+                // Skip the interim response; the final response follows.
                 if reply.status == 100 {
                     self.read.drain(..end + 4);
                     continue;
@@ -176,13 +165,13 @@ impl Connection {
             self.fill().await?;
         };
         self.read.drain(..head);
-        ensure!(reply.header("transfer-encoding").is_none(), "a chunked answer");
+        ensure!(reply.header("transfer-encoding").is_none(), "a chunked response");
         let has_body = !is_head && !matches!(reply.status, 204 | 304);
         let length = match reply.header("content-length") {
             Some(length) if has_body => length.parse()?,
             _ => 0,
         };
-        ensure!(length <= REPLY_BYTES_MAX, "an answer of {length} bytes");
+        ensure!(length <= REPLY_BYTES_MAX, "a response of {length} bytes");
         while self.read.len() < length {
             self.fill().await?;
         }
@@ -190,28 +179,28 @@ impl Connection {
         Ok(reply)
     }
 
-    /// Reads until the other side closes; what it sent.
+    /// Reads until the peer closes the connection, and returns the bytes.
     pub async fn read_to_end(&mut self) -> std::io::Result<Vec<u8>> {
         let mut bytes = std::mem::take(&mut self.read);
         self.stream.read_to_end(&mut bytes).await?;
         Ok(bytes)
     }
 
-    /// Whether it is fit for another request: open, and nothing to read.
+    /// Returns whether the connection is reusable: it is open and has no unread data.
     fn is_idle(&mut self) -> bool {
         let mut byte = [0];
-        // What would have to wait has nothing to say.
+        // A read that would block means that there is neither data nor an end of stream.
         self.read.is_empty() && self.stream.read(&mut byte).now_or_never().is_none()
     }
 
     async fn fill(&mut self) -> anyhow::Result<()> {
         let read = self.stream.read_buf(&mut self.read).await?;
-        ensure!(read > 0, "the connection was closed before the answer was complete");
+        ensure!(read > 0, "the connection was closed before the response was complete");
         Ok(())
     }
 }
 
-/// The way to one node: at most one connection, opened when needed and kept.
+/// An HTTP client for one node. It has at most one connection, which is opened on demand and reused.
 #[derive(Debug)]
 pub struct Wire {
     address: String,
@@ -219,19 +208,19 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// A way that has no connection yet.
+    /// Creates a client without connecting.
     pub fn new(address: impl Into<String>) -> Self {
         Self { address: address.into(), connection: None }
     }
 
-    /// Opens the connection, so that the next request finds it.
+    /// Opens the connection ahead of the next request.
     pub async fn connect(&mut self, timeout: Duration) -> anyhow::Result<()> {
         let until = Instant::now() + timeout;
         self.connection = Some(self.connection(until).await.map_err(anyhow::Error::msg)?);
         Ok(())
     }
 
-    /// Sends a request and reads its answer. A connection without a whole answer is given up.
+    /// Sends a request and reads its response. Drops the connection if the response is incomplete.
     pub async fn exchange(&mut self, request: &Request, timeout: Duration) -> Exchange {
         let until = Instant::now() + timeout;
         let bytes = request.bytes(&self.address);
@@ -245,7 +234,7 @@ impl Wire {
             connection.receive(is_head).await
         });
         match answered.await {
-            Err(_) => Exchange::Lost(format!("no answer within {timeout:?}")),
+            Err(_) => Exchange::Lost(format!("no response within {timeout:?}")),
             Ok(Err(error)) => Exchange::Lost(format!("{error:#}")),
             Ok(Ok(reply)) => {
                 if reply.header("connection") != Some("close") {
@@ -256,7 +245,7 @@ impl Wire {
         }
     }
 
-    /// Takes the idle connection or opens one. The caller gives it back by keeping it.
+    /// Takes the idle connection, or opens a new one. The caller stores it again if it is reusable.
     async fn connection(&mut self, until: Instant) -> Result<Connection, String> {
         if let Some(mut connection) = self.connection.take()
             && connection.is_idle()
@@ -272,11 +261,11 @@ impl Wire {
 }
 
 fn parse_head(head: &[u8]) -> anyhow::Result<Reply> {
-    let head = std::str::from_utf8(head).context("headers that are no text")?;
+    let head = std::str::from_utf8(head).context("the headers are not UTF-8")?;
     let mut lines = head.split("\r\n");
     let status = lines.next().unwrap_or_default();
     let Some(status) = status.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)) else {
-        bail!("{status:?} is no status line");
+        bail!("{status:?} is not a status line");
     };
     let mut reply = Reply { status: status.parse()?, ..Reply::default() };
     for line in lines {

@@ -52,7 +52,7 @@ pub struct BatchRequest {
     pub atomic: bool,
 }
 
-/// Reads no more operations than a batch may have: small ones take many times their length in memory.
+/// Deserializes at most [`BATCH_OPS_MAX`] operations. Stops early, because a small operation takes many times its JSON size in memory.
 fn bounded<'de, D: Deserializer<'de>>(ops: D) -> Result<Vec<BatchOp>, D::Error> {
     struct Ops;
     impl<'de> Visitor<'de> for Ops {
@@ -167,11 +167,10 @@ impl BatchOp {
         }
     }
 
-    /// Checks which fields are set, and the form of those that do not depend on the cluster. The
-    /// node also checks `ttl`, the version in `if_match`, and its own limits.
+    /// Checks which fields are set, and the form of the fields that do not depend on the cluster. The node also checks `ttl`, the version in `if_match`, and its own limits.
     ///
     /// # Errors
-    /// What is wrong.
+    /// A message that describes the first violated rule.
     pub fn check(&self) -> Result<(), String> {
         use OpKind::{Append, Check, Delete, Incr, Put, Touch};
         let has_value = self.value.is_some() || self.value_b64.is_some();

@@ -6,17 +6,17 @@ use crate::batch::{
 use crate::paths::encode_key64;
 use crate::{Client, ClientError, PutOptions, Ttl};
 
-/// Bytes of values in base64 that are sent at once.
+/// Maximum total size of the base64-encoded values in one batch.
 const BATCH_BYTES: usize = 2 << 20;
-/// Longer values are sent alone: a batch has room for a few of them at the most.
+/// Values that are longer in base64 are sent in their own request, because a batch could hold only a few of them.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
-/// An operation on a key.
+/// Creates an operation on `key`.
 pub fn op(kind: OpKind, key: &[u8]) -> BatchOp {
     BatchOp { key_b64: Some(encode_key64(key)), ..BatchOp::new(kind) }
 }
 
-/// Executes puts and deletions in their order, so that of two for one key the later one counts.
+/// Executes puts and deletes in order, so the last operation on a key wins.
 pub async fn execute(client: &Client, ops: Vec<BatchOp>) -> Result<(), ClientError> {
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for op in ops {
@@ -59,7 +59,7 @@ async fn execute_batch(client: &Client, ops: Vec<BatchOp>) -> Result<(), ClientE
     response.results.into_iter().try_for_each(succeeded)
 }
 
-/// Whether an operation had a problem.
+/// Converts the result of an operation to `Err` if it has a problem document.
 pub fn succeeded(result: OpResult) -> Result<(), ClientError> {
     match result.problem {
         None => Ok(()),

@@ -1,20 +1,13 @@
 //! A typed client that uses the ring to route requests.
 //!
-//! The client caches the published ring. It sends each request directly to the last known leader of
-//! the key's partition, or else to the primary, and follows the hints in the responses. Retries
-//! follow these rules:
-//! - A request that was never sent, or was rejected with `not_applied` and `safe`, is retried until
-//!   its deadline, with jittered exponential backoff that honours `Retry-After`.
+//! The client caches the published ring. It sends each request directly to the last known leader of the key's partition, or else to the primary, and follows the hints in the responses. Retries follow these rules:
+//! - A request that was never sent, or was rejected with `not_applied` and `safe`, is retried until its deadline, with jittered exponential backoff that honors `Retry-After`.
 //! - Reads are always retried.
-//! - Every request carries its timeout (`KV-Timeout-Ms`), so that a node that finds no leader can
-//!   respond in time. The last error from a node takes precedence over timeouts from other nodes.
-//! - A write with an idempotency key is retried, because it is applied only once. Conditional
-//!   writes, increments, appends and batches always have one, and other writes on request. Such a
-//!   write returns [`ClientError::Unknown`] only after the deadline.
-//! - Any other write is not retried after a broken connection, a timeout or an unknown outcome. It
-//!   returns [`ClientError::Unknown`] immediately.
+//! - Every request carries its timeout (`KV-Timeout-Ms`), so that a node that finds no leader can respond in time. The last error from a node takes precedence over timeouts from other nodes.
+//! - A write with an idempotency key is retried, because it is applied only once. Conditional writes, increments, appends and batches always have an idempotency key, and other writes have one on request. Such a write returns [`ClientError::Unknown`] only after the deadline.
+//! - Any other write is not retried after a broken connection, a timeout or an unknown outcome. It returns [`ClientError::Unknown`] immediately.
 //!
-//! Reading order: [`endpoint`], [`routes`], then the private modules pool, exchange and call.
+//! Reading order: [`endpoint`], [`routes`], then the private modules `pool`, `exchange` and `call`.
 
 pub mod endpoint;
 pub mod routes;
@@ -245,10 +238,10 @@ struct Shared {
     options: ClientOptions,
     pools: Mutex<HashMap<Arc<str>, Arc<NodePool>>>,
     routes: RwLock<Option<Arc<RouteTable>>>,
-    /// Advertised addresses that could not be reached, and when that was.
+    /// Advertised addresses that were unreachable, with the time of the last failure.
     unreachable: Mutex<HashMap<Arc<str>, tokio::time::Instant>>,
     refreshing: AtomicBool,
-    /// Whether the cluster recognises writes that are sent again; false once it said that it does not.
+    /// Whether the cluster supports idempotency keys. Cleared when a node rejects the header as not implemented.
     are_writes_remembered: AtomicBool,
     near: Option<NearCache>,
 }
@@ -342,7 +335,7 @@ impl Client {
         Self { claim: Some(claim), ..self.clone() }
     }
 
-    /// A handle whose requests only this cluster and history execute. Others return [`ProblemCode::Conflict`].
+    /// Returns a handle whose requests are executed only by this cluster and history. Any other cluster or history returns [`ProblemCode::Conflict`].
     ///
     /// [`ProblemCode::Conflict`]: crate::ProblemCode::Conflict
     #[must_use]

@@ -49,7 +49,7 @@ pub struct NodeCompaction {
 }
 
 impl NodeCompaction {
-    /// A node in this state, without figures or an error.
+    /// Creates an entry for a node in this state, without sizes or an error.
     #[must_use]
     pub fn new(node: NodeName, state: CompactionState) -> Self {
         Self {

@@ -1,7 +1,6 @@
-//! Opens TCP connections, also while a name server is slow or down.
+//! Opens TCP connections, even while the DNS server is slow or down.
 //!
-//! A lookup runs in its own thread and outlives the connection attempt that started it, so a later attempt can use its
-//! result. While a lookup is slow or fails, the addresses from the last successful one are used.
+//! A lookup runs in its own thread and outlives the connection attempt that started it, so a later attempt can use its result. While a lookup is slow or fails, the addresses from the last successful lookup are used.
 
 use std::collections::HashMap;
 use std::io;
@@ -13,9 +12,9 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// How long a fresh lookup is preferred to known addresses. A healthy name server responds sooner.
+/// How long to wait for a fresh lookup before using the cached addresses. A healthy DNS server responds sooner.
 const FRESH_LOOKUP_WAIT: Duration = Duration::from_millis(200);
-/// Names that are remembered: several times the nodes of a large cluster.
+/// Maximum number of cached names: several times the number of nodes in a large cluster.
 const NAMES_MAX: usize = 4096;
 
 static NAMES: LazyLock<Mutex<HashMap<String, Name>>> = LazyLock::new(Mutex::default);
@@ -56,7 +55,7 @@ async fn resolve(
     known().ok_or_else(|| io::Error::other(reason()))
 }
 
-/// Starts a lookup unless one of this name is running.
+/// Starts a lookup, or joins the running lookup of the same name.
 fn start_lookup(
     name: &str,
     look_up: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,

@@ -201,7 +201,7 @@ impl KnownVersions {
         Ok(known)
     }
 
-    /// The listed versions; none if `*` stands for all.
+    /// The listed versions; `None` if the header is `*`.
     #[must_use]
     pub fn versions(&self) -> Option<&[u64]> {
         (!self.any).then_some(&self.versions)
@@ -215,7 +215,7 @@ impl KnownVersions {
 }
 
 impl Consistency {
-    /// Its name in `?consistency=` and `KV-Consistency`.
+    /// The name used in `?consistency=` and `KV-Consistency`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Linearizable => "linearizable",

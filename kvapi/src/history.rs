@@ -18,7 +18,7 @@ pub const KV_CLUSTER: HeaderName = HeaderName::from_static("kv-cluster");
 pub struct History {
     /// The cluster's ID.
     pub cluster: u128,
-    /// How many times partitions were recovered without a majority. `None` stands for any number.
+    /// How many times partitions were recovered without a majority. `None` matches any number.
     pub recoveries: Option<u64>,
 }
 
@@ -41,10 +41,10 @@ impl History {
         (history.to_string() == text).then_some(history)
     }
 
-    /// The header's value.
+    /// Returns the header's value.
     ///
     /// # Panics
-    /// Never: its characters are legal in headers.
+    /// Never, because all of its characters are valid in headers.
     #[must_use]
     pub fn header(self) -> HeaderValue {
         self.to_string().try_into().expect("it has only hex digits, hyphens and a dot")

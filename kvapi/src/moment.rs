@@ -16,8 +16,7 @@ pub fn now_ms() -> u64 {
     since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Year, month and day of a number of days since 1970, by the algorithm `civil_from_days` of Howard
-/// Hinnant, "chrono-Compatible Low-Level Date Algorithms": years begin in March.
+/// Converts days since 1970 to year, month and day. This is `civil_from_days` from Howard Hinnant's "chrono-Compatible Low-Level Date Algorithms", in which years begin in March.
 fn civil(days: u64) -> (u64, u64, u64) {
     let shifted = days + 719_468;
     let (era, of_era) = (shifted / 146_097, shifted % 146_097);

@@ -20,13 +20,12 @@ pub const VALUE_BYTES_MAX_CAP: usize = 16 << 20;
 pub const KV_PREFIX: &str = "/v1/kv/";
 /// Path prefix of key calls with a base64url key.
 pub const KV64_PREFIX: &str = "/v1/kv64/";
-/// Path prefix of placement look-ups with a percent-encoded key.
+/// Path prefix of placement lookups with a percent-encoded key.
 pub const LOCATE_PREFIX: &str = "/v1/locate/";
-/// Path prefix of placement look-ups with a base64url key.
+/// Path prefix of placement lookups with a base64url key.
 pub const LOCATE64_PREFIX: &str = "/v1/locate64/";
 
-/// Percent-encoded keys longer than this travel as base64url instead: three bytes of path per byte
-/// of key exceed the 8 KiB request line that many proxies stop at, four thirds do not.
+/// Keys whose percent-encoding is longer than this are sent as base64url. Percent-encoding can triple a key's size and exceed the 8 KiB request line limit of many proxies, while base64 adds only a third.
 const PERCENT_BYTES_MAX: usize = 4096;
 
 /// Why a path does not contain a valid key.
@@ -149,7 +148,7 @@ fn unescape(raw: &[u8], mut take: impl FnMut(u8)) -> Result<(), KeyPathError> {
     Ok(())
 }
 
-/// Written without padding, read with it or without.
+/// Encodes without padding, and decodes with or without it.
 const BASE64: GeneralPurpose =
     GeneralPurpose::new(&URL_SAFE, NO_PAD.with_decode_padding_mode(DecodePaddingMode::Indifferent));
 
@@ -212,8 +211,7 @@ fn key_path(key: &[u8], percent_prefix: &str, base64_prefix: &str) -> String {
     path
 }
 
-/// Dot segments are removed by URL libraries even when written `%2E`; NUL is refused by some of
-/// them; and very long paths are cut off by proxies.
+/// Returns whether a key must be sent as base64url. URL libraries remove dot segments even when they are written as `%2E`, some libraries reject NUL, and proxies truncate very long paths.
 fn needs_base64(key: &[u8]) -> bool {
     key.contains(&0)
         || percent_bytes(key) > PERCENT_BYTES_MAX

@@ -41,7 +41,7 @@ pub const SETTINGS_PATH: &str = "/v1/admin/settings";
 /// A membership change. Nodes are identified by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "change", rename_all = "snake_case", deny_unknown_fields)]
-// Generators give the name `ChangeRequest` to the parameters of the operation `change`.
+// Renamed because client generators use the name `ChangeRequest` for the parameters of the `change` operation.
 #[schema(as = RingChange)]
 pub enum ChangeRequest {
     /// A spare becomes a member.

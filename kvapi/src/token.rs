@@ -15,9 +15,9 @@ pub const TOKENS_PATH: &str = "/v1/admin/tokens";
 pub const REVOKE_TOKEN_PATH: &str = "/v1/admin/tokens/revoke";
 
 const PREFIX: &str = "rk_";
-/// Digits of an id.
+/// Number of hexadecimal digits in an ID.
 const ID_DIGITS: usize = 16;
-/// Digits of a secret of 256 bits.
+/// Number of hexadecimal digits in a 256-bit secret.
 const SECRET_DIGITS: usize = 64;
 
 /// A token, including its secret. Only [`Token::reveal`] exposes the secret.

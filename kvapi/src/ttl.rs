@@ -37,7 +37,7 @@ impl Ttl {
     /// Parses a number of seconds, such as `30` or `0.5`, or a time, such as `@1767225600000`.
     ///
     /// # Errors
-    /// [`TtlError`].
+    /// [`TtlError`] if the text is malformed or out of range.
     pub fn parse(text: &str) -> Result<Self, TtlError> {
         if let Some(time) = text.strip_prefix('@') {
             let at_ms = time.parse().ok().filter(|at_ms| *at_ms <= UNTIL_MAX);

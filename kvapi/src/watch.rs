@@ -8,8 +8,7 @@ use utoipa::ToSchema;
 pub const WATCH_PATH: &str = "/v1/watch";
 /// Media type of the response.
 pub const CONTENT_TYPE_EVENTS: &str = "text/event-stream";
-/// `true` in a request if the client can resume beside an unavailable partition: it skips repeated events even after a
-/// `progress` event, and reads [`KV_TOKEN_UNCHECKED`] if it checks for lost writes.
+/// `true` in a request if the client can resume while a partition is unavailable. Such a client skips repeated events even after a `progress` event, and reads [`KV_TOKEN_UNCHECKED`] if it checks for lost writes.
 pub const KV_PARTIAL_RESUME: HeaderName = HeaderName::from_static("kv-partial-resume");
 /// `true` in the response if an unavailable partition may have lost writes from before the resume token. If it has,
 /// the stream ends when the partition recovers.
@@ -86,7 +85,7 @@ pub struct KeyChange {
     pub anchor: Option<String>,
 }
 
-/// What to resume from after a token, and the [anchor](KeyChange::anchor) of a later event.
+/// Combines a resume token with the [anchor](KeyChange::anchor) of a later event into the value to resume from.
 #[must_use]
 pub fn with_anchor(token: &str, anchor: Option<&str>) -> String {
     match anchor {

@@ -87,7 +87,7 @@ impl PlanPreview {
             cautions.push(format!("no response from {names}, so the sizes above may be too low"));
             let holds_data =
                 |name: &String| self.nodes.iter().all(|it| it.node != *name || it.copies_after > 0);
-            // Nodes of 0.2.0 count configured replicas.
+            // Nodes of release 0.2.0 count configured replicas, including replicas that are down.
             if self.before.survives_zone_loss && self.silent.iter().any(holds_data) {
                 cautions.push("redundancy is lower than shown until all nodes are up".to_owned());
             }
@@ -141,7 +141,7 @@ pub fn printable(bytes: &[u8]) -> String {
     text
 }
 
-/// A time for people: seconds, minutes, hours or days.
+/// Formats a duration in seconds, minutes, hours or days.
 pub fn span(milliseconds: u64) -> String {
     match milliseconds.div_ceil(1000) {
         seconds @ 0..120 => format!("{seconds} s"),
@@ -151,7 +151,7 @@ pub fn span(milliseconds: u64) -> String {
     }
 }
 
-/// A number with its noun, such as `1 zone` or `3 zones`.
+/// Formats a number with its noun, such as `1 zone` or `3 zones`.
 pub fn count(number: impl Into<u64>, thing: &str) -> String {
     match number.into() {
         1 => format!("1 {thing}"),

@@ -1,8 +1,6 @@
-//! Looks at all states of the model in `tests/model`, for longer than a test may take.
+//! Runs the model in `tests/model` with larger bounds than a unit test has time for.
 //!
-//! `model` alone looks at two plans with two crashes, and at the other bounds that docs/testing.md lists.
-//! `model plans=2 stops=1` looks at what can happen with so many plans and nodes that stop; `without=GraceIsKept` leaves a
-//! rule out, and shows what goes wrong.
+//! Without arguments, `model` explores two plans with two crashes, and the other bounds listed in docs/testing.md. `model plans=2 stops=1` explores the given bounds. `without=GraceIsKept` disables a rule and prints the counterexample.
 
 #[path = "../tests/model/main.rs"]
 pub mod model;
@@ -11,7 +9,7 @@ use std::process::ExitCode;
 
 use model::{Bounds, Moves, Rule};
 
-/// What is looked at unless arguments say otherwise, one after another.
+/// The default bounds, explored one after another.
 const LARGE: [Bounds; 11] = [
     Bounds { plans: 2, wrong_copies: 1, ..Bounds::NOTHING },
     Bounds { plans: 2, stops: 2, ..Bounds::NOTHING },
@@ -82,7 +80,7 @@ fn main() -> ExitCode {
     if holds { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Sets the bound of this name; none if there is no such bound, or no such number.
+/// Sets the named bound. Returns `None` if the name is unknown or the count is invalid.
 fn set(bounds: &mut Bounds, name: &str, count: &str) -> Option<()> {
     let bound = match name {
         "plans" => &mut bounds.plans,

@@ -1,10 +1,8 @@
-//! What time it is by the clocks of several nodes, so that one wrong clock decides nothing.
+//! Cluster time: the median of several nodes' wall clocks, so that one wrong clock has no effect.
 //!
-//! Heartbeats go both ways: each returns when the last one of its receiver was sent, on the receiver's own clock,
-//! and for how long that was held. So the receiver knows the round trip, and the sender's wall clock to half of it.
+//! Offsets are measured as in NTP. Each node heartbeat echoes the send time of the receiver's last heartbeat, with the time that the sender held it. From these the receiver computes the round trip, and the sender's wall clock to within half of the round trip.
 //!
-//! All clocks may be wrong together, and what has expired cannot be brought back. So a leap forward counts only after it
-//! has lasted a minute.
+//! All clocks can be wrong together, and an expired key cannot be brought back. A forward step is therefore accepted only after it has lasted a minute.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,34 +14,34 @@ use serde::{Deserialize, Serialize};
 use crate::message::ClockSample;
 use crate::time::Time;
 
-/// A sample whose round trip is so much longer than the link's is not taken unless there is none: something was paused.
+/// A sample whose round trip exceeds the link's by more than this was delayed by a pause. It is ignored, unless it is the peer's first.
 const DELAY_MAX: Duration = Duration::from_millis(200);
-/// A link's round trip is the shortest of so many.
+/// A link's round trip is the minimum of this many samples.
 const ROUND_TRIPS: usize = 8;
-/// A clock that changes by more than this between two readings has stepped.
+/// A clock that jumps by more than this between two readings has stepped.
 const STEP_MS: u64 = 2000;
-/// A step forward counts after this time.
+/// How long a forward step must last before it is accepted.
 const LEAP_COUNTS_AFTER: Duration = Duration::from_secs(60);
-/// A step is reported for this time.
+/// How long a step stays in the node's report.
 const STEP_REPORTED_FOR: Duration = Duration::from_secs(3600);
 
-/// A clock has shifted when it is this far from where it was at its last shift.
+/// A clock has shifted when its offset has changed by more than this since its last shift.
 const SHIFT_MS: u128 = 250;
 
-/// Within this time all nodes that live have told what time it is.
+/// The time within which every live node sends a clock sample.
 const ROUND: Duration = Duration::from_secs(2);
-/// Clocks that are right differ by less.
+/// The maximum difference between correct clocks.
 const BEHIND_MS: i128 = 1000;
 
-/// What time it is by the median of the clocks of group 0's voters. The core writes it, any thread reads it.
+/// The cluster time: the median wall clock of group 0's voters. The core writes it, and any thread can read it.
 #[derive(Debug, Default)]
 pub struct ClusterClock {
-    /// What it is ahead of the node's monotonic clock, in milliseconds.
+    /// The offset from the node's monotonic clock.
     ahead_ms: AtomicU64,
 }
 
 impl ClusterClock {
-    /// The time, in unix milliseconds.
+    /// Returns the cluster time, in unix milliseconds.
     #[must_use]
     pub fn unix_ms(&self, now: Time) -> u64 {
         self.ahead_ms.load(Ordering::Relaxed).saturating_add(now.as_nanos() / 1_000_000)
@@ -55,46 +53,45 @@ impl ClusterClock {
     }
 }
 
-/// A sudden change of a wall clock.
+/// A sudden jump of a wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockStep {
-    /// By how many milliseconds; negative if back.
+    /// The size of the step; negative if the clock went backward.
     pub by_ms: i64,
-    /// What became of it.
     pub outcome: StepOutcome,
 }
 
-/// What became of a [`ClockStep`].
+/// How the node handled a [`ClockStep`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StepOutcome {
-    /// It has not lasted long enough to count.
+    /// The step has not lasted long enough to be accepted.
     Pending,
-    /// It ended before it counted.
+    /// The clock returned before the step was accepted.
     Ignored,
-    /// The node goes by the new time.
+    /// The node uses the new time.
     Accepted,
 }
 
 /// The wall clocks of a cluster, as one node sees them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Clocks {
-    /// This node's own as far as it counts, and when it was read.
+    /// The last accepted reading of the local wall clock, and its monotonic time.
     own: (u64, Time),
-    /// Its last step, and when that was first seen.
+    /// The last step of the local wall clock, and when it was first seen.
     step: Option<(ClockStep, Time)>,
     others: BTreeMap<NodeId, Other>,
-    /// When another node was asked for the first time, or when the first answered.
+    /// When the first sample was received or, until then, when the first sample was sent.
     began: Option<Time>,
-    /// What this node's wall clock was ahead of its monotonic one at its last shift, and how often a clock has shifted.
+    /// The local wall clock's offset from the monotonic clock at its last shift.
     shifted_to_ms: Option<i128>,
     shifts: u64,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Other {
-    /// When its last heartbeat was sent, on its clock, and when it came, on this node's.
+    /// The peer's last heartbeat: its send time on the peer's clock, and its arrival time on the local clock.
     last: Option<(Time, Time)>,
-    /// By how many milliseconds its wall clock is ahead of this node's monotonic one.
+    /// The offset of the peer's wall clock from the local monotonic clock.
     ahead_ms: Option<i128>,
     shifted_to_ms: Option<i128>,
     round_trips: VecDeque<Duration>,
@@ -105,7 +102,7 @@ impl Clocks {
         Self { own: (unix_ms, now), ..Self::default() }
     }
 
-    /// This node's wall clock was read. Returns whether the node's time has stepped.
+    /// Records a reading of the local wall clock. Returns whether a step was accepted.
     pub fn read(&mut self, unix_ms: u64, now: Time) -> bool {
         let by_ms = unix_ms.checked_signed_diff(self.own_ms(now)).unwrap_or(i64::MAX);
         let is_step = by_ms.unsigned_abs() > STEP_MS;
@@ -120,7 +117,7 @@ impl Clocks {
                 let has_lasted = now.since(since) >= LEAP_COUNTS_AFTER;
                 (if has_lasted { StepOutcome::Accepted } else { StepOutcome::Pending }, since)
             }
-            // The clock returns from a step back that did not last.
+            // The clock is undoing a brief backward step.
             Some((step, since))
                 if near(step.by_ms.saturating_neg()) && now.since(since) < LEAP_COUNTS_AFTER =>
             {
@@ -143,17 +140,17 @@ impl Clocks {
         self.shifts += u64::from(note_shift(&mut self.shifted_to_ms, ahead_ms));
     }
 
-    /// How often a clock has been set, has drifted or was first heard.
+    /// Returns how many times any clock has been set, has drifted or was sampled for the first time.
     pub fn shifts(&self) -> u64 {
         self.shifts
     }
 
-    /// The last step of this node's wall clock, if that was lately.
+    /// Returns the last step of the local wall clock, if it was recent.
     pub fn last_step(&self, now: Time) -> Option<ClockStep> {
         self.step.filter(|(_, since)| now.since(*since) < STEP_REPORTED_FOR).map(|(step, _)| step)
     }
 
-    /// The peer with the longest round trip, of those that are heard.
+    /// Returns the live peer with the longest round trip.
     pub fn slowest_link(&self, now: Time) -> Option<(NodeId, Duration)> {
         let is_measured = |other: &Other| {
             other.round_trips.len() == ROUND_TRIPS
@@ -164,13 +161,13 @@ impl Clocks {
         links.max_by_key(|(_, round_trip)| *round_trip)
     }
 
-    /// This node's own wall clock.
+    /// Returns the local wall clock, excluding any step that is still pending.
     pub fn own_ms(&self, now: Time) -> u64 {
         let (unix_ms, read) = self.own;
         unix_ms.saturating_add(millis(now.since(read)))
     }
 
-    /// What to tell another node.
+    /// Builds the clock sample for a heartbeat to `to`.
     pub fn sample_for(&mut self, to: NodeId, now: Time) -> ClockSample {
         self.began.get_or_insert(now);
         let last = self.others.get(&to).and_then(|other| other.last);
@@ -179,7 +176,7 @@ impl Clocks {
         ClockSample { unix_ms: self.own_ms(now), sent: now, returned, held }
     }
 
-    /// Another node told this.
+    /// Records the clock sample in a peer's heartbeat.
     pub fn heard(&mut self, from: NodeId, sample: &ClockSample, now: Time) {
         if sample.sent == Time::ZERO {
             return;
@@ -189,7 +186,7 @@ impl Clocks {
         }
         let other = self.others.entry(from).or_default();
         other.last = Some((sample.sent, now));
-        // What comes back from before this process started was sent by another.
+        // An echoed time in the future was sent by an earlier process of this node.
         if sample.returned == Time::ZERO || sample.returned > now {
             return;
         }
@@ -209,8 +206,7 @@ impl Clocks {
         }
     }
 
-    /// A node may have started during a leap. If the first two peers that it hears are both behind it, its own clock
-    /// counts only after a minute, too.
+    /// Detects that this node started while its clock was stepped forward. If the first two peers are both behind the local clock, the difference becomes a pending step, which is accepted only after a minute.
     fn doubt_start(&mut self, now: Time) {
         let peers: Vec<i128> = self.others.values().filter_map(|other| other.ahead_ms).collect();
         let [one, other] = peers[..] else { return };
@@ -223,11 +219,11 @@ impl Clocks {
         }
     }
 
-    /// The time by the median of these nodes' clocks. A node that is silent counts with its last word; where one was never
-    /// heard, or fewer than three are asked for, all other nodes count as well, once they had time to answer. None while
-    /// most of the nodes were not heard.
+    /// Returns the median wall clock of `nodes`, or `None` if too few clocks are known for a majority of them.
     ///
-    /// Of two in the middle the earlier counts, unless it is behind what was the time `before`.
+    /// A silent node's clock is extrapolated from its last sample. If one of `nodes` was never sampled, or if there are fewer than three, the median is taken over all known clocks, once the peers have had time to respond.
+    ///
+    /// With an even number of clocks, the earlier of the two middle values is used, unless it is more than `BEHIND_MS` behind `before_ms`, the previously known time.
     pub fn median_ms(
         &self,
         here: NodeId,
@@ -244,7 +240,7 @@ impl Clocks {
         let mut all = 0;
         let nodes = nodes.into_iter().inspect(|_| all += 1);
         let mut known: Vec<i128> = nodes.filter_map(clock).collect();
-        // Of one or two clocks nobody can tell whether they are right.
+        // With only one or two clocks, a wrong clock cannot be outvoted.
         if known.len() < all || all < 3 {
             if self.began.is_some_and(|began| now.since(began) < ROUND) {
                 return None;
@@ -261,7 +257,7 @@ impl Clocks {
         Some(u64::try_from(median.max(0)).unwrap_or(u64::MAX))
     }
 
-    /// The latest time that any node told, or this one's.
+    /// Returns the latest time on any known clock, including the local clock.
     pub fn latest_ms(&self, now: Time) -> u64 {
         let others = self.others.values().filter_map(|other| other.ahead_ms).max();
         let latest = others.and_then(|ahead| u64::try_from(ahead + monotonic_ms(now)).ok());
@@ -296,8 +292,7 @@ mod tests {
         NodeId::from_u128(number)
     }
 
-    /// Nodes whose wall clocks are wrong by this much, and whose monotonic ones have nothing in common, after some
-    /// heartbeats that take 3 ms each way.
+    /// Builds nodes with the given wall clock errors and unrelated monotonic clocks, and exchanges a few heartbeats that take 3 ms each way.
     fn cluster(errors_ms: &[i64]) -> (Vec<Clocks>, impl Fn(usize, u64) -> Time) {
         let at = |place: usize, millis: u64| {
             Time::from_nanos((1_000_000 * (place as u64 + 1) + millis) * 1_000_000)
@@ -354,7 +349,7 @@ mod tests {
         assert_eq!(told(&alone, &[0, 1], now), None);
         assert_eq!(told(&alone, &[0, 1, 2], now), None);
         let _ = alone.sample_for(node(3), now);
-        assert_eq!(told(&alone, &[0], now), None, "it has yet to answer");
+        assert_eq!(told(&alone, &[0], now), None, "the peer has not responded yet");
         assert_eq!(told(&alone, &[0], now + ROUND), Some(NOON + 2000));
     }
 
@@ -374,7 +369,7 @@ mod tests {
             let of = [0, 1, 2].map(node);
             let told =
                 |millis| own.median_ms(node(here as u128), of, NOON + 1500, at(here, millis));
-            assert_eq!(told(1500), None, "the third node may still be heard");
+            assert_eq!(told(1500), None, "the third node may still respond");
             let told = told(3000).expect("two of three are known");
             assert!(told.abs_diff(NOON + 3000) <= 1, "{told}");
         }
@@ -387,7 +382,7 @@ mod tests {
         assert_eq!(clocks.own_ms(Time::from_nanos(2_000_002)), NOON + 2);
     }
 
-    /// By how much the node's time is off at the end, if its clock is off by these milliseconds for so many seconds each.
+    /// Runs a clock through phases of `(error in milliseconds, duration in seconds)`. Returns the final error of the node's time, and the outcome of the last step.
     fn error_after(errors: &[(i64, u64)]) -> (i64, Option<StepOutcome>) {
         let (mut clocks, mut now) = (Clocks::new(NOON, Time::ZERO), Time::ZERO);
         let right = |now: Time| NOON + millis(now.since(Time::ZERO));

@@ -1,11 +1,8 @@
-//! The one codec for what nodes store and send to each other.
+//! The codec for everything that nodes store or send to each other.
 //!
-//! A value is the number of a [`Level`], followed by bincode in fixed-width integers. Fixed width leaves one
-//! encoding per value, and decoding refuses trailing bytes, so equal values have equal bytes. The
-//! limit keeps a corrupt length from asking for memory that is not there.
+//! An encoded value is one [`Level`] byte, followed by bincode with fixed-width integers. Fixed width gives each value a single encoding, and decoding rejects trailing bytes, so equal values have equal bytes. A size limit keeps a corrupt length from causing a huge allocation.
 //!
-//! The level is the lowest one that has all fields that the value makes use of ([`Since`]). So programs of
-//! that level read it, and write the same bytes.
+//! The level byte is the lowest level that has every field that the value uses ([`Since`]). A binary of that level can therefore decode the value, and encodes it to the same bytes.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -20,30 +17,27 @@ use thiserror::Error;
 
 use crate::level::{Level, UnsupportedLevel};
 
-/// No value may need more than this to decode; the largest is a cluster state of 4096 partitions.
+/// The memory limit for decoding one value. The largest value is a cluster state with 4096 partitions.
 const DECODE_BYTES_MAX: usize = 64 << 20;
 
-/// Why bytes did not decode.
+/// Why a value could not be decoded.
 #[derive(Debug, Error)]
 pub enum DecodeError {
-    /// The bytes end before the level.
+    /// The input is empty, so it lacks even the level byte.
     #[error("the value is empty")]
     Empty,
-    /// Written by a newer program.
+    /// The value was written by a newer binary.
     #[error(transparent)]
     Level(#[from] UnsupportedLevel),
-    /// The value holds a ring that was made for another hash: another version of ringkv wrote it.
+    /// The value contains a ring for a different hash function, so another version of ringkv wrote it.
     #[error(transparent)]
     Ring(SnapshotError),
-    /// The bytes are no encoding of the type asked for.
+    /// The bytes are not an encoding of the requested type.
     #[error("malformed value")]
     Malformed(#[from] bincode::error::DecodeError),
-    /// Bytes are left over.
+    /// Bytes remain after the value.
     #[error("{count} trailing bytes after the value")]
-    Trailing {
-        /// How many bytes are left over.
-        count: usize,
-    },
+    Trailing { count: usize },
 }
 
 fn configuration() -> impl bincode::config::Config {
@@ -59,10 +53,10 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     encode_from(Level::INITIAL, value, BYTES_EXPECTED)
 }
 
-/// Room for most of what is stored with every write.
+/// The initial buffer capacity: enough for most values that are stored with every write.
 const BYTES_EXPECTED: usize = 128;
 
-/// Encodes a value of which is known that it needs this level, and about how many bytes it takes.
+/// Encodes a value that is known to need at least the level `known`, into a buffer with a capacity of `bytes_expected`.
 #[must_use]
 pub fn encode_from<T: Serialize>(known: Level, value: &T, bytes_expected: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(bytes_expected);
@@ -70,7 +64,7 @@ pub fn encode_from<T: Serialize>(known: Level, value: &T, bytes_expected: usize)
     bytes
 }
 
-/// Appends the encoding of a value that needs at least this level.
+/// Appends the encoding of a value that needs at least the level `known`.
 pub fn append<T: Serialize>(bytes: &mut Vec<u8>, known: Level, value: &T) {
     let (start, mut level) = (bytes.len(), known.get());
     loop {
@@ -88,9 +82,6 @@ pub fn append<T: Serialize>(bytes: &mut Vec<u8>, known: Level, value: &T) {
 }
 
 /// Decodes a value that [`encode`] wrote.
-///
-/// # Errors
-/// [`DecodeError`] says what is wrong with the bytes; nothing is guessed.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     let (&found, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
     Level::try_from(found)?;
@@ -106,10 +97,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     }
 }
 
-/// Decodes the first fields of a value, and ignores the rest.
-///
-/// # Errors
-/// As for [`decode`].
+/// Like [`decode`], but decodes only the leading fields of a value and ignores the rest.
 pub fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     match decode(bytes) {
         Err(DecodeError::Trailing { count }) => decode(&bytes[..bytes.len() - count]),
@@ -118,14 +106,11 @@ pub fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError>
 }
 
 thread_local! {
-    /// What is being decoded, while parts of it may be used without a copy.
+    /// The buffer that `decode_shared` is decoding, from which fields can take zero-copy slices.
     static SHARED: RefCell<Bytes> = const { RefCell::new(Bytes::new()) };
 }
 
-/// As [`decode`], but fields that are read by [`shared`] are parts of `bytes` instead of copies.
-///
-/// # Errors
-/// As for [`decode`].
+/// Like [`decode`], but fields that use [`shared`] become slices of `bytes` instead of copies.
 pub fn decode_shared<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, DecodeError> {
     let outer = SHARED.replace(bytes.clone());
     let decoded = decode(bytes);
@@ -133,10 +118,7 @@ pub fn decode_shared<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, DecodeErro
     decoded
 }
 
-/// Reads bytes for a field: `#[serde(deserialize_with = "codec::shared")]`.
-///
-/// # Errors
-/// The deserializer's.
+/// Deserializes a `Bytes` field, without a copy if possible: `#[serde(deserialize_with = "codec::shared")]`.
 pub fn shared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
     struct Part;
 
@@ -161,10 +143,9 @@ pub fn shared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Er
     deserializer.deserialize_bytes(Part)
 }
 
-/// Why the first ring in a value is refused, if that is for its hash.
+/// Returns the error of the first ring in `body`, if that ring uses an unsupported hash function.
 ///
-/// bincode keeps only the text of what a type says, so the ring is looked for and read again. Its
-/// checksum keeps other bytes from being taken for one.
+/// bincode keeps only the text of a custom error, so this searches for the ring's magic number and decodes the ring again. The ring's checksum rules out false matches.
 fn ring_of_another_hash(body: &[u8]) -> Option<SnapshotError> {
     let magic = RingSnapshot::MAGIC;
     let start = body.windows(magic.len()).position(|bytes| bytes == magic)?;

@@ -1,4 +1,4 @@
-//! A group's configuration as it is applied: who votes, who learns, and where they are.
+//! The applied Raft configuration of a group.
 
 pub use migration::Member;
 use placement::NodeId;
@@ -7,27 +7,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{LogIndex, ReplicaId, Revision};
 
-/// A group's applied configuration: who votes, who learns, and on which nodes they are.
+/// A group's applied configuration: its voters and learners, and their nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Configuration {
-    /// Voters; while the configuration is joint, those of its incoming half.
+    /// The voters. In a joint configuration, the voters of the incoming half.
     pub voters: Vec<ReplicaId>,
-    /// Learners: they receive the log and count in no quorum.
+    /// The learners, which receive the log but count toward no quorum.
     pub learners: Vec<ReplicaId>,
     /// Voters of the outgoing half; empty unless the configuration is joint.
     pub voters_outgoing: Vec<ReplicaId>,
     /// Outgoing voters that become learners when the joint configuration is left.
     pub learners_next: Vec<ReplicaId>,
-    /// Where the replicas named above are, in order of replica id.
+    /// The node of each replica above, sorted by replica ID.
     pub members: Vec<Member>,
-    /// The index at which it was changed last.
+    /// The log index of the last change.
     pub changed_at: LogIndex,
-    /// Revision of the view under which it was changed last: who has an older one takes no step.
+    /// The view revision under which the last change was made. A leader with an older view makes no change.
     pub revision: Revision,
 }
 
 impl Configuration {
-    /// A configuration of voters alone.
+    /// Returns a configuration with these voters and no learners.
     #[must_use]
     pub fn of_voters(members: &[Member]) -> Self {
         let mut members = members.to_vec();
@@ -45,7 +45,7 @@ impl Configuration {
         self.voters.contains(&replica) || self.voters_outgoing.contains(&replica)
     }
 
-    /// Whether a replica votes now and goes on voting when a joint configuration is left.
+    /// Whether a replica is a voter, and remains a voter after a joint configuration is left.
     #[must_use]
     pub fn is_staying_voter(&self, replica: ReplicaId) -> bool {
         self.voters.contains(&replica)
@@ -59,19 +59,18 @@ impl Configuration {
             || self.learners_next.contains(&replica)
     }
 
-    /// Whether the configuration is joint.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.voters_outgoing.is_empty()
     }
 
-    /// The node that holds a member.
+    /// Returns the node that holds a replica.
     #[must_use]
     pub fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
         self.members.iter().find(|member| member.replica == replica).map(|member| member.node)
     }
 
-    /// Whether the voters on some nodes are a majority, of both halves while the configuration is joint.
+    /// Whether the voters on the nodes that `has_node` selects form a majority. A joint configuration needs a majority of both halves.
     #[must_use]
     pub fn has_majority(&self, has_node: impl Fn(NodeId) -> bool) -> bool {
         let votes = |voter: &&ReplicaId| self.node_of(**voter).is_some_and(&has_node);
@@ -80,7 +79,7 @@ impl Configuration {
         })
     }
 
-    /// raft-rs's form of the configuration.
+    /// Converts to raft-rs's `ConfState`.
     #[must_use]
     pub fn to_conf_state(&self) -> ConfState {
         let raw = |ids: &[ReplicaId]| ids.iter().map(|id| id.get()).collect::<Vec<_>>();
@@ -92,10 +91,10 @@ impl Configuration {
         state
     }
 
-    /// The configuration in raft-rs's form, with the places of its members taken from `known`.
+    /// Converts from raft-rs's `ConfState`, and looks up each replica's node in `known`.
     #[must_use]
     pub fn from_conf_state(state: &ConfState, known: &[Member]) -> Self {
-        // raft-rs keeps sets; sorted, equal configurations are equal on all replicas.
+        // raft-rs keeps unordered sets. Sorting makes the result identical on all replicas.
         let ids = |raw: &[u64]| {
             let mut ids: Vec<_> = raw.iter().copied().map(ReplicaId).collect();
             ids.sort_unstable();
@@ -133,8 +132,8 @@ mod tests {
         };
         assert!(has(&configuration, &[1, 2]) && !has(&configuration, &[1, 4, 5]));
         configuration.voters_outgoing = [3, 4, 5].map(|node| on_node(node).replica).to_vec();
-        assert!(!has(&configuration, &[1, 2]), "most of those before it are missing");
-        assert!(!has(&configuration, &[4, 5]), "most of the new ones are missing");
+        assert!(!has(&configuration, &[1, 2]), "no majority of the outgoing voters");
+        assert!(!has(&configuration, &[4, 5]), "no majority of the incoming voters");
         assert!(has(&configuration, &[1, 3, 4]));
     }
 }

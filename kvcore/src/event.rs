@@ -1,4 +1,4 @@
-//! What goes into the core and what comes out of it.
+//! The core's interface: events go in, and effects come out.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,417 +24,290 @@ use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
 use crate::storage::{FetchedRow, Prefetch, PrefetchTicket};
 use crate::time::Time;
 
-/// Something that happened. `R` is the shell's handle for an answer; the core gives each back
-/// exactly once, in [`Effect::Reply`], unless the node stops first.
+/// An input to the core.
+///
+/// `R` is the driver's reply handle. The core returns each handle exactly once, in [`Effect::Reply`], unless the node stops first.
 #[derive(Debug)]
 pub enum Event<R> {
     /// Messages from another node.
     Peer {
-        /// The sender, as its connection proved it.
+        /// The sender, as authenticated by its connection.
         from: NodeId,
-        /// The messages, in order.
         messages: Vec<PeerMessage>,
     },
     /// A client's command for a partition.
-    Write {
-        /// The key's partition.
-        partition: PartitionId,
-        /// The command.
-        command: Command,
-        /// Whom to answer.
-        reply: R,
-    },
+    Write { partition: PartitionId, command: Command, reply: R },
     /// A linearizable read that could not be served under the lease.
-    Read {
-        /// The key's partition.
-        partition: PartitionId,
-        /// Whom to answer.
-        reply: R,
-    },
-    /// A read of many partitions wants the sleeping ones that are led here confirmed, without waking them. After the reply,
-    /// the gates of those that still sleep show that they were complete after this event.
-    ConfirmSleeping {
-        /// The shard whose partitions are meant.
-        shard: ShardId,
-        /// Who waits.
-        reply: R,
-    },
-    /// Reads use the lease of this partition, and it will end soon.
-    RenewLease {
-        /// The partition.
-        partition: PartitionId,
-    },
+    Read { partition: PartitionId, reply: R },
+    /// Confirms the leadership of all sleeping partitions that this shard leads, without waking them. Used by reads that span many partitions. After the reply, the read gates of the partitions that are still asleep show that they were up to date after this event.
+    ConfirmSleeping { shard: ShardId, reply: R },
+    /// Renews a partition's lease, which reads are using and which expires soon.
+    RenewLease { partition: PartitionId },
     /// A command for group 0.
-    Cluster {
-        /// The command.
-        command: ClusterCommand,
-        /// Whom to answer.
-        reply: R,
-    },
+    Cluster { command: ClusterCommand, reply: R },
     /// Everything written before this sync was requested is durable.
-    Synced {
-        /// The sync.
-        sync: SyncId,
-    },
-    /// Entries that [`Effect::FetchEntries`] asked for.
+    Synced { sync: SyncId },
+    /// The result of [`Effect::FetchEntries`].
     EntriesFetched {
-        /// The group.
         group: GroupId,
-        /// The first index asked for.
+        /// The first requested index.
         low: LogIndex,
-        /// The entries from there on; empty if the log was truncated meanwhile.
+        /// The entries from `low` on; empty if the log was truncated in the meantime.
         entries: Vec<Entry>,
     },
-    /// Rows that [`Effect::Prefetch`] asked for.
+    /// The result of [`Effect::Prefetch`].
     Prefetched {
-        /// The ticket of the request.
         ticket: PrefetchTicket,
         /// The rows, in any order.
         rows: Vec<FetchedRow>,
     },
-    /// The snapshot that [`Effect::BuildSnapshot`] asked for, or `None` if that failed.
+    /// The result of [`Effect::BuildSnapshot`].
     SnapshotBuilt {
-        /// The group.
         group: GroupId,
-        /// The snapshot.
+        /// `None` if building the snapshot failed.
         snapshot: Option<BuiltSnapshot>,
     },
-    /// A replica took a chunk of this node's snapshot.
+    /// This node sent a chunk of its snapshot to another replica.
     SnapshotProgress {
-        /// The group.
         group: GroupId,
-        /// The node of the replica that takes it.
+        /// The receiving node.
         to: NodeId,
     },
-    /// A chunk of the snapshot that this node takes has arrived and is kept.
+    /// This node received and stored a chunk of a snapshot.
     SnapshotTaken {
-        /// The group.
         group: GroupId,
-        /// The generation it will be installed into.
+        /// The generation that the snapshot is installed into.
         generation: Generation,
-        /// Bytes of chunks that are here now.
+        /// The bytes received so far.
         bytes: u64,
     },
-    /// A snapshot asked for by [`Effect::ReceiveSnapshot`] is complete and checked, or failed; what
-    /// was received until then is kept until the generation is swept.
+    /// The result of [`Effect::ReceiveSnapshot`]. After a failure, the received chunks are kept until the generation is swept.
     SnapshotReceived {
-        /// The group.
         group: GroupId,
-        /// The generation it was installed into.
+        /// The generation that the snapshot was installed into.
         generation: Generation,
-        /// Whether all of it is there.
+        /// `Ok` if the snapshot is complete and its checksums match.
         outcome: Result<(), CopyFailure>,
     },
-    /// What stood in the way of failed copies may be gone: they are tried again at once.
+    /// Retries failed snapshot transfers immediately, because the cause of their failure may be fixed.
     RetryCopies,
-    /// The digest that [`Effect::ComputeDigest`] asked for.
+    /// The result of [`Effect::ComputeDigest`].
     DigestComputed {
-        /// The group.
         group: GroupId,
-        /// The applied index whose state it is of.
+        /// The applied index at which the digest was computed.
         index: LogIndex,
-        /// The digest; none if the data cannot be read.
+        /// `None` if the data is unreadable.
         digest: Option<PartitionDigest>,
     },
-    /// What [`Effect::FindExpired`] asked for.
+    /// The result of [`Effect::FindExpired`].
     ExpiredFound {
-        /// The group.
         group: GroupId,
-        /// Rows of the index of what expires, the earliest first; a bounded number.
+        /// A bounded number of due rows from the expiry index, earliest first.
         due: Vec<Bytes>,
-        /// Without any: when the next thing expires, in unix milliseconds.
+        /// If `due` is empty, the next expiry time, in unix milliseconds.
         next_ms: u64,
     },
-    /// A view that came by another way than from a peer's core: the founding one, or one fetched.
+    /// A view that did not come from a peer's core: the bootstrap view, or a view that the driver fetched.
     AdoptView(Arc<ClusterState>),
-    /// Have group 0 go on from this node alone: an operator says that its majority is lost for good.
+    /// Restarts group 0 with this node as its only voter, after an operator declared its majority permanently lost.
     RecoverGroup0 {
-        /// Nodes that will not come back: they are barred.
+        /// The nodes that will not return. They are evicted.
         gone: BTreeSet<NodeId>,
-        /// Whom to answer.
         reply: R,
     },
-    /// Give the leadership of a group to the replica on another node.
-    TransferLeadership {
-        /// The group.
-        group: GroupId,
-        /// The node to lead it.
-        to: NodeId,
-        /// Whom to answer.
-        reply: R,
-    },
-    /// Another incarnation of a peer was admitted. Its messages follow this event.
-    PeerAdmitted {
-        /// The peer.
-        node: NodeId,
-        /// The incarnation.
-        incarnation: Incarnation,
-    },
-    /// The node is fenced: the core serves, sends and writes nothing any more.
+    /// Transfers a group's leadership to the replica on another node.
+    TransferLeadership { group: GroupId, to: NodeId, reply: R },
+    /// The driver admitted a new incarnation of a peer. This event precedes all messages from that incarnation.
+    PeerAdmitted { node: NodeId, incarnation: Incarnation },
+    /// Fences the node: the core stops serving, sending and writing.
     Fence,
-    /// The node is about to stop: give every leadership away and take none.
+    /// The node is shutting down. It transfers all of its leaderships and accepts no new ones.
     HandOver,
-    /// How many of the requests that reached this node lately came by an outdated route.
-    Misrouted {
-        /// Their share, per mille.
-        per_mille: u32,
-    },
-    /// Something of a replica's data could not be read.
+    /// The share of recent requests that reached this node by an outdated route.
+    Misrouted { per_mille: u32 },
+    /// Part of a replica's data could not be read.
     DataUnreadable {
-        /// The group.
         group: GroupId,
-        /// The store's own words.
+        /// The store's error message.
         reason: String,
     },
-    /// An operator has the data of a replica here replaced by another node's.
-    ReplaceData {
-        /// The group.
-        group: GroupId,
-    },
-    /// The wall clock was read.
-    WallClock {
-        /// Its time, in unix milliseconds.
-        unix_ms: u64,
-    },
-    /// The room on this node's disk changed.
+    /// An operator's command to replace a local replica's data with a snapshot from another node.
+    ReplaceData { group: GroupId },
+    /// A reading of the wall clock.
+    WallClock { unix_ms: u64 },
+    /// The free space on this node's disk crossed a threshold.
     DiskRoom(DiskRoom),
-    /// The free space on this node's disk changed noticeably.
+    /// The number of free bytes on this node's disk changed significantly.
     DiskHeadroom(DiskHeadroom),
-    /// The store came closer to one of its limits, or moved away from it.
+    /// The store's write pressure changed.
     StorePressure(Pressure),
-    /// Hold plans back in one place, or let them go on; only tests do.
+    /// Pauses plans at a given point, or resumes them with `None`. Only for tests.
     Hold(Option<Hold>),
     /// A message that another shard has sent with [`Effect::ShardMessage`].
     ShardMessage { shard: ShardId, message: ShardMessage },
 }
 
-/// Something the shell must do. Effects of one turn are carried out in order, after the turn's
-/// batch was written.
+/// An action that the driver must execute. The effects of a turn are executed in order, after the turn's batch is written.
 #[derive(Debug)]
 pub enum Effect<R> {
-    /// Send a message; losing it is allowed.
-    Send {
-        /// The receiver.
-        to: NodeId,
-        /// The message.
-        message: PeerMessage,
-    },
+    /// Sends a message to a peer. The message may be lost.
+    Send { to: NodeId, message: PeerMessage },
     /// Deliver [`Event::ShardMessage`] to `shard`, reliably and in order.
     ShardMessage { shard: ShardId, message: ShardMessage },
-    /// Answer whoever asked.
+    /// Replies to a request.
     Reply {
-        /// The handle that came with the event.
+        /// The reply handle from the request's event.
         to: R,
-        /// The answer.
         reply: Reply,
-        /// How a command went through the log; none if it did not.
+        /// `None` if the request did not go through the log.
         steps: Option<Steps>,
     },
-    /// Make everything written so far durable, then say [`Event::Synced`]. Syncs may be merged: a
-    /// later one completes the earlier ones.
-    Sync {
-        /// The sync.
-        sync: SyncId,
-    },
-    /// Read entries from the log and say [`Event::EntriesFetched`].
+    /// Makes everything written so far durable, then reports [`Event::Synced`]. Syncs may be merged: a later sync completes all earlier syncs.
+    Sync { sync: SyncId },
+    /// Reads entries from the log on disk, then reports [`Event::EntriesFetched`].
     FetchEntries {
-        /// The group.
         group: GroupId,
-        /// First index.
+        /// The first index, inclusive.
         low: LogIndex,
-        /// First index not wanted.
+        /// The last index, exclusive.
         high: LogIndex,
-        /// Stop after this many bytes, but not before one entry.
+        /// The size limit. At least one entry is read.
         bytes_max: u64,
     },
-    /// Read rows from the disk and say [`Event::Prefetched`]. The partition applies nothing until then.
+    /// Reads rows from disk, then reports [`Event::Prefetched`]. The partition applies no entries until then.
     Prefetch(Prefetch),
-    /// Read rows into the store's cache, if there is time: entries that are not committed yet will need them.
+    /// Loads rows that uncommitted entries will need into the store's cache. Best effort.
     Warm {
-        /// The partition.
         partition: PartitionId,
-        /// Its current generation.
+        /// The partition's current generation.
         generation: Generation,
-        /// The rows.
         rows: Vec<RowRead>,
     },
-    /// Offer a partition's current state as a snapshot and say [`Event::SnapshotBuilt`].
-    BuildSnapshot {
-        /// The group.
-        group: GroupId,
-    },
-    /// The snapshot is not needed any more.
-    DropSnapshot {
-        /// The group.
-        group: GroupId,
-        /// The file.
-        manifest: SnapshotManifest,
-    },
-    /// Take a snapshot from its source into a generation of its own and say
-    /// [`Event::SnapshotReceived`]. Takes the place of any other copy of the group; chunks of the
-    /// same manifest and generation that are here already are not fetched again.
+    /// Builds a snapshot of a partition's current state, then reports [`Event::SnapshotBuilt`].
+    BuildSnapshot { group: GroupId },
+    /// Releases a snapshot that is not needed anymore.
+    DropSnapshot { group: GroupId, manifest: SnapshotManifest },
+    /// Fetches a snapshot from its source into a separate generation, then reports [`Event::SnapshotReceived`]. Cancels any other incoming transfer of the group. Chunks that were already received for the same manifest and generation are not fetched again.
     ReceiveSnapshot {
-        /// The group.
         group: GroupId,
-        /// What to take, and where from.
         manifest: SnapshotManifest,
-        /// The generation to install it into.
+        /// The generation to install the snapshot into.
         generation: Generation,
     },
-    /// Data of this generation will not be read any more, and a copy into it not go on.
-    SweepGeneration {
-        /// The partition.
-        partition: PartitionId,
-        /// The generation.
-        generation: Generation,
-    },
-    /// Find out what has expired in a partition up to a time, at most [`crate::group::DUE_ROWS_MAX`] of it.
+    /// Deletes a generation's data, which will not be read again, and cancels any transfer into that generation.
+    SweepGeneration { partition: PartitionId, generation: Generation },
+    /// Finds up to [`crate::group::DUE_ROWS_MAX`] expired rows in a partition, then reports `Event::ExpiredFound`.
     FindExpired {
-        /// The group.
         group: GroupId,
-        /// Installation whose index is read.
+        /// The generation whose expiry index is read.
         generation: Generation,
-        /// What expired earlier is removed already, in unix milliseconds.
+        /// The start of the range, in unix milliseconds. Rows that expired earlier are already removed.
         from_ms: u64,
-        /// The time, in unix milliseconds.
+        /// The end of the range, inclusive, in unix milliseconds.
         through_ms: u64,
     },
-    /// Compute the digest of a partition's state as it is in the store now, before any later effect
-    /// or turn, and say [`Event::DigestComputed`].
+    /// Computes the digest of a partition, then reports [`Event::DigestComputed`]. The digest must cover the store's current state, before any later effect or turn.
     ComputeDigest {
-        /// The group.
         group: GroupId,
         /// The applied index.
         index: LogIndex,
-        /// The generation of the data that is current.
+        /// The partition's current generation.
         generation: Generation,
-        /// The state beside the records at that index.
+        /// The partition's metadata at `index`.
         state: PartitionState,
-        /// Whether nothing waits for it: the data may then be read slowly.
+        /// Whether nothing waits for the digest, so that the data may be read slowly.
         at_leisure: bool,
     },
-    /// A replica exists on this node now.
+    /// A replica was created or started on this node.
     ReplicaCreated {
-        /// Its group.
         group: GroupId,
-        /// The gate through which reads of the partition may pass without the core.
+        /// The gate through which the partition's reads bypass the core.
         gate: Arc<ReadGate>,
     },
-    /// A replica ended on this node.
-    ReplicaRemoved {
-        /// Its group.
-        group: GroupId,
-    },
-    /// Another leader is known for a group, or none.
+    /// A replica was removed from this node.
+    ReplicaRemoved { group: GroupId },
+    /// The known leader of a group changed.
     LeaderChanged {
-        /// The group.
         group: GroupId,
-        /// The leader's node.
+        /// The leader's node, if a leader is known.
         leader: Option<NodeId>,
-        /// Whether this node is it.
+        /// Whether this node is the leader.
         here: bool,
     },
-    /// A newer view is in force on this node; it is durable with the next sync.
+    /// This node adopted a newer view. Writing the view to disk can be deferred if only the progress of plans or the state of nodes changed.
     ViewChanged(Arc<ClusterState>),
     /// A replica has applied entries since [`ReadGate::watch_applied`] was called.
-    Applied {
-        /// The partition.
-        partition: PartitionId,
-    },
-    /// All data of a replica was replaced: what could not be read of it is gone.
-    DataReplaced {
-        /// The group.
-        group: GroupId,
-    },
-    /// The copies of a partition that differed do not any more, or another leader tells from now on.
-    DifferenceOver {
-        /// The group.
-        group: GroupId,
-    },
-    /// A replica's log contradicts its leader's. It keeps its data and serves nothing.
-    SetAside {
-        /// The group.
-        group: GroupId,
-    },
-    /// A view was ignored, because it contains a recovery by a copy of a node, or one that an operator overruled.
+    Applied { partition: PartitionId },
+    /// A snapshot replaced the data of a replica that had unreadable data.
+    DataReplaced { group: GroupId },
+    /// A reported difference between a partition's replicas is cleared: the replicas match again, or reporting has passed to another leader.
+    DifferenceOver { group: GroupId },
+    /// A replica was set aside because its log contradicts its leader's. The replica keeps its data and serves nothing.
+    SetAside { group: GroupId },
+    /// A view was ignored because it contains a recovery that a clone of a node made, or that an operator overruled.
     RecoveryIgnored(RecoveryName),
-    /// The node must record this and stop. The core does nothing after this turn.
+    /// The node is fenced. The driver must persist the fence and stop. The core does nothing after this turn.
     Fenced(Fence),
-    /// The write pressure on this node changed, or how well the node keeps up.
+    /// This node's write pressure or pace changed.
     LoadChanged(Load),
-    /// Something that an operator must know of.
+    /// Raises an alarm for the operator.
     Alarm(Alarm),
-    /// A message of another node's replica could not be one, and was not taken.
-    MessageRefused {
-        /// The node that sent it.
-        from: NodeId,
-        /// The group it was for.
-        group: GroupId,
-        /// Why.
-        why: Implausible,
-    },
+    /// A Raft message from a peer failed validation and was dropped.
+    MessageRefused { from: NodeId, group: GroupId, why: Implausible },
 }
 
-/// When a command came to each step of its way through the log.
+/// The times at which a command passed each stage of replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Steps {
-    /// It was put into an entry.
+    /// When the command was put into an entry.
     pub proposed: Time,
-    /// The entry was durable on this node, or committed before that.
+    /// When the entry became durable on this node, or was committed if that happened first.
     pub synced: Time,
-    /// The entry was committed.
+    /// When the entry was committed.
     pub committed: Time,
 }
 
-/// A condition that needs an operator.
+/// A condition that needs an operator's attention.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Alarm {
-    /// Two different ring snapshots of one epoch were seen.
+    /// Two different rings have the same epoch.
     #[error("two different ring snapshots of epoch {epoch}: keeping the current one")]
-    ForkedEpoch {
-        /// The epoch.
-        epoch: placement::Epoch,
-    },
-    /// A view was refused.
+    ForkedEpoch { epoch: placement::Epoch },
+    /// A view from another node was rejected.
     #[error("rejected a cluster view from another node: {reason}")]
-    BadView {
-        /// Why.
-        reason: String,
-    },
-    /// Data of a replica here cannot be read.
+    BadView { reason: String },
+    /// A local replica's data cannot be read.
     #[error("data of partition {} on this node cannot be read: {reason}", .group.label())]
     UnreadableData {
-        /// The group.
         group: GroupId,
-        /// The store's own words.
+        /// The store's error message.
         reason: String,
     },
-    /// Replicas were compared and are not alike.
+    /// A comparison found replicas with different digests.
     #[error("the replica of partition {} on {node} differs in {range}", .group.label())]
     ReplicasDiffer {
-        /// The group.
         group: GroupId,
-        /// Where the replica is that differs from its leader.
+        /// The node of the replica that differs from its leader.
         node: placement::NodeId,
         /// The first sub-range that differs.
         range: String,
     },
 }
 
-/// The core's answer to a request.
+/// The core's reply to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// The command was applied, with this outcome.
     Written(WriteOutcome),
-    /// A value read from the local store from now on is linearizable for this read.
+    /// The read may proceed: any value read from the local store from now on is linearizable for it.
     Readable,
     /// The cluster command was applied, with this outcome.
     Cluster(ClusterOutcome),
-    /// The configuration change or transfer is done.
+    /// The request completed, and has no result.
     Done,
-    /// Not applied.
+    /// The request was not applied.
     Refused(Rejection),
-    /// The outcome cannot be known here any more.
+    /// This node cannot determine the outcome. The command may have been applied, or may be applied later.
     Unknown,
 }
 

@@ -1,22 +1,21 @@
-//! Deliberate faults, to show that the simulator and the tests with real processes would notice them.
+//! Fault injection: deliberate bugs that prove that the simulator and the process tests detect such bugs.
 //!
-//! They are compiled in with the feature `faults` alone, which no released program has.
+//! The faults are compiled in only with the `faults` feature, which no released binary enables.
 
-/// Stands in every program that can commit faults, so that a released one can be searched for it.
+/// A string in every binary that supports fault injection, so that a release can be checked for its absence.
 #[cfg(feature = "faults")]
 pub(crate) const MARK: &str = "ringkv-deliberate-faults";
 
 macro_rules! faults {
     ($($(#[$meaning:meta])* $name:ident: $kind:ty = $none:expr,)*) => {
-        /// Faults that a test asks the core to commit. Each is an argument of [`crate::Core::boot`], never a
-        /// global switch.
+        /// The faults that a test injects into the core. They are an argument of [`crate::Core::boot`], never a global switch.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub struct Faults {
             $($(#[$meaning])* #[cfg(feature = "faults")] pub $name: $kind,)*
         }
 
         impl Faults {
-            /// No fault.
+            /// No faults.
             pub const NONE: Self = Self { $(#[cfg(feature = "faults")] $name: $none,)* };
 
             $(
@@ -34,53 +33,53 @@ macro_rules! faults {
 }
 
 faults! {
-    /// Votes and acknowledgements leave before what they promise is durable.
+    /// Votes and acknowledgements are sent before the state that they promise is durable.
     send_before_persist: bool = false,
-    /// A lease is counted from the receipt of the confirming round instead of its sending.
+    /// A lease starts when its heartbeat round is acknowledged, instead of when the round was sent.
     lease_from_receipt: bool = false,
-    /// A lease is taken again in the term in which a transfer of leadership was aborted.
+    /// A leader takes a lease again in a term in which it aborted a leadership transfer.
     lease_after_aborted_transfer: bool = false,
-    /// A restarted node votes and campaigns at once.
+    /// A restarted node votes and campaigns immediately.
     no_vote_refusal_after_restart: bool = false,
-    /// After a stall the missed ticks come in one burst, with no refusal on the host's clock.
+    /// After a stall, all missed ticks fire in one burst, and votes are not rejected based on the monotonic clock.
     tick_bursts: bool = false,
-    /// Data is written in one batch, the applied index in another.
+    /// The data and the applied index are written in separate batches.
     applied_index_apart: bool = false,
-    /// A leader outside its applied configuration goes on proposing and holding leases.
+    /// A leader outside its applied configuration keeps proposing and holding leases.
     leader_outside_serves: bool = false,
-    /// The lease is not checked after the value was read.
+    /// The lease is not checked again after the value is read.
     no_lease_check: bool = false,
-    /// An epoch is published before its copies are verified, and they are swapped in as they are.
+    /// An epoch is published, and its new replicas become voters, before those replicas are verified.
     publish_unverified: bool = false,
-    /// An old copy is retired without a look at the owners.
+    /// An old replica is retired without checking the owners.
     retire_unchecked: bool = false,
-    /// A replica that comes votes at once.
+    /// A new replica votes immediately.
     learner_counts: bool = false,
-    /// A snapshot counts as installed before its data is here.
+    /// A snapshot counts as installed before its data has arrived.
     half_copy_readable: bool = false,
-    /// A replica that was removed goes on.
+    /// A removed replica keeps running.
     removed_replica_votes: bool = false,
-    /// The first so many chunks of snapshots leave their source damaged.
+    /// The source corrupts this many snapshot chunks, starting with the first.
     corrupt_chunks: u32 = 0,
-    /// Heartbeats say what only newer programs understand, whatever feature level is in force.
+    /// Heartbeats carry fields of newer feature levels, regardless of the current level.
     level_ignored: bool = false,
-    /// What became of a write that may be sent again is forgotten at once.
+    /// Idempotency records are dropped immediately.
     writes_forgotten: bool = false,
-    /// Each write of an atomic batch takes effect by itself.
+    /// The writes of an atomic batch take effect separately.
     batches_apart: bool = false,
-    /// Readers are told that a value has expired before the log says so.
+    /// Reads treat a value as expired before the log has recorded the expiry.
     expiry_unlogged: bool = false,
-    /// A leader goes by its own clock alone.
+    /// A leader uses only its own wall clock.
     own_clock: bool = false,
-    /// A follower serves reads without asking how far its leader is.
+    /// A follower serves reads without requesting a read index from its leader.
     follower_unasked: bool = false,
-    /// Watchers are told what is left where some of it is not kept any more.
+    /// A watcher receives the remaining events even if some of its events were already dropped.
     events_incomplete: bool = false,
-    /// Digests that are computed say that one sub-range differs.
+    /// Computed digests differ in one sub-range.
     corrupt_digest: bool = false,
-    /// A replica follows any leader, without comparing their logs.
+    /// A replica follows any leader without comparing logs.
     logs_not_compared: bool = false,
-    /// Any view with a later recovery is believed, whatever it leaves out.
+    /// Any view with a later recovery is adopted, even if the recovery lacks local data.
     recoveries_believed: bool = false,
 }
 
@@ -90,7 +89,7 @@ impl Default for Faults {
     }
 }
 
-/// Where a test holds plans back, to find them in that place when it strikes.
+/// A point at which a test pauses plans, so that it can inject a failure exactly there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hold {
     /// Moves do not leave this step.
@@ -100,7 +99,7 @@ pub enum Hold {
 }
 
 impl Hold {
-    /// The place of this name: that of a step, or `joint`.
+    /// Parses the name of a step, or `joint`.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         let step = migration::Step::ALL.into_iter().find(|step| step.name() == name);

@@ -7,7 +7,7 @@ pub use migration::{LogIndex, ReplicaId};
 use placement::PartitionId;
 use serde::{Deserialize, Serialize};
 
-/// Nothing is counted so far. Other nodes say where to go on from, and a counter that came to its end would end this one.
+/// The upper bound for counters received from peers. No real counter gets this high, and a larger value could overflow and crash this node.
 pub(crate) const COUNTER_MAX: u64 = 1 << 62;
 
 counter! {
@@ -15,34 +15,32 @@ counter! {
     Term(u64)
 }
 counter! {
-    /// Version of a key: a value of its partition's counter, strictly increasing per key over the
-    /// key's whole life, deletes and re-creations included.
+    /// The version of a key, taken from its partition's counter. A key's versions increase strictly, even across deletion and re-creation.
     Version(u64)
 }
 counter! {
-    /// Number of one installation of a partition's data on a node; part of every data key.
+    /// Identifies one installation of a partition's data on a node. A snapshot is installed into a new generation. Every data key in the store includes the generation.
     Generation(u64)
 }
 counter! {
-    /// Number of a request to make everything written so far durable. Syncs complete in order.
+    /// Identifies a request to make everything written so far durable. Syncs complete in order.
     SyncId(u64)
 }
 counter! {
-    /// Names a snapshot on the node that built it; unique there for all time.
+    /// Identifies a snapshot on the node that built it. That node never reuses the ID.
     SnapshotId(u64)
 }
 counter! {
-    /// Applied index of group 0 at which a cluster state was current: orders views of one epoch.
+    /// The applied index of group 0 that a cluster state corresponds to. Orders the views within an epoch.
     Revision(u64)
 }
 
 impl Version {
-    /// The highest that a restore may raise versions to. It leaves room for all writes to come: no node takes a copy of a
-    /// partition whose counter is near its end.
+    /// The highest version that a restore may raise a counter to. It leaves headroom for all future writes, because nodes reject a snapshot whose counter is close to overflowing.
     pub const RAISED_MAX: Self = Self(COUNTER_MAX / 2);
 }
 
-/// Identifies a cluster; drawn at random when the cluster is founded.
+/// Identifies a cluster. Chosen at random at bootstrap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterId(pub u128);
@@ -53,28 +51,28 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// One start of a node.
+/// One start of a node's process.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Incarnation {
-    /// When an operator last declared its directory to be the node's, in unix milliseconds; 0 if never.
+    /// When an operator last declared the data directory authoritative, in unix milliseconds; 0 if never.
     pub declared_ms: u64,
-    /// The number of the start, from 1.
+    /// The number of this start, counted from 1.
     pub start: u64,
-    /// Drawn at random for this start.
+    /// A random ID for this start.
     pub id: u64,
 }
 
 impl Incarnation {
-    /// Whether both are the same start of two copies of a directory.
+    /// Whether the two incarnations have the same start number in two clones of a directory.
     #[must_use]
     pub fn is_sibling_of(self, other: Self) -> bool {
         (self.declared_ms, self.start) == (other.declared_ms, other.start) && self.id != other.id
     }
 }
 
-/// Identifies a Raft group: group 0 replicates the cluster state, group `p + 1` partition `p`.
+/// Identifies a Raft group. Group 0 replicates the cluster state, and group `p + 1` replicates partition `p`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct GroupId(u32);
@@ -83,38 +81,37 @@ impl GroupId {
     /// The group that replicates the cluster state.
     pub const CLUSTER: Self = Self(0);
 
-    /// The group of a partition. Others may ask for any number: there is no group where there is no partition.
+    /// Returns the group of a partition. The number may come from a peer or a client, so it saturates: an invalid partition maps to a group that does not exist, never to group 0.
     #[must_use]
     pub fn of_partition(partition: PartitionId) -> Self {
         Self(partition.get().saturating_add(1))
     }
 
-    /// The partition that this group replicates; `None` for group 0.
+    /// Returns the partition that this group replicates, or `None` for group 0.
     #[must_use]
     pub fn partition(self) -> Option<PartitionId> {
         self.0.checked_sub(1).map(PartitionId::new)
     }
 
-    /// The group in a sentence.
+    /// Describes the group for use in a message, such as `partition 7`.
     #[must_use]
     pub fn describe(self) -> String {
         self.partition()
             .map_or_else(|| "the membership service".to_owned(), |it| format!("partition {it}"))
     }
 
-    /// The group as operators know it: the number of its partition, or `membership`.
+    /// Returns the name that operators see: the partition number, or `membership`.
     #[must_use]
     pub fn label(self) -> String {
         self.partition().map_or_else(|| "membership".to_owned(), |it| it.to_string())
     }
 
-    /// The raw number, for keys on disk and frames.
+    /// Returns the raw number, as used in storage keys and network frames.
     #[must_use]
     pub const fn get(self) -> u32 {
         self.0
     }
 
-    /// The group with this raw number.
     #[must_use]
     pub const fn from_raw(raw: u32) -> Self {
         Self(raw)
@@ -124,13 +121,13 @@ impl GroupId {
 impl Generation {
     const SYSTEM: u64 = 1 << 63;
 
-    /// Where the rows of this installation are kept that no client sees.
+    /// Returns the key space of this generation's system rows, which clients cannot see.
     #[must_use]
     pub const fn system(self) -> Self {
         Self(self.0 | Self::SYSTEM)
     }
 
-    /// The installation itself, also if this is where its system rows are.
+    /// Returns the generation without its system bit: the inverse of `system`.
     #[must_use]
     pub const fn installation(self) -> Self {
         Self(self.0 & !Self::SYSTEM)
@@ -143,14 +140,12 @@ impl fmt::Display for GroupId {
     }
 }
 
-/// A place in a group's log: the index of an entry and the term it was proposed in.
+/// A position in a group's log: an entry's index and term.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct LogPosition {
-    /// Index of the entry.
     pub index: LogIndex,
-    /// Term of the entry.
     pub term: Term,
 }
 

@@ -1,15 +1,14 @@
-//! The core of a ringkv node: every Raft group the node takes part in, the cluster state that
-//! group 0 replicates, and the state machine of a partition.
+//! The core of a ringkv node: its Raft groups, the cluster state that group 0 replicates, and the partition state machine.
 //!
-//! The core performs no I/O, reads no clock and spawns nothing. Events go in with the time at
-//! which they happened ([`Event`]), effects come out ([`Effect`]); between the two the core talks
-//! only to a [`storage::Store`], whose writes are visible at once and durable after a sync.
-//! The same core runs in `kvnode` over RocksDB and in the simulator over a map in memory.
+//! The core is deterministic. It does no I/O, reads no clock and spawns no threads. A *driver* runs it: `kvnode` over RocksDB, or the simulator over an in-memory map. The driver calls [`Core::turn`] with the current time and a list of [`Event`]s, then executes the [`Effect`]s that the turn produced. During a turn the core uses only a [`storage::Store`], whose writes are visible immediately and durable after a sync.
 //!
-//! Invariants kept here, whatever the shell does:
-//! - what a message promises is durable before the message leaves (persist, then speak);
-//! - data, applied index and configuration of a group change in one atomic batch;
-//! - only a leader inside its own applied configuration proposes or holds a lease.
+//! To read the crate, start with `event` (the interface) and `node` (the event loop). `group` has one replica of a Raft group, and `partition` and `cluster` have the two state machines.
+//!
+//! The core keeps these invariants under any driver:
+//!
+//! - Persist before sending: the state that a message promises is durable before the message is sent.
+//! - A group's data, applied index and configuration change in one atomic batch.
+//! - A leader proposes or holds a lease only while it is in its own applied configuration.
 
 mod clocks;
 pub mod cluster;

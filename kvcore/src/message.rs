@@ -1,4 +1,4 @@
-//! What nodes say to each other.
+//! The messages that cores exchange between nodes.
 
 use std::sync::Arc;
 
@@ -18,149 +18,106 @@ use crate::partition::PartitionDigest;
 use crate::shards::{ShardId, Shards};
 use crate::time::Time;
 
-/// A message from one node's core to another's. The frame around it names cluster, sender and the
-/// sender's epoch.
+/// A message from one node's core to another's. The enclosing frame carries the cluster ID, the sender and the sender's epoch.
 #[derive(Clone, Debug)]
 pub enum PeerMessage {
-    /// A Raft message of a group; sender and receiver are replica ids.
-    Raft {
-        /// The group.
-        group: GroupId,
-        /// The message.
-        message: Message,
-    },
-    /// The sender lives.
+    /// A Raft message. Its `from` and `to` fields are replica IDs.
+    Raft { group: GroupId, message: Message },
+    /// The sender's node heartbeat.
     Heartbeat(NodeHeartbeat),
-    /// Heartbeats of groups at rest that the sender leads. Since feature level 3.
+    /// The coalesced Raft heartbeats of idle groups that the sender leads. Since feature level 3.
     GroupHeartbeats {
-        /// The sender's time.
+        /// The send time, on the sender's clock.
         sent: Time,
-        /// One for each group.
         heartbeats: Vec<GroupHeartbeat>,
     },
-    /// The answers to them.
+    /// The responses to `GroupHeartbeats`.
     GroupHeartbeatAnswers {
-        /// The sender's time.
+        /// The send time, on the sender's clock.
         sent: Time,
-        /// One for each group.
         answers: Vec<GroupHeartbeat>,
     },
     /// A newer view of the cluster state.
     View(Arc<ClusterState>),
-    /// What leads from the receiver's view to a newer one. Since feature level 3.
+    /// The delta from the receiver's view to a newer view. Since feature level 3.
     ViewChanges {
         /// The changes, in order.
         changes: Vec<ViewChange>,
-        /// The checksum of the state that they lead to.
+        /// The checksum of the resulting state.
         checksum: u64,
     },
-    /// The sender wants a view newer than the one it has.
+    /// A request for a view that is newer than the sender's.
     ViewRequest {
         /// Revision of the sender's view.
         known: Revision,
     },
-    /// A replica could not take the snapshot that it was offered.
+    /// A replica failed to receive the snapshot that it was offered.
     SnapshotFailed {
-        /// The group.
         group: GroupId,
-        /// The replica that gave up.
+        /// The receiving replica.
         replica: ReplicaId,
-        /// Why.
         reason: CopyFailure,
     },
-    /// Facts of groups that the sender leads, for group 0's leader.
+    /// The state of groups that the sender leads, for group 0's leader.
     Report(Vec<GroupReport>),
-    /// The digest of a replica, for the leader that asked for it.
+    /// A replica's digest, for the leader that requested it.
     Digest {
-        /// The group.
         group: GroupId,
-        /// The replica.
         replica: ReplicaId,
-        /// The applied index whose state it is of.
+        /// The applied index at which the digest was computed.
         index: LogIndex,
-        /// The digest; none if the data cannot be read.
+        /// `None` if the data is unreadable.
         digest: Option<Box<PartitionDigest>>,
-        /// The data that it is of.
         generation: DigestGeneration,
     },
-    /// A replica that the receiver holds was removed by a committed change: its data goes.
+    /// A request to destroy one of the receiver's replicas, which a committed configuration change has removed.
     Destroy {
-        /// The group.
         group: GroupId,
-        /// The replica.
         replica: ReplicaId,
-        /// Index of the configuration that shows it.
+        /// The index of the configuration that proves the removal.
         index: LogIndex,
     },
-    /// The sender's replica is barred for good and its data destroyed, or was never there.
-    Destroyed {
-        /// The group.
-        group: GroupId,
-        /// The replica.
-        replica: ReplicaId,
-    },
-    /// The sender holds a replica that its view gives no place: was it removed?
-    Orphan {
-        /// The group.
-        group: GroupId,
-        /// The replica.
-        replica: ReplicaId,
-    },
-    /// A replica is taking a snapshot, though it may be waiting for its budget. Said at once when it
-    /// begins and from time to time until it ends, to whoever leads.
+    /// The response to `Destroy`: the replica is tombstoned, and its data is destroyed or never existed.
+    Destroyed { group: GroupId, replica: ReplicaId },
+    /// A query whether a replica was removed. The sender holds the replica, but its view does not include it.
+    Orphan { group: GroupId, replica: ReplicaId },
+    /// A keepalive to the leader from a replica that is receiving a snapshot, or waiting for its transfer budget. Sent when the transfer starts, and periodically until it ends.
     SnapshotTaking {
-        /// The group.
         group: GroupId,
-        /// The replica that takes it.
+        /// The receiving replica.
         replica: ReplicaId,
-        /// How far it is.
         progress: CopyProgress,
     },
-    /// A replica wants the outline of its leader's log. Since feature level 8.
-    OutlineRequest {
-        /// The group.
-        group: GroupId,
-        /// The replica that asks.
-        from: ReplicaId,
-    },
-    /// The outline of a leader's log. Since feature level 8.
+    /// A replica's request for its leader's log summary. Since feature level 8.
+    OutlineRequest { group: GroupId, from: ReplicaId },
+    /// A leader's log summary. Since feature level 8.
     Outline {
-        /// The group.
         group: GroupId,
-        /// The leader.
+        /// The leader's replica.
         from: ReplicaId,
         /// The receiver's replica.
         to: ReplicaId,
-        /// The outline.
         outline: Outline,
     },
     /// One heartbeat for all sleeping groups that the sender leads and the receiver follows. Since feature level 10.
     SleepHeartbeat(SleepHeartbeat),
-    /// The response to it. Since feature level 10.
+    /// The response to `SleepHeartbeat`. Since feature level 10.
     SleepResponse(SleepResponse),
-    /// A leader requests the installation of the receiver's replica. Since feature level 14.
-    InstallationRequest {
-        /// The group.
-        group: GroupId,
-    },
-    /// The response to it. Since feature level 14.
-    Installation {
-        /// The group.
-        group: GroupId,
-        /// The sender's replica.
-        installation: Installation,
-    },
+    /// A leader's request for the generation and applied index of the receiver's replica. Since feature level 14.
+    InstallationRequest { group: GroupId },
+    /// The response to `InstallationRequest`. Since feature level 14.
+    Installation { group: GroupId, installation: Installation },
 }
 
-/// The generation from which a digest was computed. None below feature level 14.
+/// The generation from which a digest was computed. `None` below feature level 14.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DigestGeneration(#[serde(with = "Since::<14>")] pub Option<Generation>);
 
-/// Appends with more bytes than this give way to smaller ones when memory is short.
+/// When memory is short, appends larger than this are dropped before smaller appends.
 pub const LARGE_APPEND_BYTES: usize = 64 << 10;
 
 impl PeerMessage {
-    /// The message, if it brings commands for a partition. Such appends are dropped when memory is short.
+    /// Returns the Raft message if it carries commands for a partition. Such appends are dropped when memory is short.
     pub fn as_data_append(&mut self) -> Option<&mut Message> {
         let Self::Raft { group, message } = self else { return None };
         let has_data = message.entries.iter().any(|entry| !entry.data.is_empty());
@@ -168,17 +125,16 @@ impl PeerMessage {
     }
 }
 
-/// The memory that the entries of a message take.
+/// Returns the memory used by a message's entries.
 #[must_use]
 pub fn entries_memory(message: &Message) -> usize {
     message.entries.iter().map(|entry| size_of::<Entry>() + entry.data.len()).sum()
 }
 
-/// Removes the entries from an append, as if they had been lost. The follower still reports a gap before them. A new
-/// leader's first entry, which is empty, stays: reads wait for it.
+/// Removes the entries from an append, as if they had been lost. The follower still reports a gap before them. A new leader's empty first entry is kept, because reads wait for it.
 pub fn drop_entries(append: &mut Message) {
     let empty = append.entries.iter().take_while(|entry| entry.data.is_empty()).count();
-    // Truncating the field itself would keep the entries for reuse.
+    // Truncating the protobuf field in place would keep the entries allocated for reuse.
     let mut entries = append.take_entries().into_vec();
     entries.truncate(empty);
     entries.shrink_to_fit();
@@ -189,19 +145,19 @@ pub fn drop_entries(append: &mut Message) {
 /// The heartbeat of the sleeping groups that two nodes share.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SleepHeartbeat {
-    /// The sender's time.
+    /// The send time, on the sender's clock.
     pub sent: Time,
-    /// A time of the receiver's own at which no other leader had committed anything in these groups.
+    /// A time on the receiver's clock before which no other leader had committed anything in these groups.
     pub returned: Time,
     /// The groups that have woken since the last heartbeat.
     pub woken: Vec<GroupId>,
-    /// The groups that fall asleep now, each with its last heartbeat.
+    /// The groups that fall asleep with this message, each with its last heartbeat.
     pub asleep: Vec<GroupHeartbeat>,
-    /// The checksum of all groups that sleep after these changes.
+    /// The checksum of the set of sleeping groups after these changes.
     pub checksum: u64,
-    /// Whether a read waits for the response. Otherwise it leaves with the receiver's next heartbeats.
+    /// Whether a read waits for the response. Otherwise the response is sent with the receiver's next heartbeats.
     pub is_urgent: bool,
-    /// The shards that have these groups.
+    /// The shards that hold these groups.
     #[serde(with = "Since::<13>")]
     pub shards: ShardPair,
 }
@@ -209,30 +165,27 @@ pub struct SleepHeartbeat {
 /// A shard that leads sleeping groups, and the shard of another node that follows them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardPair {
-    /// The shard that leads.
     pub leader: ShardId,
-    /// The shard that follows.
     pub follower: ShardId,
 }
 
 /// The response to a [`SleepHeartbeat`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SleepResponse {
-    /// The sender's time.
+    /// The send time, on the sender's clock.
     pub sent: Time,
-    /// When the heartbeat was sent.
+    /// The `sent` time of the heartbeat that this message responds to.
     pub returned: Time,
-    /// The groups among them that do not sleep on the sender; none if the checksum differs, and then no group sleeps.
+    /// The groups in the set that are awake on the sender. `None` if the checksum differs, in which case the whole set wakes.
     pub awake: Option<Vec<GroupId>>,
-    /// The shards of the heartbeat.
+    /// Copied from the heartbeat.
     #[serde(with = "Since::<13>")]
     pub shards: ShardPair,
 }
 
-/// A heartbeat of one group, or the answer to it.
+/// One group's Raft heartbeat or heartbeat response, in compact form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupHeartbeat {
-    /// The group.
     pub group: GroupId,
     /// The sender's replica.
     pub from: ReplicaId,
@@ -240,45 +193,45 @@ pub struct GroupHeartbeat {
     pub to: ReplicaId,
     /// The sender's term.
     pub term: Term,
-    /// The commit index known to the sender; in a heartbeat also the last index of its log.
+    /// The sender's commit index. In a heartbeat, it is also the last index of the sender's log.
     pub commit: LogIndex,
-    /// A time of the receiver's own that the sender returns.
+    /// A time on the receiver's clock, echoed by the sender. See `group/freshness.rs`.
     pub returned: Time,
 }
 
-/// How far the copy of a snapshot is, wherever it comes from.
+/// The progress of a snapshot transfer, from any source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyProgress {
-    /// The snapshot's index: the log is needed from the entry after it.
+    /// The snapshot's index. The receiver needs the log from the next entry on.
     pub index: LogIndex,
-    /// Bytes of chunks that are here, those of earlier attempts included.
+    /// The bytes received, including those of earlier attempts.
     pub bytes_done: u64,
-    /// Bytes of all chunks together.
+    /// The total size of all chunks.
     pub bytes_total: u64,
 }
 
-/// Why a copy of a partition did not succeed. Every one is tried again, later and later.
+/// Why a snapshot transfer failed. Every failure is retried with backoff.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
 pub enum CopyFailure {
-    /// The receiver's disk guard says that there is no room; nothing was written.
+    /// The receiver's disk guard found too little free space. Nothing was written.
     #[error("the receiver's disk is full")]
     DiskFull,
-    /// A chunk did not match its checksum, however often it was asked for.
+    /// A chunk failed its checksum in every attempt.
     #[error("chunk {chunk} was corrupt in every attempt")]
     Damaged {
-        /// The chunk, counted from 0.
+        /// The chunk's index, from 0.
         chunk: u32,
     },
-    /// The source does not have the snapshot any more, or its file is damaged.
+    /// The source has dropped the snapshot, or the snapshot is corrupt on the source.
     #[error("the source no longer has the snapshot")]
     SourceGone,
-    /// Nothing was heard of the copy for too long, although it was not waiting for its budget.
+    /// The transfer was silent for too long, and was not waiting for its budget.
     #[error("the transfer timed out")]
     Stalled,
-    /// The log grew past what may be kept for the copy before the copy was done.
+    /// The log outgrew its retention limit before the transfer finished.
     #[error("the log outgrew the {kept_bytes} bytes that are retained for the transfer")]
     FellOffTheLog {
-        /// Bytes of log that were kept for it.
+        /// The bytes of log that were retained for the transfer.
         kept_bytes: u64,
     },
     /// The receiver's store or disk failed.
@@ -287,16 +240,16 @@ pub enum CopyFailure {
 }
 
 impl CopyFailure {
-    /// The longest text that travels with a failure.
+    /// The maximum length of the error message in a failure.
     pub const REASON_BYTES_MAX: usize = 256;
 
-    /// A failure of the receiver's store, in the store's own words, cut to a bounded length.
+    /// Creates a `Storage` failure from the store's error message, truncated to the maximum length.
     #[must_use]
     pub fn storage(reason: impl Into<String>) -> Self {
         Self::Storage(reason.into()).bounded()
     }
 
-    /// The failure with its text cut to [`CopyFailure::REASON_BYTES_MAX`].
+    /// Truncates the error message to [`TransferFailure::REASON_BYTES_MAX`].
     #[must_use]
     pub fn bounded(mut self) -> Self {
         if let Self::Storage(reason) = &mut self {
@@ -307,18 +260,16 @@ impl CopyFailure {
     }
 }
 
-/// What a partition's leader tells group 0 of its group.
+/// A partition leader's report to group 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupReport {
-    /// The partition.
     pub partition: PartitionId,
-    /// The leader's term: a report of a later one counts.
+    /// The leader's term. A report from a later term supersedes this report.
     pub term: Term,
-    /// The facts.
     pub observed: Observed,
 }
 
-/// A sign of life.
+/// The heartbeat that each node sends periodically to all other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeHeartbeat {
     /// Revision of the sender's view.
@@ -327,14 +278,12 @@ pub struct NodeHeartbeat {
     pub disk_ok: bool,
     /// Epoch of the sender's view.
     pub epoch: Epoch,
-    /// How the partitions do that the sender leads.
+    /// The state of the partitions that the sender leads.
     pub led: LedPartitions,
     /// Share of the requests that reached the sender by an outdated route, per mille.
     pub misrouted_per_mille: u32,
-    /// Room on the sender's disk.
     #[serde(with = "Since::<2>")]
     pub room: DiskRoom,
-    /// What the sender's clocks say.
     #[serde(with = "Since::<2>")]
     pub clock: ClockSample,
     /// How well the sender keeps up with writes.
@@ -346,78 +295,76 @@ pub struct NodeHeartbeat {
     /// How many shards the sender has.
     #[serde(with = "Since::<13>")]
     pub shards: Shards,
-    /// Whether the sender needs its logs truncated.
+    /// The sender's request to truncate logs, if any.
     #[serde(with = "Since::<14>")]
     pub log_pressure: LogPressure,
 }
 
-/// What a heartbeat says of clocks.
+/// The clock readings in a node heartbeat, from which the receiver computes the round trip and the clock offset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockSample {
     /// The sender's wall clock, in unix milliseconds.
     pub unix_ms: u64,
     /// When the heartbeat was sent, on the sender's monotonic clock.
     pub sent: Time,
-    /// When the receiver's last heartbeat was sent, on the receiver's monotonic clock; zero if none has come.
+    /// When the receiver's last heartbeat was sent, on the receiver's monotonic clock; zero if none has arrived.
     pub returned: Time,
-    /// Nanoseconds from its arrival until this one was sent.
+    /// The time from the arrival of that heartbeat until `sent`.
     pub held: u64,
 }
 
-/// Room on a node's disk.
+/// The free space on a node's disk, relative to its reserve.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub enum DiskRoom {
-    /// There is room.
+    /// At least the reserve is free.
     #[default]
     Enough,
-    /// Free space is below the reserve: the node leads nothing while others can, and new values are taken only
-    /// if a majority has room.
+    /// Less than the reserve is free. The node leads only groups that no other node can lead, and new values are accepted only if a majority has enough space.
     Low,
-    /// Less than half of the reserve is free: the node takes no entries of partitions.
+    /// Less than half of the reserve is free. The node rejects log entries of partitions.
     Full,
 }
 
-/// How the partitions do that a node leads.
+/// Totals over the partitions that a node leads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedPartitions {
-    /// How many there are.
     pub count: u32,
-    /// Those of which a voter is down or behind, or that have fewer voters than owners.
+    /// The partitions with a voter that is down or behind, or with fewer voters than owners.
     pub under_replicated: u32,
-    /// Log entries that their voters lack.
+    /// The number of log entries that the voters lack.
     pub backlog: u64,
 }
 
-/// Why a message of another replica was not taken.
+/// Why a Raft message from another replica failed validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Implausible {
-    /// Replicas do not send this to each other.
+    /// Replicas never send this message type to each other.
     #[error("unexpected message type {0:?}")]
     Kind(MessageType),
-    /// The replica that it speaks for is on another node.
+    /// The claimed sender is a replica on a different node.
     #[error("it claims to be from replica {0}, which is on another node")]
     OtherNode(ReplicaId),
-    /// A number that no replica comes to.
+    /// A term or index has a value that no correct replica could send.
     #[error("its term or an index is out of range")]
     Number,
-    /// Its entries are not a part of any log.
+    /// The entries do not form a valid log segment.
     #[error("its entries are not consecutive")]
     Entries,
-    /// An entry holds nothing that could be applied.
+    /// The entry at this index cannot be decoded.
     #[error("entry {0} cannot be decoded")]
     Undecodable(u64),
-    /// It confirms entries that its leader does not have.
+    /// The message acknowledges entries that this leader does not have.
     #[error("it acknowledges entries up to {0}, which this leader does not have")]
     Unsent(u64),
-    /// It counts on entries that this replica never had.
+    /// The message commits entries that this replica never had.
     #[error("it assumes entries up to {0}, which this replica never acknowledged")]
     Unheard(u64),
-    /// The configuration of a snapshot is none.
+    /// The snapshot's configuration is inconsistent.
     #[error("the configuration in its snapshot is inconsistent")]
     Configuration,
-    /// No replica could go on from a snapshot, or not after its next start.
+    /// A replica could not run from the snapshot's state, either immediately or after a restart.
     #[error("its snapshot contains invalid state")]
     Snapshot,
 }

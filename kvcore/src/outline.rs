@@ -1,9 +1,6 @@
-//! Tells whether two logs of a group belong to one history.
+//! Log summaries, which detect whether two logs of a group belong to the same history.
 //!
-//! Raft compares terms, and a cluster that is restored from disk snapshots uses terms again. So a leader marks the
-//! first entry of its term with the random ID of its incarnation. A process leads a term once, and only appends, so two
-//! logs with the same term and mark at an index are equal up to that index. The marks stand in for a running hash of
-//! the entries, and can be compared after the log is truncated.
+//! Raft identifies entries by index and term, but a cluster that is restored from disk snapshots reuses terms. So a leader marks the first entry of its term with the random ID of its incarnation. A process leads a given term only once, and only appends, so two logs with the same term and mark at an index are equal up to that index. The marks replace a running hash of the entries, and can still be compared after the log is truncated.
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
@@ -11,28 +8,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{LogIndex, LogPosition, Term};
 
-/// Applied tenures that a replica remembers. An older position cannot be compared, and counts as behind.
+/// The number of applied term ranges that a replica keeps. An older position cannot be compared, and is treated as behind.
 pub const TENURES_MAX: usize = 32;
 
-/// The entries of one leader in one term.
+/// The consecutive entries that one leader appended in one term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenure {
-    /// The first of them that is known.
+    /// The first known index of the range.
     pub first: LogIndex,
-    /// The term.
     pub term: Term,
     /// The leader's mark; 0 if it is unknown.
     pub mark: u64,
 }
 
 impl Tenure {
-    /// The tenure that begins with this entry.
+    /// Returns the term range that starts with this entry.
     pub(crate) fn begun_by(entry: &Entry) -> Self {
         let mark = <[u8; 8]>::try_from(&entry.context[..]).map_or(0, u64::from_le_bytes);
         Self { first: LogIndex(entry.index), term: Term(entry.term), mark }
     }
 
-    /// What a leader puts into the context of its first entry.
+    /// Encodes a mark for the context of a leader's first entry.
     pub(crate) fn context(mark: u64) -> Bytes {
         Bytes::copy_from_slice(&mark.max(1).to_le_bytes())
     }
@@ -42,31 +38,30 @@ impl Tenure {
     }
 }
 
-/// A log without its entries.
+/// The shape of a replica's log, without its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outline {
     /// The replica's current term.
     pub term: Term,
-    /// Its tenures, oldest first and without gaps.
+    /// The log's term ranges, oldest first and without gaps.
     pub tenures: Vec<Tenure>,
-    /// The last index that it knows to be committed.
+    /// The commit index.
     pub commit: LogIndex,
-    /// The last index of its log.
+    /// The last index of the log.
     pub last: LogIndex,
 }
 
 impl Outline {
-    /// Whether a leader with this outline has committed an entry of its own term, so that a majority has followed it.
+    /// Whether this leader has committed an entry of its own term, which proves that a majority has followed it.
     #[must_use]
     pub fn has_authority(&self) -> bool {
         self.tenures.last().is_some_and(|last| last.term == self.term && last.first <= self.commit)
     }
 
-    /// Whether this log and a leader's cannot both come from one run of Raft. Being behind is no contradiction, nor
-    /// are uncommitted entries that Raft would replace.
+    /// Whether this log and a leader's log cannot both result from one execution of Raft. Being behind is not a contradiction, and neither are uncommitted entries that Raft would overwrite.
     #[must_use]
     pub fn contradicts(&self, leader: &Self) -> bool {
-        // The leader's last tenure has no end: its outline may be older than entries that it has sent since.
+        // The leader's last term range is open-ended, because the leader may have sent more entries after its summary.
         let differs_at = |index| differ_at(&self.tenures, &leader.tenures, index);
         let repeats_term = |ours: &Tenure| {
             leader
@@ -74,7 +69,7 @@ impl Outline {
                 .iter()
                 .any(|theirs| theirs.term == ours.term && theirs.differs_from(ours))
         };
-        // A leader has all that was committed up to its term, and so had the leader of this log's last entry.
+        // Leader completeness: a leader has every entry committed up to its term. That also holds for the leader that wrote this log's last entry.
         let is_later_leader = leader.term >= self.term;
         let has_later_entries = self.tenures.last().is_some_and(|last| last.term > leader.term);
         differs_at(self.commit.min(leader.commit))
@@ -84,33 +79,32 @@ impl Outline {
     }
 }
 
-/// An applied entry. A client that holds one can find out later whether the group still has it.
+/// Identifies an applied entry. A client can use an anchor later to check whether the group's history still includes that entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Anchor {
-    /// The entry.
     pub position: LogPosition,
-    /// The mark of its leader; 0 if it is unknown.
+    /// The mark of the leader that wrote the entry; 0 if it is unknown.
     pub mark: u64,
 }
 
-/// The entries that a replica has applied, without their content.
+/// A summary of the entries that a replica has applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedLog {
-    /// The last entry.
+    /// The last applied entry.
     pub last: LogPosition,
-    /// The last tenures, oldest first.
+    /// The most recent term ranges, oldest first.
     pub tenures: Vec<Tenure>,
 }
 
 impl AppliedLog {
-    /// The anchor of the last entry.
+    /// Returns the anchor of the last applied entry.
     #[must_use]
     pub fn anchor(&self) -> Anchor {
         let tenure = self.tenures.last().filter(|tenure| tenure.term == self.last.term);
         Anchor { position: self.last, mark: tenure.map_or(0, |tenure| tenure.mark) }
     }
 
-    /// Whether the log has reached this entry, and is not known to have another in its place.
+    /// Whether the log has reached the anchor's index, and is not known to have a different entry there.
     #[must_use]
     pub fn includes(&self, Anchor { position, mark }: Anchor) -> bool {
         let theirs = Tenure { first: position.index, term: position.term, mark };
@@ -119,7 +113,7 @@ impl AppliedLog {
 }
 
 impl Anchor {
-    /// Whether a log that has this entry must have the other too, because one leader wrote both.
+    /// Whether a log that has this entry must also have `other`, because the same leader wrote `other` no later.
     #[must_use]
     pub fn implies(self, other: Self) -> bool {
         (self.position.term, self.mark) == (other.position.term, other.mark)
@@ -127,7 +121,7 @@ impl Anchor {
     }
 }
 
-/// Whether two logs with these tenures are known to have different entries at an index that both have reached.
+/// Whether two logs with these term ranges are known to have different entries at `index`, which both must have reached.
 #[must_use]
 pub fn differ_at(one: &[Tenure], other: &[Tenure], index: LogIndex) -> bool {
     let at = |tenures: &[Tenure]| tenures.iter().rfind(|tenure| tenure.first <= index).copied();
@@ -138,7 +132,7 @@ pub fn differ_at(one: &[Tenure], other: &[Tenure], index: LogIndex) -> bool {
 mod tests {
     use super::*;
 
-    /// Tenures are `(first, term, mark)`; the replica's term is that of the last.
+    /// Builds a summary from `(first, term, mark)` ranges. The replica's term is that of the last range.
     fn log(tenures: &[(u64, u64, u64)], commit: u64, last: u64) -> Outline {
         let tenure =
             |&(first, term, mark)| Tenure { first: LogIndex(first), term: Term(term), mark };
@@ -158,10 +152,10 @@ mod tests {
             ("behind", log(&[(2, 2, 7)], 50, 60)),
             ("with an uncommitted tail", log(&[(2, 2, 7)], 99, 110)),
             ("with the tail of a failed leader", log(&[(2, 2, 7), (90, 3, 9)], 89, 95)),
-            ("ahead of an old outline", log(&[(2, 2, 7), (100, 4, 8)], 200, 200)),
+            ("ahead of an old summary", log(&[(2, 2, 7), (100, 4, 8)], 200, 200)),
             ("after a later leader", log(&[(2, 2, 7), (100, 4, 8), (121, 5, 9)], 130, 130)),
             ("without marks", log(&[(50, 2, 0), (100, 4, 0)], 110, 110)),
-            ("before the first known tenure", log(&[(1, 1, 0)], 1, 1)),
+            ("before the first known term range", log(&[(1, 1, 0)], 1, 1)),
         ] {
             assert!(!follower.contradicts(&leader), "{what}");
         }
@@ -177,7 +171,7 @@ mod tests {
         for (what, seen, is_included) in [
             ("before the snapshot", applied(&[(10, 2, 7)], 99), true),
             ("after the restore", applied(&[(10, 2, 7), (100, 3, 8)], 110), true),
-            ("before the first known tenure", applied(&[(2, 1, 5)], 9), true),
+            ("before the first known term range", applied(&[(2, 1, 5)], 9), true),
             ("lost, same leader", applied(&[(10, 2, 7)], 100), false),
             ("lost, repeated term", applied(&[(10, 2, 7), (100, 3, 9)], 110), false),
             ("lost, without a mark", applied(&[(10, 2, 0)], 110), false),

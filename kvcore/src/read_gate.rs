@@ -1,8 +1,6 @@
-//! The gate through which reads under a leader's lease pass without the core.
+//! The read gate, through which lease reads on the leader bypass the core.
 //!
-//! The core writes it, any thread reads it. A read that passes is linearizable: the lease held when
-//! it arrived and still held after the value was read, and everything committed when it arrived
-//! had been applied.
+//! The core writes the gate, and any thread can read it. A read that passes the gate is linearizable: the lease held when the read arrived and still held after the value was read, and everything committed at its arrival had been applied.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -12,7 +10,7 @@ use crate::ids::{Generation, LogIndex};
 use crate::partition::{ClockOffset, PartitionState};
 use crate::time::Time;
 
-/// State of one replica that readers need. Times are nanoseconds of the core's clock.
+/// The state of one replica that readers need. Times are nanoseconds on the core's monotonic clock.
 #[derive(Debug, Default)]
 pub struct ReadGate {
     lease_until: AtomicU64,
@@ -20,15 +18,15 @@ pub struct ReadGate {
     applied: AtomicU64,
     generation: AtomicU64,
     complete_at: AtomicU64,
-    /// Since when the replica sleeps, or 0. Until it wakes, one of the node's shared moments counts for it too.
+    /// When the replica fell asleep, or 0 if it is awake. While it sleeps, the time in its slot of `shared` also applies to it.
     asleep_since: AtomicU64,
     shared_slot: AtomicUsize,
     shared: OnceLock<SharedMoments>,
     /// The partition's time as of the last applied entry, in unix milliseconds.
     applied_clock_ms: AtomicU64,
-    /// How far that is ahead of the wall clock, in milliseconds.
+    /// The offset of the partition's time from the wall clock, as of the last applied entry.
     applied_offset_ms: AtomicU64,
-    /// What the partition's time is ahead of this node's clock, in milliseconds.
+    /// The offset of the partition's time from this node's monotonic clock.
     clock_ahead_ms: AtomicU64,
     renewal_asked: AtomicBool,
     is_learner: AtomicBool,
@@ -38,7 +36,7 @@ pub struct ReadGate {
     lease_unchecked: bool,
 }
 
-/// Moments at which many sleeping replicas were complete, so that the core need not visit each of them.
+/// The times at which sets of sleeping replicas were last proven up to date, one slot per set. The core updates a slot instead of visiting each replica.
 #[derive(Clone)]
 pub(crate) struct SharedMoments(Arc<[AtomicU64]>);
 
@@ -47,7 +45,7 @@ impl SharedMoments {
         Self((0..slots).map(|_| AtomicU64::new(0)).collect())
     }
 
-    /// Notes a moment for the replicas of a slot that have slept since then or longer.
+    /// Advances a slot's time. The time applies only to replicas that were already asleep at `at`.
     pub fn note(&self, slot: usize, at: Time) {
         self.0[slot].fetch_max(at.as_nanos(), Ordering::SeqCst);
     }
@@ -59,25 +57,24 @@ impl std::fmt::Debug for SharedMoments {
     }
 }
 
-/// Shows that a read arrived while the lease held; to be checked again after the value was read.
+/// Proof that a read arrived while the lease held. It must be checked again after the value is read.
 #[derive(Debug)]
 #[must_use = "the lease must be checked again after the value was read"]
 pub struct ReadTicket {
-    /// Whether the lease should be renewed soon, and this reader is the one to ask for it.
+    /// Whether the lease expires soon, and this reader should request its renewal.
     pub renew: bool,
-    /// The lease as it was when the read arrived.
+    /// The end of the lease when the read arrived.
     until: Time,
 }
 
 impl ReadGate {
-    /// A gate without a lease. `lease_unchecked` is a deliberate fault of tests.
+    /// Creates a gate without a lease. `lease_unchecked` is a fault that tests inject.
     #[must_use]
     pub(crate) fn new(lease_unchecked: bool) -> Self {
         Self { lease_unchecked, ..Self::default() }
     }
 
-    /// Admits a read that arrives now, if the lease holds and nothing committed waits to be applied.
-    /// `renew_within` is how much of a lease may be left before it should be renewed.
+    /// Admits a read if the lease holds and all committed entries are applied. If less than `renew_within` of the lease remains, one reader's ticket has `renew` set.
     pub fn arrive(&self, now: Time, renew_within: Duration) -> Option<ReadTicket> {
         let until = self.lease_until.load(Ordering::Acquire);
         if until == 0 || (now.as_nanos() >= until && !self.lease_unchecked) {
@@ -92,27 +89,26 @@ impl ReadGate {
         Some(ReadTicket { renew, until: Time::from_nanos(until) })
     }
 
-    /// Whether the lease still holds, after the value was read; if not, the value must not be used.
+    /// Whether the lease still holds after the value was read. If it does not, the value must be discarded.
     #[must_use]
     pub fn still_held(&self, ticket: &ReadTicket, now: Time) -> bool {
         let until = Time::from_nanos(self.lease_until.load(Ordering::Acquire));
         self.lease_unchecked || (now < until && ticket.until <= until)
     }
 
-    /// The generation of the partition's data that is current.
+    /// Returns the partition's current generation.
     #[must_use]
     pub fn generation(&self) -> Generation {
         Generation(self.generation.load(Ordering::Acquire))
     }
 
-    /// The last index whose effects are visible in the store.
+    /// Returns the last index whose effects are visible in the store.
     #[must_use]
     pub fn applied(&self) -> LogIndex {
         LogIndex(self.applied.load(Ordering::Acquire))
     }
 
-    /// A moment before which nothing was committed that is not visible here; none if no such moment is proven
-    /// since the process started, however long it was away.
+    /// Returns the latest time at which this replica is proven up to date: everything committed before that time is visible here. `None` if nothing has been proven since the process started.
     #[must_use]
     pub fn complete_at(&self) -> Option<Time> {
         let nanos =
@@ -120,21 +116,20 @@ impl ReadGate {
         (nanos > 0).then(|| Time::from_nanos(nanos))
     }
 
-    /// Notes that somebody reads from the replica, so that a follower applies entries without delay.
+    /// Records that the replica is being read, so that a follower applies entries without delay.
     pub fn note_reader(&self) {
-        // Readers do not write to a cache line that all of them share.
+        // Load first, to avoid writing to a cache line that all readers share.
         if !self.has_reader.load(Ordering::Relaxed) {
             self.has_reader.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Whether somebody has since the last call.
+    /// Returns whether the replica was read since the last call.
     pub(crate) fn take_reader(&self) -> bool {
         self.has_reader.load(Ordering::Relaxed) && self.has_reader.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns the applied index, and requests one [`Effect::Applied`](crate::Effect::Applied) for its next change
-    /// while the partition keeps events.
+    /// Returns the applied index, and requests one [`Effect::Applied`](crate::Effect::Applied) for its next change, provided that the partition keeps events.
     #[must_use]
     pub fn watch_applied(&self) -> LogIndex {
         // Both sides swap. So either the core sees the request, or this call sees the core's new index.
@@ -142,12 +137,11 @@ impl ReadGate {
         self.applied()
     }
 
-    /// Takes that request, after the applied index has changed.
+    /// Takes the pending request of `watch_applied`. Call this after the applied index has changed.
     pub(crate) fn take_watcher(&self) -> bool {
         self.has_watcher.swap(false, Ordering::AcqRel)
     }
 
-    /// Whether the replica sleeps.
     #[must_use]
     pub fn is_asleep(&self) -> bool {
         self.asleep_since.load(Ordering::Relaxed) > 0
@@ -157,88 +151,87 @@ impl ReadGate {
         let since = Some(self.asleep_since.load(Ordering::SeqCst)).filter(|since| *since > 0)?;
         let at =
             self.shared.get()?.0[self.shared_slot.load(Ordering::SeqCst)].load(Ordering::SeqCst);
-        // The moment may have been noted after the replica woke.
+        // Check again, because the slot's time may have been set after the replica woke.
         (at >= since && self.asleep_since.load(Ordering::SeqCst) == since).then_some(at)
     }
 
-    /// From now on, the moments of this slot count for the replica.
+    /// Marks the replica as asleep, so that the times in `slot` apply to it.
     pub(crate) fn note_asleep(&self, shared: &SharedMoments, slot: usize, now: Time) {
         self.shared.get_or_init(|| shared.clone());
         self.shared_slot.store(slot, Ordering::SeqCst);
         self.asleep_since.store(now.as_nanos(), Ordering::SeqCst);
     }
 
-    /// They do not any more; before anything about the replica changes.
+    /// Marks the replica as awake. Must be called before anything about the replica changes.
     pub(crate) fn note_awake(&self) {
         self.complete_at.fetch_max(self.complete_asleep().unwrap_or(0), Ordering::AcqRel);
         self.asleep_since.store(0, Ordering::SeqCst);
     }
 
-    /// Whether the replica may vote, and has yet to apply what its group had committed when it first heard a leader.
+    /// Whether the replica is a voter that has not yet applied everything that its group had committed when it first contacted a leader.
     #[must_use]
     pub fn is_catching_up(&self) -> bool {
         !self.is_learner.load(Ordering::Acquire) && self.complete_at().is_none()
     }
 
-    /// Notes whether the replica follows without a vote.
     pub(crate) fn note_learner(&self, is_learner: bool) {
         self.is_learner.store(is_learner, Ordering::Release);
     }
 
-    /// Whether what is visible here was all that had been committed no longer ago than this.
+    /// Whether the replica was up to date within the last `silence_max`, or can serve a lease read now.
     #[must_use]
     pub fn keeps_up(&self, now: Time, silence_max: Duration) -> bool {
         self.complete_at().is_some_and(|at| now.since(at) < silence_max)
             || self.arrive(now, Duration::ZERO).is_some()
     }
 
-    /// The partition's time as of what is visible, in unix milliseconds. What has expired by then is absent for good.
+    /// Returns the partition's time as of the last applied entry, in unix milliseconds. Keys that expired by then are permanently absent.
     #[must_use]
     pub fn applied_clock_ms(&self) -> u64 {
         self.applied_clock_ms.load(Ordering::Acquire)
     }
 
-    /// What translates the visible expiry times to wall time.
+    /// Returns the offset that converts stored expiry times to wall clock time.
     #[must_use]
     pub fn offset(&self) -> ClockOffset {
         ClockOffset { ahead_ms: self.applied_offset_ms.load(Ordering::Acquire), since_ms: 0 }
     }
 
-    /// What time it is for the partition, in unix milliseconds; too early until something in it expires.
+    /// Returns the partition's current time, in unix milliseconds. It is kept current only while the partition has expiring rows, and is too early otherwise.
     #[must_use]
     pub fn clock_ms(&self, now: Time) -> u64 {
         self.clock_ahead_ms.load(Ordering::Acquire).saturating_add(now.as_nanos() / 1_000_000)
     }
 
-    /// Notes what time it is for the partition.
+    /// Records the partition's current time.
     pub(crate) fn note_clock(&self, clock_ms: u64, now: Time) {
         let ahead_ms = clock_ms.saturating_sub(now.as_nanos() / 1_000_000);
         self.clock_ahead_ms.store(ahead_ms, Ordering::Release);
     }
 
-    /// Notes the partition's time as of what is visible.
+    /// Records the partition's time as of the last applied entry.
     pub(crate) fn note_applied_clock(&self, state: &PartitionState) {
         self.applied_offset_ms.store(state.offset.ahead_ms, Ordering::Release);
         self.applied_clock_ms.store(state.clock_ms, Ordering::Release);
     }
 
-    /// Notes that all is visible that was committed until this time.
+    /// Records that everything committed before `at` is visible.
     pub(crate) fn note_complete(&self, at: Time) {
         self.complete_at.fetch_max(at.as_nanos(), Ordering::AcqRel);
     }
 
-    /// Notes what is known to be committed; before any message that tells of it leaves.
+    /// Records the commit index. Must be called before any message that reveals that index is sent.
     pub(crate) fn note_commit(&self, index: LogIndex) {
         self.commit.fetch_max(index.get(), Ordering::AcqRel);
     }
 
-    /// Notes what is visible in the store.
+    /// Records the applied index and generation that are visible in the store.
     pub(crate) fn note_applied(&self, index: LogIndex, generation: Generation) {
         self.generation.store(generation.get(), Ordering::Release);
         self.applied.store(index.get(), Ordering::Release);
     }
 
-    /// Admits nobody any more, until something is visible again.
+    /// Closes the gate: revokes the lease, and resets the applied index and the freshness.
     pub(crate) fn close(&self) {
         self.set_lease(Time::ZERO);
         self.applied.store(0, Ordering::Release);
@@ -246,7 +239,7 @@ impl ReadGate {
         self.complete_at.store(0, Ordering::Release);
     }
 
-    /// Grants a lease until a time, or takes it away with [`Time::ZERO`].
+    /// Grants a lease that ends at `until`, or revokes the lease with [`Time::ZERO`].
     pub(crate) fn set_lease(&self, until: Time) {
         if self.lease_unchecked && until == Time::ZERO {
             return;

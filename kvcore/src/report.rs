@@ -1,6 +1,6 @@
-//! What a node tells others of itself, its disk and its replicas: for status pages, plans and metrics.
+//! A node's report on itself, its disk and its replicas, for status pages, plans and metrics.
 //!
-//! Sizes and numbers of keys are estimates. They decide only whether a plan fits on a disk.
+//! Sizes and key counts are estimates. The only decision based on them is whether a plan fits on a disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,73 +16,71 @@ use crate::group::{Difference, GroupSummary, Role};
 use crate::partition::ClockOffset;
 use crate::{Level, LogIndex, LogPosition, ReplicaId, Term};
 
-/// Part of the reason why a node is [unreachable](NodeReport::unreachable) if another has taken its address.
+/// Appears in the reason why a node is [unreachable](NodeReport::unreachable) if a different node has taken over its address.
 pub const OTHER_NODE: &str = "a different node, with its own data directory";
 
-/// What a node says of itself, its disk and its replicas.
+/// A node's report on itself, its disk and its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// Bytes that are free on its disk.
+    /// Free disk space, in bytes.
     pub disk_available: u64,
-    /// Bytes of its whole disk.
+    /// Disk capacity, in bytes.
     pub disk_total: u64,
-    /// Bytes that it keeps free.
+    /// The disk space that the node keeps free, in bytes.
     pub disk_reserve: u64,
-    /// Its replicas of partitions, by number.
+    /// The node's partition replicas, in partition order.
     pub replicas: Vec<ReplicaReport>,
-    /// Its replica of the group that replicates the cluster state, if it has one.
+    /// The node's replica of group 0, if it has one.
     pub cluster_group: Option<RaftReport>,
-    /// Whether its disk has room.
+    /// Whether the disk has enough free space.
     pub disk_ok: bool,
-    /// Bytes of records on its disk.
+    /// Bytes of records on disk.
     pub data_bytes: u64,
-    /// Bytes of Raft logs on its disk.
+    /// Bytes of Raft logs on disk.
     pub log_bytes: u64,
-    /// Epoch of its ring.
+    /// The epoch of the node's view.
     pub epoch: Epoch,
-    /// Revision of its view of the cluster.
+    /// The revision of the node's view.
     pub revision: u64,
-    /// Milliseconds since that view was last confirmed.
+    /// The time since that view was last confirmed.
     pub view_age_ms: u64,
-    /// Its wall clock, in unix milliseconds.
+    /// The node's wall clock.
     pub unix_ms: u64,
-    /// Version of its program.
+    /// The version of the node's binary.
     pub version: String,
-    /// What an operator should know.
     pub alarms: Vec<AlarmReport>,
-    /// The nodes that it cannot reach, and why.
+    /// The peers that the node cannot reach, each with the reason.
     pub unreachable: BTreeMap<NodeId, String>,
-    /// The nodes that it reaches only through another node, each with that relay.
+    /// The peers that the node reaches only through a relay, each with that relay.
     #[serde(with = "Since::<9>")]
     pub relayed: BTreeMap<NodeId, NodeId>,
-    /// What its core has measured.
     #[serde(with = "Since::<9>")]
     pub vitals: Vitals,
-    /// The unsupported Redis commands that it has rejected since its start, counted by name.
+    /// The number of unsupported Redis commands rejected since the node started, by command name.
     #[serde(with = "Since::<11>")]
     pub redis_rejected: BTreeMap<String, u64>,
-    /// The bytes that each replica would take on another disk: compressed, and without garbage.
+    /// The bytes that each replica would use on another disk: compressed, and without garbage.
     #[serde(with = "Since::<14>")]
     pub live_bytes: BTreeMap<PartitionId, u64>,
 }
 
-/// What a node has measured of its disk, its links and its clock.
+/// The core's measurements of a node's disk, links and clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vitals {
-    /// How long a sync typically takes.
+    /// The typical sync latency.
     pub sync: Duration,
-    /// The peer with the longest round trip, and that time.
+    /// The peer with the longest round trip, and that round trip.
     pub slowest_link: Option<(NodeId, Duration)>,
-    /// The last step of its wall clock, if that was within an hour.
+    /// The last step of the wall clock, if it was within the last hour.
     pub clock_step: Option<ClockStep>,
-    /// Nodes that count as down, although their heartbeats arrive here.
+    /// Nodes that are marked down or lost, although this node receives their heartbeats.
     pub heard: BTreeSet<NodeId>,
-    /// How many of its voters have not caught up since it started.
+    /// The number of local voters that have not caught up since the node started.
     pub catching_up: u32,
 }
 
 impl Vitals {
-    /// Those of a node, from those of its shards in their order.
+    /// Combines the statistics of a node's shards, which must be in shard order.
     #[must_use]
     pub fn of_shards(shards: impl IntoIterator<Item = Self>) -> Self {
         let add = |node: Self, shard: Self| Self {
@@ -93,15 +91,15 @@ impl Vitals {
     }
 }
 
-/// What the nodes report that answered in time.
+/// The reports of the nodes that responded in time.
 pub type Reports = BTreeMap<NodeId, NodeReport>;
 
-/// Something an operator should know.
+/// An active alarm.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlarmReport {
-    /// What it is, as a word that stays the same in every release: one of [`ALARM_CODES`].
+    /// One of [`ALARM_CODES`]. Codes are stable across releases.
     pub code: String,
-    /// What is wrong and where, with nodes by their identities.
+    /// What is wrong and where. Nodes appear by ID.
     pub detail: String,
 }
 
@@ -124,64 +122,60 @@ pub const ALARM_CODES: [&str; 15] = [
     "data-left-out",
 ];
 
-/// One replica.
+/// The report on one partition replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaReport {
-    /// The partition.
     pub partition: PartitionId,
-    /// What it is in its group.
     pub raft: RaftReport,
-    /// Number of keys, estimated.
+    /// The estimated number of keys.
     pub keys: u64,
-    /// Bytes of keys and values before compression, estimated.
+    /// The estimated size of keys and values, before compression.
     pub bytes: u64,
-    /// Thousandths of reads per second that this node served, lately.
+    /// The recent rate of reads that this node served, in thousandths per second.
     pub millireads: u64,
-    /// Thousandths of writes per second that this node took as the leader, lately.
+    /// The recent rate of writes that this node accepted as the leader, in thousandths per second.
     pub milliwrites: u64,
 }
 
-/// What a replica is in its Raft group, and what it knows of that.
+/// A replica's Raft state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftReport {
-    /// What it is.
     pub part: Part,
-    /// The leader that it knows; itself if it leads.
+    /// The node of the known leader, which may be this node.
     pub leader: Option<NodeId>,
-    /// Its term.
     pub term: u64,
-    /// The last index that it knows to be committed.
+    /// The commit index.
     pub commit: u64,
-    /// The last index that it has applied.
+    /// The applied index.
     pub applied: u64,
-    /// The installation of its data.
+    /// The current generation of the replica's data.
     pub generation: u64,
-    /// Where the voters are, by the configuration that it has applied.
+    /// The nodes of the voters in the applied configuration.
     pub voters: Vec<NodeId>,
-    /// While the voters change, where those of before are; else empty.
+    /// The nodes of the outgoing voters; empty unless the configuration is joint.
     pub voters_outgoing: Vec<NodeId>,
-    /// The first index of its log: whoever has less needs a copy. 0 below feature level 2.
+    /// The first index of the log. A replica that needs earlier entries needs a snapshot. 0 below feature level 2.
     #[serde(with = "Since::<2>")]
     pub first: u64,
-    /// The last index of its log. 0 below feature level 2.
+    /// The last index of the log. 0 below feature level 2.
     #[serde(with = "Since::<2>")]
     pub last: u64,
-    /// The term of its last entry. 0 below feature level 2.
+    /// The term of the last entry. 0 below feature level 2.
     #[serde(with = "Since::<2>")]
     pub last_term: u64,
-    /// Its id. 0 below feature level 2.
+    /// The replica ID. 0 below feature level 2.
     #[serde(with = "Since::<2>")]
     pub replica: u64,
-    /// When all copies were last compared, in unix milliseconds; 0 if they never were, or below feature level 3.
+    /// When all replicas were last compared, in unix milliseconds; 0 if never, or below feature level 3.
     #[serde(with = "Since::<3>")]
     pub compared_ms: u64,
-    /// How they differ, if it leads and knows.
+    /// The known difference between the replicas. Only a leader reports it.
     #[serde(with = "Since::<3>")]
     pub difference: Option<Difference>,
-    /// Until when clients cannot write, in unix milliseconds; 0 if they can.
+    /// Until when the partition is read-only, in unix milliseconds; 0 if it is writable.
     #[serde(with = "Since::<5>")]
     pub read_only_until_ms: u64,
-    /// Whether it was set aside, because its log contradicts its leader's.
+    /// Whether the replica was set aside because its log contradicts its leader's.
     #[serde(with = "Since::<8>")]
     pub is_set_aside: bool,
     /// How far the partition's time is ahead of the wall clock.
@@ -190,7 +184,7 @@ pub struct RaftReport {
 }
 
 impl RaftReport {
-    /// What a recovery needs to know of the replica.
+    /// Returns the replica's state, as a recovery needs it.
     #[must_use]
     pub fn remnant(&self) -> Remnant {
         Remnant {
@@ -202,7 +196,7 @@ impl RaftReport {
         }
     }
 
-    /// What nodes at this feature level tell of a replica.
+    /// Builds the report on a replica, without the fields that `level` does not support.
     #[must_use]
     pub fn of(summary: &GroupSummary, level: Level) -> Self {
         let configuration = &summary.configuration;
@@ -232,17 +226,13 @@ impl RaftReport {
     }
 }
 
-/// What a replica is in its group. Stored on the wire by position.
+/// A replica's Raft role, as sent in reports. Variants are encoded by position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Part {
-    /// It leads.
     Leader,
-    /// It follows and votes.
     #[default]
     Follower,
-    /// It follows without a vote.
     Learner,
-    /// It tries to become leader.
     Candidate,
 }
 

@@ -1,100 +1,89 @@
-//! Times and limits of the core. Every limit is a named field with its reason.
+//! The core's timeouts and limits. Every limit is a named field, documented with its reason.
+//!
+//! A duration marked "Scaled" is given for the default election timeout, and grows in proportion to the actual timeout.
 
 use std::time::Duration;
 
-/// The election timeout of a cluster that has not set one. It is also the shortest: a leader counts on it from a
-/// follower that names no other.
+/// The default election timeout. It is also the minimum, so a leader assumes it for a follower that reports no other timeout.
 pub const ELECTION_TIMEOUT: Duration = Duration::from_millis(800);
 /// The longest election timeout that a cluster can set.
 pub const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
-/// Node heartbeats may be one more interval apart for each so many nodes.
+/// The node heartbeat interval may grow by one base interval for each this many nodes.
 const NODES_PER_STRETCH: usize = 12;
 
-/// A replica is behind when the entries that it lacks take more bytes than this, at their average size.
+/// A replica is behind when its missing entries, estimated from the average entry size, exceed this many bytes.
 pub(crate) const BEHIND_BYTES: u64 = 16 << 20;
 
-/// What a time that suits the default election timeout becomes under another one.
+/// Scales a duration that was chosen for the default election timeout to `election_timeout`.
 #[must_use]
 pub fn scaled(time: Duration, election_timeout: Duration) -> Duration {
     let nanos = time.as_nanos() * election_timeout.as_nanos() / ELECTION_TIMEOUT.as_nanos();
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-/// Settings of a node's core. All but the election timeout are equal on all nodes of a cluster.
+/// The settings of a node's core. Except for the election timeout, they are equal on all nodes of a cluster.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Interval of the periodic work.
     pub tick: Duration,
-    /// The length of [`Settings::election_ticks`]. The core keeps it in line with the cluster's setting.
+    /// The duration of [`Settings::election_ticks`]. The core keeps it in sync with the cluster setting.
     pub election_timeout: Duration,
-    /// Raft ticks between heartbeats of a leader.
+    /// Raft ticks between a leader's heartbeats.
     pub heartbeat_ticks: usize,
-    /// Raft ticks without a leader after which a follower may vote and the first in rank campaigns.
+    /// Raft ticks without a leader after which a follower may vote, and the replica of rank 0 campaigns.
     pub election_ticks: usize,
-    /// Raft ticks that each further rank waits longer, so that the owners' election ranges are disjoint.
+    /// Additional Raft ticks that each further rank waits, so that the owners' election timeout ranges do not overlap.
     pub election_rank_ticks: usize,
-    /// What a lease is shorter than the refusal to vote: covers drift between two clocks and the
-    /// rounding of ticks. Scaled.
+    /// How much shorter a lease is than the followers' no-vote period. Covers clock drift and tick rounding. Scaled.
     pub lease_margin: Duration,
-    /// Commands that may wait in one group before the next is refused as overloaded.
+    /// The maximum number of pending commands per group. Further commands are rejected as overloaded.
     pub proposals_per_group_max: usize,
-    /// Reads that may wait in one group before the next is refused as overloaded.
+    /// The maximum number of pending reads per group. Further reads are rejected as overloaded.
     pub reads_per_group_max: usize,
-    /// Bytes of commands that share one entry.
+    /// The maximum bytes of commands that are batched into one entry.
     pub entry_bytes_max: usize,
-    /// A turn whose rows take this much memory leaves the other committed entries to the next turn. Rows can be far
-    /// larger than their entries: a short command may rewrite a long value, and a tiny row has a fixed overhead.
+    /// Once the rows written in a turn use this much memory, the remaining committed entries wait for the next turn. Rows can be far larger than their entries: a short command may rewrite a long value, and a tiny row has a fixed overhead.
     pub turn_bytes_max: usize,
-    /// Bytes of values that all partitions together read ahead for entries that wait to be applied. What a
-    /// partition's next entry needs is read in any case.
+    /// The maximum bytes of values that all partitions together prefetch for unapplied entries. The rows for a partition's next entry are always read.
     pub prefetch_bytes_max: usize,
-    /// Bytes of committed entries that may wait to be applied on a node before flow control rejects writes.
+    /// The bytes of committed but unapplied entries on a node at which flow control rejects writes.
     pub unapplied_bytes_max: u64,
-    /// Memory for log entries. Followers take no entries while this many bytes wait for the disk, and a quarter of it
-    /// caches applied entries.
+    /// The memory for log entries. Followers accept no entries while this many bytes wait for the disk. A quarter of this amount caches applied entries.
     pub log_memory_bytes: u64,
-    /// Bytes of entries from disk that may be in flight to all followers that catch up.
+    /// The maximum bytes of entries read from disk that are in flight to all lagging followers together.
     pub catch_up_bytes_max: u64,
-    /// Bytes of entries in one append message.
+    /// The maximum bytes of entries in one append message.
     pub append_bytes_max: u64,
-    /// Append messages under way to one follower.
+    /// The maximum number of append messages in flight to one follower.
     pub append_inflight_max: usize,
-    /// Bytes of proposed entries of one group that are not committed yet.
+    /// The maximum bytes of uncommitted entries per group.
     pub uncommitted_bytes_max: u64,
-    /// Bytes of applied entries that a group keeps in memory for followers that lag a little.
+    /// The bytes of applied entries that a group caches for followers that lag slightly.
     pub log_cache_bytes: usize,
-    /// A log longer than this is truncated up to what every replica has. Small, so that most entries
-    /// die in the memtables and never reach a table file. Beside large commands, an eighth of this is enough.
+    /// A log larger than this is truncated up to the index that every replica has. The limit is small, so that most entries are deleted in the memtables and never reach an SST file. With large commands, an eighth of this triggers truncation.
     pub log_truncate_bytes: u64,
-    /// A log longer than this is truncated without waiting for voters that are behind; they come
-    /// back by snapshot.
+    /// A log larger than this is truncated without waiting for lagging voters, which then need a snapshot.
     pub log_retain_bytes_max: u64,
-    /// Twice [`Settings::log_retain_bytes_max`] is kept for a follower that takes a snapshot. A copy
-    /// that is slower than the writes falls off all the same and begins again with twice as much,
-    /// up to this; beyond it waits for [`Settings::copy_retry_blocked`].
+    /// The maximum log retained for a snapshot transfer. Retention starts at twice [`Settings::log_retain_bytes_max`]. If writes outpace the transfer and overrun the log, the transfer restarts with twice the retention, up to this limit. After that it waits for [`Settings::snapshot_retry_blocked`].
     pub log_copy_bytes_max: u64,
-    /// A follower of which nothing was heard for this long while it takes a snapshot has stalled.
-    /// It gives a sign of life four times as often, also while it waits for its budget. Scaled.
+    /// A snapshot transfer has stalled if its receiver is silent for this long. The receiver reports progress four times per such period, even while it waits for its budget. Scaled.
     pub snapshot_stall: Duration,
-    /// A comparison of digests that is not complete after this long is given up and made again: an
-    /// answer was lost, or the partition is large. Doubled with each time in a row. Scaled.
+    /// A digest comparison that takes longer is aborted and retried, since a response was lost or the partition is large. Doubles with each consecutive timeout. Scaled.
     pub verify_patience: Duration,
-    /// Pause after the first failure of a copy; doubled by each further one.
+    /// The backoff after the first failure of a snapshot transfer. Doubles with each further failure.
     pub copy_retry_min: Duration,
-    /// The longest pause after a failure of a copy.
+    /// The maximum backoff after a failed snapshot transfer.
     pub copy_retry_max: Duration,
-    /// Pause after a copy that fell off the log although the most was kept for it: time for an
-    /// operator to act on throttle, disk or load.
+    /// The backoff after a snapshot transfer overran the maximum log retention. It gives an operator time to adjust the throttle, disk or load.
     pub copy_retry_blocked: Duration,
-    /// How long both sides keep the files of a copy that failed and was not taken up again: longer
-    /// than a restart, no longer than a node that is gone counts as absent.
+    /// How long both sides keep the data of a failed snapshot transfer that has not resumed. Longer than a restart, and no longer than a dead node is treated as temporarily absent.
     pub copy_keep: Duration,
-    /// A transfer of leadership that has not succeeded after this long is given up and tried again.
+    /// The timeout of a leadership transfer under the default election timeout. A transfer that times out is aborted and retried.
     pub transfer_patience: Duration,
-    /// A sync that takes longer than this makes the node hand its leaderships on. Scaled.
+    /// If a sync takes longer than this, the node transfers its leaderships. Scaled.
     pub disk_stall: Duration,
-    /// Interval of a node's heartbeats to group 0.
+    /// The base interval of node heartbeats.
     pub node_heartbeat: Duration,
     /// Missed heartbeats after which a node is suspect. Scaled.
     pub suspect_misses: u32,
@@ -142,14 +131,13 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// What a time that suits the default election timeout is now.
+    /// Scales a duration that was chosen for the default election timeout to the current timeout.
     #[must_use]
     pub fn scaled(&self, time: Duration) -> Duration {
         scaled(time, self.election_timeout)
     }
 
-    /// Interval of the heartbeats that each of so many nodes sends to all others. Their number grows with the square of
-    /// the nodes, so a large cluster uses a longer election timeout to send fewer.
+    /// Returns the node heartbeat interval for a cluster of `nodes` nodes. Every node sends to all others, so the traffic grows quadratically. A large cluster can set a longer election timeout to send fewer heartbeats.
     #[must_use]
     pub fn node_heartbeat_among(&self, nodes: usize) -> Duration {
         let stretch = u32::try_from(nodes / NODES_PER_STRETCH).unwrap_or(u32::MAX);
@@ -157,46 +145,45 @@ impl Settings {
         stretched.min(self.scaled(self.node_heartbeat) / 2).max(self.node_heartbeat)
     }
 
-    /// A partition whose replicas keep up has a shorter log, except between a large write and the next tick.
+    /// Returns the log size that a partition stays below while its replicas keep up, except between a large write and the next tick.
     #[must_use]
     pub fn short_log_bytes(&self) -> u64 {
         self.log_truncate_bytes.saturating_mul(2)
     }
 
-    /// Length of a Raft tick.
+    /// Returns the duration of a Raft tick.
     #[must_use]
     pub fn raft_tick(&self) -> Duration {
         self.election_timeout / u32::try_from(self.election_ticks).expect("a handful of ticks")
     }
 
-    /// How long writes wait for a transfer of leadership. A longer election timeout is meant for slow disks and links,
-    /// and the target needs two syncs: for the log, and for its vote. If writes resume before its vote request arrives,
-    /// it loses the election, and the partition has no leader for a whole election timeout.
+    /// Returns how long writes wait for a leadership transfer.
+    ///
+    /// A longer election timeout implies slow disks or links, and the target needs two syncs: one for the log, and one for its vote. If writes resume before the target's vote request arrives, the target loses the election, and the partition has no leader for a whole election timeout.
     #[must_use]
     pub fn transfer_timeout(&self) -> Duration {
         self.transfer_patience + self.election_timeout.saturating_sub(ELECTION_TIMEOUT) / 2
     }
 
-    /// The refusal to vote that every follower promises, whatever its view.
+    /// Returns the no-vote period that every follower promises, whatever election timeout its view has.
     #[must_use]
     pub fn vote_refusal_min(&self) -> Duration {
         Self { election_timeout: ELECTION_TIMEOUT, ..*self }.vote_refusal()
     }
 
-    /// How long a follower that heard from its leader refuses to vote for another: the first of
-    /// the `election_ticks` may come at once.
+    /// Returns how long a follower rejects vote requests after a message from its leader. This is one tick less than the election timeout, because the first of the `election_ticks` may fire immediately.
     #[must_use]
     pub fn vote_refusal(&self) -> Duration {
         self.election_timeout - self.raft_tick()
     }
 
-    /// The first number of ticks that a replica of this rank and all lower ones never wait for.
+    /// Returns the exclusive upper bound of the election timeout, in ticks, for this rank and all lower ranks.
     #[must_use]
     pub fn election_ticks_end(&self, rank: u8) -> usize {
         self.election_ticks + (usize::from(rank) + 1) * self.election_rank_ticks.max(1)
     }
 
-    /// Length of a leader's lease, from the sending of a round in which the followers `promised` not to vote for so long.
+    /// Returns the length of a leader's lease, counted from the sending of a heartbeat round in which the followers promised not to vote for the duration `promised`.
     #[must_use]
     pub fn lease(&self, promised: Duration) -> Duration {
         let least = self.vote_refusal_min();

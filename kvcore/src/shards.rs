@@ -7,49 +7,46 @@ use thiserror::Error;
 
 use crate::ids::{GroupId, SyncId};
 
-/// The number of a shard on its node. The first one also runs the control.
+/// The index of a shard on its node. Shard 0 also runs the control.
 pub type ShardId = u8;
 
-/// How many shards a node has.
+/// The number of shards on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u8", try_from = "u8")]
 pub struct Shards(u8);
 
-/// A number of shards that a node cannot have.
+/// The error for an invalid number of shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the number of shards must be from 1 to {}", Shards::MAX.0)]
 pub struct ShardsOutOfRange;
 
 impl Shards {
-    /// A single shard.
     pub const ONE: Self = Self(1);
-    /// The most that a node can have.
     pub const MAX: Self = Self(64);
 
-    /// How many there are.
     #[must_use]
     pub fn get(self) -> usize {
         self.0.into()
     }
 
-    /// All of them.
+    /// Iterates over the shard IDs.
     pub fn all(self) -> impl Iterator<Item = ShardId> {
         0..self.0
     }
 
-    /// The shard that has a group.
+    /// Returns the shard that holds a group.
     #[must_use]
     pub fn of(self, group: GroupId) -> ShardId {
         self.remainder(group.get().into())
     }
 
-    /// The shard that has asked for a sync.
+    /// Returns the shard that requested a sync.
     #[must_use]
     pub fn of_sync(self, sync: SyncId) -> ShardId {
         self.remainder(sync.get())
     }
 
-    /// Each shard's part of something that a node may do so many times at once.
+    /// Returns each shard's share of a node-wide limit, rounded up.
     pub(crate) fn share(self, whole: usize) -> usize {
         whole.div_ceil(self.get())
     }

@@ -1,4 +1,4 @@
-//! A partition's snapshot: what is told of it, while its data stays in the store of its source.
+//! Snapshot metadata. A partition's Raft snapshot carries only a manifest. The data stays in the source's store until the receiver fetches it.
 
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
@@ -9,46 +9,43 @@ use crate::ids::{LogPosition, SnapshotId};
 use crate::outline::Tenure;
 use crate::partition::PartitionState;
 
-/// A partition's snapshot, ready to be offered.
+/// A partition's snapshot, ready to be offered to a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BuiltSnapshot {
-    /// The entry whose effects are the last in it.
+    /// The last entry that the snapshot includes.
     pub position: LogPosition,
-    /// Where to take it from.
     pub manifest: SnapshotManifest,
 }
 
-/// What a partition's Raft snapshot carries: not the data, but where to take it from.
+/// The payload of a partition's Raft snapshot. It describes the data and where to fetch it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotManifest {
-    /// Names the snapshot on its source.
     pub id: SnapshotId,
-    /// The node that holds it.
+    /// The node that holds the data.
     pub source: NodeId,
     /// Configuration at the snapshot's index.
     pub configuration: Configuration,
-    /// State beside the records at the snapshot's index.
+    /// The partition's metadata at the snapshot's index.
     pub state: PartitionState,
     /// Number of chunks.
     pub chunks: u32,
-    /// Bytes of all chunks together.
+    /// The total size of all chunks.
     pub bytes: u64,
     /// xxh3-128 over the checksums of the chunks, in order.
     pub checksum: u128,
-    /// How many of the chunks, the last ones, hold rows that no client sees.
+    /// The number of trailing chunks that hold system rows, which clients cannot see.
     #[serde(with = "Since::<3>")]
     pub system_chunks: u32,
-    /// The last tenures up to the snapshot's index.
+    /// The most recent term ranges up to the snapshot's index.
     #[serde(with = "Since::<8>")]
     pub tenures: Vec<Tenure>,
-    /// Whether the source has not read it yet. Then `bytes` is an estimate, the counts and the checksum are zero, and an
-    /// empty chunk ends the records, and another one the rows that no client sees.
+    /// Whether the source streams the snapshot without measuring it first. If so, `bytes` is an estimate, and the chunk counts and the checksum are zero. One empty chunk then ends the records, and a second ends the system rows.
     #[serde(with = "Since::<10>")]
     pub is_streamed: bool,
 }
 
 impl SnapshotManifest {
-    /// The first chunk with rows that no client sees; the number of chunks if there is none.
+    /// Returns the index of the first chunk with system rows, or the number of chunks if there are no system rows.
     #[must_use]
     pub fn first_system_chunk(&self) -> u32 {
         self.chunks.saturating_sub(self.system_chunks)

@@ -1,8 +1,6 @@
-//! What the core keeps on disk, and what it needs of the disk.
+//! The state that the core persists, and the interface that it needs from the store.
 //!
-//! All writes of a turn go into one [`WriteBatch`]: it is atomic, takes effect in order, is visible
-//! to reads at once, and is durable once a sync requested after it has completed. A crash may lose
-//! a suffix of the batches written since the last completed sync, never one from their middle.
+//! All writes of a turn go into one [`WriteBatch`]. A batch is atomic, takes effect in order, and is visible to reads immediately. It is durable once a sync that was requested after it has completed. A crash may lose a suffix of the batches written since the last completed sync, but never leaves a gap.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,38 +19,38 @@ use crate::outline::Tenure;
 use crate::partition::{Need, PartitionState, RowKind, RowRead};
 use crate::snapshot::SnapshotManifest;
 
-/// The part of a replica's durable state that changes seldom.
+/// The part of a replica's durable state that rarely changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaRecord {
-    /// Raft id of this replica.
+    /// The replica's Raft ID.
     pub replica: ReplicaId,
-    /// Place among the owners; lower ranks campaign earlier.
+    /// The replica's position among the owners. Lower ranks campaign earlier.
     pub rank: u8,
-    /// Installation of the data that is current.
+    /// The current generation of the data.
     pub generation: Generation,
-    /// The last entry that is no longer in the log.
+    /// The last entry that was truncated from the log.
     pub truncated: LogPosition,
-    /// For each term in the log, the first index of it, in order.
+    /// The first position of each term in the log, in order.
     pub terms: Vec<LogPosition>,
     /// The applied configuration.
     pub configuration: Configuration,
-    /// The last comparison of all copies.
+    /// The last comparison of all replicas.
     #[serde(with = "Since::<3>")]
     pub compared: Comparison,
-    /// The last tenures that were applied.
+    /// The most recent applied term ranges.
     #[serde(with = "Since::<8>")]
     pub tenures: Vec<Tenure>,
-    /// Whether the log contradicts that of a leader with a majority.
+    /// Whether the log contradicts the log of a leader that has a majority.
     #[serde(with = "Since::<8>")]
     pub is_set_aside: bool,
 }
 
-/// A comparison of all copies of a partition.
+/// The result of comparing all replicas of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
-    /// When it was made, in unix milliseconds by the partition's clock; 0 if none was made yet.
+    /// The partition's time at the comparison, converted to wall clock time, in unix milliseconds; 0 if there has been no comparison.
     pub at_ms: u64,
-    /// Whether the copies differed.
+    /// Whether the replicas differed.
     pub differ: bool,
 }
 
@@ -61,175 +59,127 @@ pub struct Comparison {
 pub struct Progress {
     /// Raft's current term.
     pub term: Term,
-    /// Replica voted for in that term; 0 for none.
+    /// The replica voted for in that term; 0 for none.
     pub vote: ReplicaId,
-    /// Known committed index; at least the applied one.
+    /// The commit index. Never less than the applied index.
     pub commit: LogIndex,
     /// The last applied entry.
     pub applied: LogPosition,
-    /// State of the partition beside its records.
+    /// The partition's metadata: its state other than rows.
     pub state: PartitionState,
-    /// Bytes of the entries in the log, roughly.
+    /// The approximate size of the entries in the log.
     pub log_bytes: u64,
 }
 
-/// One change of a batch.
+/// One operation in a write batch.
 #[derive(Clone, Debug)]
 pub enum WriteOp {
-    /// Append entries, contiguous and in order; equal indexes are overwritten.
-    Append {
-        /// The group whose log grows.
-        group: GroupId,
-        /// The entries.
-        entries: Vec<Entry>,
-    },
-    /// Drop the entries with indexes in `from..to`.
-    DropEntries {
-        /// The group whose log shrinks.
-        group: GroupId,
-        /// First index dropped.
-        from: LogIndex,
-        /// First index kept.
-        to: LogIndex,
-    },
-    /// Store a replica's record.
-    Replica {
-        /// The group.
-        group: GroupId,
-        /// Its record.
-        record: ReplicaRecord,
-    },
-    /// Store a replica's progress.
-    Progress {
-        /// The group.
-        group: GroupId,
-        /// Its progress.
-        progress: Progress,
-    },
-    /// Forget a replica for good: its record and progress go, its id is barred.
-    Tombstone {
-        /// The group.
-        group: GroupId,
-        /// The replica that ended here.
-        replica: ReplicaId,
-    },
-    /// Store a key's record, or in [`Generation::system`] a row that no client sees.
+    /// Appends contiguous entries, overwriting any entries with the same indexes.
+    Append { group: GroupId, entries: Vec<Entry> },
+    /// Deletes the entries with indexes in `from..to`.
+    DropEntries { group: GroupId, from: LogIndex, to: LogIndex },
+    /// Stores a replica's record.
+    Replica { group: GroupId, record: ReplicaRecord },
+    /// Stores a replica's progress.
+    Progress { group: GroupId, progress: Progress },
+    /// Removes a replica permanently: deletes its record and progress, and stores a tombstone so that its ID cannot return.
+    Tombstone { group: GroupId, replica: ReplicaId },
+    /// Stores a key's record or, in [`Generation::system`], a system row.
     PutRecord {
-        /// The key's partition.
         partition: PartitionId,
-        /// Installation that the record belongs to.
         generation: Generation,
-        /// The key.
         key: Bytes,
-        /// The record's stored bytes.
+        /// The encoded record.
         record: Bytes,
     },
-    /// Remove a key's record.
-    DeleteRecord {
-        /// The key's partition.
-        partition: PartitionId,
-        /// Installation that the record belongs to.
-        generation: Generation,
-        /// The key.
-        key: Bytes,
-    },
-    /// Store group 0's state machine.
-    Cluster {
-        /// The state as applied.
-        state: Arc<ClusterState>,
-    },
-    /// Store what takes group 0's state machine on from what is stored. Since feature level 3.
-    ClusterChange {
-        /// The change.
-        change: ViewChange,
-    },
-    /// Store the last verified view of the cluster state.
-    View {
-        /// The view.
-        state: Arc<ClusterState>,
-    },
-    /// Store how long the node must not vote after a restart. Since feature level 9.
+    /// Deletes a key's record.
+    DeleteRecord { partition: PartitionId, generation: Generation, key: Bytes },
+    /// Stores the full applied state of group 0.
+    Cluster { state: Arc<ClusterState> },
+    /// Stores a delta to the stored state of group 0. Since feature level 3.
+    ClusterChange { change: ViewChange },
+    /// Stores the last verified view of the cluster state.
+    View { state: Arc<ClusterState> },
+    /// Stores the timeout that determines how long the node must not vote after a restart. Since feature level 9.
     ElectionTimeout {
-        /// The longest election timeout under which a promise may still hold.
+        /// The longest election timeout under which a promise not to vote may still hold.
         timeout: Duration,
     },
 }
 
-/// The changes of one turn: all of them happen or none does.
+/// The writes of one turn, which are applied atomically.
 #[must_use = "a batch does nothing until it is written"]
 #[derive(Clone, Debug, Default)]
 pub struct WriteBatch {
-    /// The changes, in order.
+    /// The operations, in order.
     pub ops: Vec<WriteOp>,
 }
 
 impl WriteBatch {
-    /// Whether there is nothing to write.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
 }
 
-/// The store failed; the node must stop, since nothing is known of what is on disk.
+/// A fatal store failure. The node must stop, because the state on disk is unknown.
 #[derive(Clone, Debug, Error)]
 #[error("{what}: {reason}")]
 pub struct StoreError {
-    /// What was being done.
+    /// The operation that failed.
     pub what: &'static str,
-    /// The store's own words.
+    /// The store's error message.
     pub reason: String,
 }
 
 impl StoreError {
-    /// Stands in [`StoreError::what`] where the store lacks entries that this node had confirmed.
+    /// The value of [`StoreError::what`] if the store lacks entries that this node had acknowledged.
     pub const FORGOTTEN: &str = "the Raft log has lost entries";
 }
 
-/// A part of one partition's data cannot be read: damaged, or refused by the disk.
+/// Part of one partition's data cannot be read, because of corruption or a disk error.
 #[derive(Clone, Debug, Error)]
 #[error("{reason}")]
 pub struct Unreadable {
-    /// The store's own words.
+    /// The store's error message.
     pub reason: String,
 }
 
-/// Why the store does not return a row.
+/// Why the store cannot return a row.
 #[derive(Clone, Debug)]
 pub enum ReadError {
-    /// Only the disk knows. Nothing is wrong: the core asks for it by [`crate::Effect::Prefetch`].
+    /// A cache miss, which is not a failure. The core requests the row with [`crate::Effect::Prefetch`].
     NotInMemory,
-    /// This costs the node the replica's data, and nothing else.
+    /// The row is unreadable. This affects only the one replica, and the node keeps running.
     Unreadable(Unreadable),
 }
 
-/// Rows that a partition needs in order to apply its next entries.
+/// A request for the rows that a partition needs in order to apply its next entries.
 #[derive(Clone, Debug)]
 pub struct Prefetch {
-    /// What to return with the rows.
+    /// Must be returned with the rows.
     pub ticket: PrefetchTicket,
-    /// The rows, in the order in which they are needed. The first one must be returned.
+    /// The rows, in the order in which they are needed. The first row must always be returned.
     pub rows: Vec<RowRead>,
-    /// Rows that are needed whole are left out once they add up to more than this, except for the first one.
+    /// Rows that are needed in full are skipped once their total size exceeds this, except for the first row.
     pub bytes_max: usize,
 }
 
-/// The state of a partition of which rows are read. Nothing is written to it until they have come back.
+/// Identifies the partition state that a prefetch reads. The partition's rows are not written until the result arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrefetchTicket {
-    /// The partition.
     pub partition: PartitionId,
-    /// Its current generation.
+    /// The partition's current generation.
     pub generation: Generation,
-    /// The last entry that is applied.
+    /// The partition's applied index.
     pub applied: LogIndex,
 }
 
-/// A row that was read for a [`Prefetch`], reduced by [`Need::of`]; none if there is no such row.
+/// A row that was read for a [`Prefetch`], reduced by [`Need::of`]. The value is `None` if the row does not exist.
 pub type FetchedRow = (RowRead, Result<Option<Bytes>, Unreadable>);
 
 impl Prefetch {
-    /// Reads the rows one after another, for stores that need no more than that.
+    /// Reads the rows sequentially with `read`. A helper for simple stores.
     pub fn read_with(
         self,
         mut read: impl FnMut(Generation, &[u8]) -> Result<Option<Bytes>, Unreadable>,
@@ -251,7 +201,7 @@ impl Prefetch {
 }
 
 impl Generation {
-    /// Where this installation keeps rows of a kind.
+    /// Returns the key space in which this generation stores rows of `kind`.
     #[must_use]
     pub fn of(self, kind: RowKind) -> Self {
         match kind {
@@ -261,12 +211,9 @@ impl Generation {
     }
 }
 
-/// What the core asks of the store within a turn. Reads never wait for the disk.
+/// The store, as the core uses it during a turn. Reads never wait for the disk.
 pub trait Store {
-    /// What is stored under a key in one installation of its partition, reduced by [`Need::of`].
-    ///
-    /// # Errors
-    /// [`ReadError`].
+    /// Returns the row stored under a key in one generation of a partition, reduced by [`Need::of`].
     fn row(
         &self,
         partition: PartitionId,
@@ -278,50 +225,44 @@ pub trait Store {
     /// Writes a batch, without waiting for it to be durable.
     ///
     /// # Errors
-    /// [`StoreError`] stops the node.
+    ///
+    /// Any [`StoreError`] is fatal, and stops the node.
     fn write(&mut self, batch: WriteBatch) -> Result<(), StoreError>;
 }
 
-/// What a node finds on its disk when it starts.
+/// The state that a node loads from disk when it starts.
 #[derive(Clone, Debug, Default)]
 pub struct Boot {
-    /// The replicas held here.
     pub replicas: Vec<BootReplica>,
-    /// Replicas that ended here.
+    /// The replicas that were removed from this node.
     pub tombstones: Vec<(GroupId, ReplicaId)>,
-    /// State machine of group 0, if one of its replicas is here.
+    /// The applied state of group 0, if this node has a replica of it.
     pub cluster: Option<Arc<ClusterState>>,
     /// The last verified view.
     pub view: Option<Arc<ClusterState>>,
-    /// See [`WriteOp::ElectionTimeout`]; none if the node has only used the default.
+    /// See [`WriteOp::ElectionTimeout`]. `None` if the node has only used the default.
     pub election_timeout: Option<Duration>,
-    /// Copies that replicas held here had begun to take.
+    /// The incoming snapshot transfers that were interrupted.
     pub partial_copies: Vec<PartialCopy>,
 }
 
-/// A copy that was under way when the node stopped; its chunks are kept until it goes on or its
-/// generation is swept.
+/// An incoming snapshot transfer that was in progress when the node stopped. Its chunks are kept until it resumes or its generation is swept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartialCopy {
-    /// The group.
     pub group: GroupId,
-    /// The generation that it is taken into.
+    /// The generation that the snapshot is installed into.
     pub generation: Generation,
-    /// What is taken.
     pub manifest: SnapshotManifest,
 }
 
-/// One replica as found on disk.
+/// One replica, as loaded from disk.
 #[derive(Clone, Debug)]
 pub struct BootReplica {
-    /// Its group.
     pub group: GroupId,
-    /// Its record.
     pub record: ReplicaRecord,
-    /// Its progress.
     pub progress: Progress,
     /// The entries after the applied index.
     pub tail: Vec<Entry>,
-    /// The highest generation of which data may be on disk; later ones are free to use.
+    /// The highest generation that may have data on disk. Higher generations are free to use.
     pub generation_max: Generation,
 }

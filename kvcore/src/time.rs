@@ -1,12 +1,11 @@
-//! Time as the core knows it: an argument.
+//! Monotonic time. The core reads no clock: the driver passes the time as an argument.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Nanoseconds on a monotonic clock that counts suspension (`CLOCK_BOOTTIME` on Linux), or on the
-/// simulator's clock. Only differences have a meaning, and only within one process.
+/// Nanoseconds on a monotonic clock that keeps counting during suspend (`CLOCK_BOOTTIME` on Linux), or on the simulator's clock. Only differences are meaningful, and only within one process.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -14,24 +13,21 @@ use serde::{Deserialize, Serialize};
 pub struct Time(u64);
 
 impl Time {
-    /// The earliest time.
     pub const ZERO: Self = Self(0);
-    /// A time that never comes.
+    /// A time that is never reached.
     pub const NEVER: Self = Self(u64::MAX);
 
-    /// A time from nanoseconds on the caller's clock.
     #[must_use]
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// Nanoseconds on the clock this time was taken from.
     #[must_use]
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// Time from `earlier` to `self`; zero if `earlier` is later.
+    /// Returns the time from `earlier` to `self`, or zero if `earlier` is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))

@@ -26,13 +26,15 @@ struct Node {
     zone: Zone,
     client_address: String,
     peer_address: String,
-    /// Shared by all nodes of a test: its presence means that the cluster was founded.
+    /// Marker file, shared by all nodes of a test, that exists once the cluster is bootstrapped.
     founded: PathBuf,
-    /// Shared, too: `METHOD path` with `_` for `/`, such as `GET_v1_admin_plan`, is what is answered
-    /// to that call, a problem with its status; what was posted is kept beside it, as `asked-...`. What is
-    /// in a folder `after-...` of a posted call is answered from then on.
+    /// Directory of canned responses, shared by all nodes of a test.
+    ///
+    /// - A file named `METHOD path` with `_` for `/`, such as `GET_v1_admin_plan`, is the response to that request. A problem document is sent with its own status.
+    /// - The body of a POST is saved as `asked-...`.
+    /// - The files in a subdirectory `after-...` replace the responses once that request has been served.
     answers: PathBuf,
-    /// The cluster has given it up: it is never ready, and ends by itself.
+    /// Whether to act as an evicted node, which never becomes ready and exits on its own.
     leaves: bool,
 }
 
@@ -71,7 +73,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                     tokio::spawn(async move {
                         let service = service_fn(|request| answer(Arc::clone(&node), request));
                         let stream = TokioIo::new(accepted?.0);
-                        // A client that goes away is no event.
+                        // A client disconnect is not an error.
                         let _ = http1::Builder::new().serve_connection(stream, service).await;
                         Ok::<(), std::io::Error>(())
                     });
@@ -88,7 +90,7 @@ async fn answer(
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
-    // A body that breaks off is as good as none here.
+    // A truncated body is treated as empty.
     let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
     let is_founded = node.founded.exists();
     let path = head.uri.path();
@@ -122,11 +124,11 @@ async fn answer(
     Ok(answer.map(Full::new))
 }
 
-/// What a test wants answered.
+/// Returns the response that the test prepared for this request.
 fn canned(node: &Node, head: &http::request::Parts, body: &Bytes) -> Response<Bytes> {
     let name = format!("{}{}", head.method, head.uri.path().replace('/', "_"));
     if head.method == Method::POST && std::fs::create_dir_all(&node.answers).is_ok() {
-        // A test that looks for the file fails without it.
+        // If this write fails, so does the test that reads the file.
         let _ = std::fs::write(node.answers.join(format!("asked-{name}")), body);
     }
     let Ok(answer) = std::fs::read(node.answers.join(&name)) else {
@@ -134,7 +136,7 @@ fn canned(node: &Node, head: &http::request::Parts, body: &Bytes) -> Response<By
     };
     for next in std::fs::read_dir(node.answers.join(format!("after-{name}"))).into_iter().flatten()
     {
-        // A test that waits for the answer fails without it.
+        // If this copy fails, so does the test that waits for the new response.
         let _ =
             next.and_then(|next| std::fs::copy(next.path(), node.answers.join(next.file_name())));
     }

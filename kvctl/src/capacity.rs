@@ -1,4 +1,4 @@
-//! How large a cluster can grow with its number of partitions.
+//! Sizing guidance: the number of nodes and the amount of data that a partition count supports.
 
 use placement::PartitionBits;
 
@@ -6,11 +6,11 @@ use crate::output::{bytes, count};
 
 /// With fewer partitions per node, data and leaders spread unevenly.
 const PARTITIONS_PER_NODE: u32 = 30;
-/// A replica is moved and repaired as a whole.
+/// Recommended size limit, because a replica is moved and repaired as a whole.
 const PARTITION_BYTES_MAX: u64 = 10 << 30;
-/// The balance of so few nodes is no reason to move to another cluster, as long as each can lead a partition.
+/// Up to this many nodes, imbalance does not justify moving to another cluster, as long as each node can lead a partition.
 const SMALL_CLUSTER: u32 = 8;
-/// Even one partition uses so many nodes.
+/// Even a single partition uses this many nodes.
 const REPLICAS: u32 = 3;
 
 /// The default number of partitions, and the fewest that [`choose`] returns.
@@ -54,7 +54,7 @@ pub fn explain_choice(nodes: u32, data_bytes: Option<u64>) -> String {
     format!("Chose {partitions} partitions for {}{data}: {reason}.", count(nodes, "node"))
 }
 
-/// What so many partitions are enough for.
+/// Describes the cluster size that `partitions` supports.
 pub fn describe(partitions: u32) -> String {
     let (nodes, data) = limits(partitions);
     format!(
@@ -63,7 +63,7 @@ pub fn describe(partitions: u32) -> String {
     )
 }
 
-/// A warning if a cluster has more nodes or more data, not counting replicas, than its partitions suit.
+/// Returns a warning if a cluster has more nodes or data than its partition count supports. `data_bytes` is the size before replication.
 pub fn outgrown(partitions: u32, nodes: usize, data_bytes: u64) -> Option<String> {
     let (nodes_max, bytes_max) = limits(partitions);
     (nodes > nodes_max as usize || data_bytes > bytes_max).then(|| {

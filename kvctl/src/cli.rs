@@ -1,4 +1,4 @@
-//! The command line. Each command's arguments stand with the command.
+//! The top-level command line. Each command's arguments are defined in its own module.
 
 mod guesses;
 mod help;
@@ -28,10 +28,10 @@ pub use help::GROUPS;
 #[derive(Debug, Parser)]
 #[command(name = "kvctl", version, about, propagate_version = true)]
 pub struct Cli {
-    /// What holds for all commands.
+    /// Options common to all commands.
     #[command(flatten)]
     pub globals: Globals,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -118,7 +118,7 @@ pub enum Command {
 }
 
 impl Cli {
-    /// Settles the form of the output; only simulations speak CSV.
+    /// Resolves the output format and the security settings. Only `simulate` supports CSV.
     pub fn settle(mut self) -> Result<Self, Failure> {
         self.globals.output = match (self.globals.form, &self.command) {
             (Form::Table | Form::Wide, _) | (Form::Csv, Command::Simulate(_)) => Format::Table,
@@ -127,7 +127,7 @@ impl Cli {
                 return Err(Failure::usage("`-o csv` is supported only by `kvctl simulate`"));
             }
         };
-        // These need no cluster, name theirs, or make what the others need.
+        // These commands need no cluster, specify their own clusters, or create the credentials.
         let is_offline = matches!(
             &self.command,
             Command::Credentials(_)
@@ -142,7 +142,6 @@ impl Cli {
         Ok(self)
     }
 
-    /// Runs the command.
     pub fn run(self) -> Result<(), Failure> {
         let globals = &self.globals;
         match self.command {
@@ -218,7 +217,7 @@ pub fn parse(mut arguments: Vec<OsString>) -> Result<Cli, ParseError> {
     }
 }
 
-/// One thread is enough for everything but backups, and the benchmark, which makes its own.
+/// Runs a command on a single thread. Only backups, restores and mirrors need more; `bench` starts its own threads.
 fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     block_on_runtime(Builder::new_current_thread(), command)
 }
@@ -238,8 +237,7 @@ fn block_on_runtime(
     runtime.block_on(command)
 }
 
-/// The help of a command that was called without saying what to do. Endpoints in the environment count as
-/// arguments to the parser, which then only misses a subcommand.
+/// Returns the help text if `error` means that a subcommand is missing. clap counts endpoints from the environment as arguments, and then reports `MissingSubcommand` instead of showing the help.
 pub fn help_on_missing_command(error: &clap::Error) -> Option<String> {
     match error.kind() {
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => Some(error.render().to_string()),

@@ -1,7 +1,6 @@
-//! The directory with a cluster's credentials: its authority, the operators' first token, and a folder for each node.
+//! A cluster's credentials directory: the CA, the initial admin token, and a subdirectory for each node.
 //!
-//! `nodes` lists the nodes as they were given, so that their certificates can be made again. Files are written beside their
-//! place and moved there, with modes that keep others out.
+//! The file `nodes` lists the nodes as they were specified, so that their certificates can be reissued. Each file is written under a temporary name and then renamed. Secrets are readable only by their owner.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::Write;
@@ -23,17 +22,17 @@ use x509_parser::pem::parse_x509_pem;
 
 use crate::exit::{Exit, Failure};
 
-/// Days for which an authority is trusted.
+/// Validity of a CA certificate.
 const AUTHORITY_DAYS: u64 = 3650;
-/// Days for which a node's certificate is valid.
+/// Validity of a node certificate.
 const NODE_DAYS: u64 = 365;
-/// Time for which an operator's certificate is valid: one command.
+/// Validity of an operator certificate, enough for one command.
 const OPERATOR_VALIDITY: Duration = Duration::from_secs(600);
-/// Clocks of other machines may be behind by this much.
+/// Certificates are backdated by this much, because other machines' clocks may be behind.
 const CLOCKS_APART: Duration = Duration::from_secs(3600);
-/// Port of a node that is named without one.
+/// Default client port of a node.
 const CLIENT_PORT: u16 = 7400;
-/// The first line of every certificate.
+/// The last line of every PEM certificate.
 const PEM_END: &str = "-----END CERTIFICATE-----\n";
 
 const AUTHORITIES: &str = "ca.crt";
@@ -43,10 +42,10 @@ const ADMIN_FINGERPRINT: &str = "admin.token.sha256";
 const KEY: &str = "node.key";
 const CERTIFICATE: &str = "node.crt";
 const NODES: &str = "nodes";
-/// What stands beside the folders of the nodes.
+/// Names that a node's subdirectory must not have.
 const FILES: [&str; 6] = [AUTHORITIES, AUTHORITY_KEY, ADMIN_TOKEN, NODES, ".", ".."];
 
-/// A node and where clients reach it: `NAME=HOST[:PORT][,HOST...]`.
+/// A node and its client address: `NAME=HOST[:PORT][,HOST...]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeSpec {
     name: NodeName,
@@ -98,7 +97,6 @@ fn bracketed(host: &str) -> String {
 }
 
 impl NodeSpec {
-    /// A node of this name at an address.
     pub fn new(name: NodeName, host: &str, port: u16) -> Self {
         Self { name, hosts: vec![host.to_owned()], port }
     }
@@ -112,19 +110,19 @@ impl NodeSpec {
     }
 }
 
-/// The directory.
+/// A credentials directory.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     root: PathBuf,
 }
 
 impl Credentials {
-    /// The directory at this path, whatever is there.
+    /// Refers to the directory at `root` without checking that it exists.
     pub fn at(root: &Path) -> Self {
         Self { root: root.to_owned() }
     }
 
-    /// Makes the credentials of a new cluster. Nothing is ever replaced.
+    /// Creates the credentials of a new cluster. Fails if `root` is not empty.
     pub fn create(root: &Path, nodes: &[NodeSpec]) -> Result<Self, Failure> {
         if fs::read_dir(root).is_ok_and(|mut entries| entries.next().is_some()) {
             let message = format!("{} is not empty: nothing was changed", root.display());
@@ -138,7 +136,7 @@ impl Credentials {
         if names.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(Failure::usage("duplicate node name: each --node needs a unique name"));
         }
-        // What is half done must not look like the whole.
+        // Build in a temporary directory, so that a partial result never looks complete.
         let unfinished = root.with_extension("unfinished");
         let _ = fs::remove_dir_all(&unfinished);
         let made = Self::at(&unfinished).fill(nodes).and_then(|()| {
@@ -146,13 +144,13 @@ impl Credentials {
             fs::rename(&unfinished, root).map_err(|error| of_file("create", root, &error))
         });
         if made.is_err() {
-            // Nobody would look for secrets there.
+            // Do not leave secrets in a directory that the user does not know about.
             let _ = fs::remove_dir_all(&unfinished);
         }
         made.map(|()| Self::at(root))
     }
 
-    /// Makes everything that a new cluster needs.
+    /// Writes the CA, the admin token and the node certificates.
     fn fill(&self, nodes: &[NodeSpec]) -> Result<(), Failure> {
         make_directory(&self.root)?;
         let key = new_key()?;
@@ -165,7 +163,7 @@ impl Credentials {
         self.write_nodes(nodes)
     }
 
-    /// Adds a node.
+    /// Issues credentials for a new node. Fails if the node already has credentials.
     pub fn add(&self, node: NodeSpec) -> Result<(), Failure> {
         let mut nodes = self.nodes()?;
         if nodes.iter().any(|known| known.name == node.name) {
@@ -178,7 +176,7 @@ impl Credentials {
         self.write_nodes(&nodes)
     }
 
-    /// Makes the credentials of a node, whether or not it had some.
+    /// Issues credentials for a node, replacing any existing ones.
     pub fn set(&self, node: NodeSpec) -> Result<(), Failure> {
         let mut nodes = self.nodes()?;
         nodes.retain(|known| known.name != node.name);
@@ -186,7 +184,7 @@ impl Credentials {
         self.add(node)
     }
 
-    /// Makes new certificates for these nodes, or for all; returns for which.
+    /// Reissues the certificates of these nodes, or of all nodes if `names` is empty. Returns the renewed nodes.
     pub fn renew(&self, names: &[NodeName]) -> Result<Vec<NodeName>, Failure> {
         let nodes = self.nodes()?;
         if let Some(name) = names.iter().find(|name| nodes.iter().all(|node| node.name != **name)) {
@@ -201,17 +199,17 @@ impl Credentials {
         Ok(meant.iter().map(|node| node.name.clone()).collect())
     }
 
-    /// Makes a new authority. The old one stays trusted beside it, and its certificates valid.
+    /// Creates a new CA. The old CA stays trusted, so its certificates remain valid.
     pub fn add_authority(&self) -> Result<(), Failure> {
         let before = self.read(AUTHORITIES)?;
         let key = new_key()?;
         let certificate = new_authority(&key)?;
-        // In this order: with the key alone, certificates would be made that nobody trusts.
+        // Write the certificate first: a new key alone would sign certificates that nobody trusts.
         self.write_authorities(&format!("{certificate}{before}"))?;
         self.write(AUTHORITY_KEY, key.serialize_pem().as_bytes(), true)
     }
 
-    /// Trusts the newest authority alone, once all nodes have its certificates.
+    /// Stops trusting all CAs except the newest. Fails unless that CA issued every node's certificate.
     pub fn retire_authorities(&self) -> Result<(), Failure> {
         let authorities = self.read(AUTHORITIES)?;
         let newest = first_certificate(&authorities);
@@ -239,7 +237,7 @@ impl Credentials {
         self.write_authorities(&newest)
     }
 
-    /// A certificate and its key for whoever holds the authority's, valid for one command; none without that key.
+    /// Issues a short-lived operator certificate and its key. Returns `None` if the CA key is not present.
     pub fn for_operator(&self) -> Result<Option<(String, String)>, Failure> {
         if !self.root.join(AUTHORITY_KEY).exists() {
             return Ok(None);
@@ -250,17 +248,17 @@ impl Credentials {
         self.sign(params).map(Some)
     }
 
-    /// The addresses of the nodes.
+    /// Returns the client endpoints of the nodes.
     pub fn endpoints(&self) -> Result<Vec<Endpoint>, Failure> {
         self.nodes()?.iter().map(NodeSpec::endpoint).collect()
     }
 
-    /// The authorities' certificates.
+    /// Returns the trusted CA certificates as PEM, newest first.
     pub fn authorities(&self) -> Result<String, Failure> {
         self.read(AUTHORITIES)
     }
 
-    /// How an administrator reaches the cluster.
+    /// Returns the TLS settings and the token for an administrator's client.
     pub fn security(&self) -> Result<Security, Failure> {
         let (authorities, token) = (self.authorities()?, self.admin_token()?);
         let authorities = authorities.as_bytes();
@@ -269,17 +267,16 @@ impl Credentials {
         Security::new(&credentials).map_err(|error| Failure::usage(error.to_string()))
     }
 
-    /// Whether there are any.
+    /// Whether the directory contains a CA certificate.
     pub fn exist(&self) -> bool {
         self.root.join(AUTHORITIES).exists()
     }
 
-    /// Their directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The operators' first token, if it is there.
+    /// Returns the initial admin token, if its file exists.
     pub fn admin_token(&self) -> Result<Option<String>, Failure> {
         match self.root.join(ADMIN_TOKEN).exists() {
             true => self.read(ADMIN_TOKEN).map(Some),
@@ -287,13 +284,12 @@ impl Credentials {
         }
     }
 
-    /// Where a node's credentials are.
+    /// Returns the path of a node's subdirectory.
     pub fn of_node(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
-    /// The nodes whose directories here name another first token than `admin.token`. A new cluster of them would accept
-    /// that token, which may have leaked.
+    /// Returns the nodes whose subdirectory has the fingerprint of a token other than `admin.token`. A cluster bootstrapped from them would accept that token, which may have leaked.
     pub fn nodes_with_another_token(&self) -> Result<Vec<NodeName>, Failure> {
         let token = self.admin_token()?.and_then(|token| Token::parse(token.trim()));
         let (Some(token), Ok(nodes)) = (token, self.nodes()) else { return Ok(Vec::new()) };
@@ -316,7 +312,7 @@ impl Credentials {
         self.write(NODES, text.as_bytes(), false)
     }
 
-    /// Writes what a node needs into a folder of its own.
+    /// Issues a node's certificate, and writes all of its credentials to its subdirectory.
     fn issue(&self, node: &NodeSpec) -> Result<(), Failure> {
         let mut params = params(node.name.as_str(), Duration::from_secs(NODE_DAYS * 24 * 3600));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -357,12 +353,12 @@ impl Credentials {
         Ok(())
     }
 
-    /// A certificate of the newest authority, and its key.
+    /// Signs a certificate with the newest CA, and returns it with its new key.
     fn sign(&self, params: CertificateParams) -> Result<(String, String), Failure> {
         let authority = KeyPair::from_pem(&self.read(AUTHORITY_KEY)?).map_err(|it| failed(&it))?;
         let certificate = first_certificate(&self.read(AUTHORITIES)?);
         if !is_key_of(&certificate, &authority)? {
-            // So it is after a new authority was made by half.
+            // This happens if `add_ca` was interrupted between its two writes.
             let message = format!("{AUTHORITY_KEY} does not match the newest CA certificate");
             return Err(Failure::new(Exit::Conflict, message)
                 .with_hint("run `kvctl credentials renew --new-ca` to create a new CA"));
@@ -407,13 +403,13 @@ fn make_directory(path: &Path) -> Result<(), Failure> {
     made.map_err(|error| of_file("create", path, &error))
 }
 
-/// Of a kind that everybody knows. Others take a node many times longer with each new connection.
+/// Generates a P-256 key. It is universally supported, and other algorithms make each handshake many times slower for a node.
 fn new_key() -> Result<KeyPair, Failure> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| failed(&error))
 }
 
 fn new_authority(key: &KeyPair) -> Result<String, Failure> {
-    // Each has a name of its own, since others tell by it which one signed.
+    // Each CA needs a unique name, because verifiers identify the issuer by name.
     let name = format!("ringkv authority {:08x}", rand::random::<u32>());
     let mut params = params(&name, Duration::from_secs(AUTHORITY_DAYS * 24 * 3600));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -422,7 +418,7 @@ fn new_authority(key: &KeyPair) -> Result<String, Failure> {
     Ok(certificate.pem())
 }
 
-/// What all certificates have in common.
+/// Returns the parameters common to all certificates.
 fn params(name: &str, valid_for: Duration) -> CertificateParams {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let epoch = date_time_ymd(1970, 1, 1);
@@ -446,13 +442,13 @@ fn uri(text: &str) -> Result<SanType, Failure> {
     text.try_into().map(SanType::URI).map_err(|error| failed(&error))
 }
 
-/// The newest of several certificates.
+/// Returns the first certificate of a PEM bundle, which is the newest.
 fn first_certificate(certificates: &str) -> String {
     let end = certificates.find(PEM_END).map_or(certificates.len(), |at| at + PEM_END.len());
     certificates[..end].to_owned()
 }
 
-/// The names of whom a certificate is for, and of whom it comes from, as they are encoded.
+/// Returns the DER-encoded subject and issuer names of a certificate.
 fn subject_and_issuer(pem: &str) -> Result<(Vec<u8>, Vec<u8>), Failure> {
     let unreadable = || Failure::usage("cannot parse a certificate in the credentials directory");
     let (_, pem) = parse_x509_pem(pem.as_bytes()).map_err(|_malformed| unreadable())?;

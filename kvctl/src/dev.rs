@@ -1,9 +1,9 @@
-//! A cluster of local processes: its directory, its processes, its life.
+//! A development cluster of local processes: its directory, its processes and its lifecycle.
 //!
 //! Invariants:
-//! - a process is signalled only while it demonstrably runs one of this directory's nodes;
-//! - a node's process belongs to nobody: whichever `kvctl` started it, the pid file finds it;
-//! - one `dev up` at a time watches a directory, held by a lock that dies with its holder.
+//! - A process is signaled only after verifying that it runs one of this directory's nodes.
+//! - No `kvctl` process owns a node: any of them finds it through the pid file.
+//! - At most one `dev up` runs per directory, enforced by a lock that is released when its holder exits.
 
 pub mod layout;
 pub mod process;

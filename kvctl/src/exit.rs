@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use kvapi::{ClientError, ErrorKind, Problem, ProblemCode};
 
-/// What helps where a node names no next step itself.
+/// Fallback hints for problems that the node sends without a hint.
 const HINTS: [(ProblemCode, &str); 7] = [
     (ProblemCode::NoSuchRoute, "the node runs an older version than kvctl: upgrade the node"),
     (
@@ -20,66 +20,63 @@ const HINTS: [(ProblemCode, &str); 7] = [
     (ProblemCode::Overloaded, "`kvctl hot` shows the busiest keys"),
 ];
 
-/// How the program ends.
+/// The process exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// Everything asked for was done.
     Ok = 0,
     /// A check failed, or something unexpected happened.
     CheckFailed = 1,
-    /// The command line, a file or the input is wrong.
+    /// Invalid command line, file or input.
     Usage = 2,
-    /// The key, node or partition is not there.
+    /// The key, node or partition does not exist.
     NotFound = 3,
-    /// The state excludes it: a false condition, a taken name, a stale plan.
+    /// Conflict with the current state: a failed precondition, a name in use, or a stale plan.
     Conflict = 4,
-    /// Refused because it would lower redundancy.
+    /// Rejected because it would lower redundancy.
     Unsafe = 5,
-    /// No token, or one that does not allow it.
+    /// The token is missing or lacks the scope.
     Auth = 6,
-    /// Nobody answered, or no quorum did; nothing was applied.
+    /// No node or no quorum responded; nothing was applied.
     Unreachable = 7,
-    /// Whether it was applied is unknown.
+    /// The request may or may not have been applied.
     Unknown = 8,
-    /// Ctrl-c ended the command; as shells report it of other programs.
+    /// Interrupted by Ctrl-C; 128 + SIGINT, as shells report it.
     Interrupted = 130,
 }
 
-/// Why a command failed, for one line on stderr.
+/// A command's failure, printed to stderr.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// Kind of end.
     pub exit: Exit,
-    /// What went wrong; empty when nothing is to be said.
+    /// The error message. If it is empty, nothing is printed.
     pub message: String,
-    /// What to do next.
+    /// The suggested next step.
     pub hint: Option<String>,
 }
 
 impl Failure {
-    /// A failure of this kind.
     pub fn new(exit: Exit, message: impl Into<String>) -> Self {
         Self { exit, message: message.into(), hint: None }
     }
 
-    /// Something is wrong with what the user gave.
+    /// Creates a failure for invalid arguments or input.
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, message)
     }
 
-    /// Ctrl-c ended the command; `left` says what becomes of its work.
+    /// Creates a failure for Ctrl-C. `consequence` describes the state of the unfinished work.
     pub fn interrupted(left: impl fmt::Display) -> Self {
         Self::new(Exit::Interrupted, format!("interrupted; {left}"))
     }
 
-    /// Names the next step.
+    /// Sets the suggested next step.
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-    /// A failed write to stdout. A reader that has gone away ends the program quietly.
+    /// Converts a failed write to stdout. A broken pipe exits silently with code 0.
     pub fn of_stdout(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::BrokenPipe => Self::new(Exit::Ok, ""),
@@ -87,10 +84,10 @@ impl Failure {
         }
     }
 
-    /// Prints it to stderr and gives the code for the operating system.
+    /// Prints the failure to stderr and returns the exit code.
     pub fn report(&self) -> ExitCode {
         if !self.message.is_empty() {
-            // With stderr gone there is nobody to tell.
+            // A failed write to stderr cannot be reported.
             let _ = writeln!(io::stderr(), "{self}");
         }
         ExitCode::from(self.exit as u8)

@@ -1,4 +1,4 @@
-//! Flags of all commands.
+//! Flags common to all commands.
 
 use std::fs::File;
 use std::io;
@@ -15,10 +15,9 @@ use crate::exit::Failure;
 use crate::input::parse_duration;
 use crate::output::{self, Format};
 
-/// Where a node is looked for unless somebody says otherwise.
 const ENDPOINT_DEFAULT: &str = "http://127.0.0.1:7400";
 
-/// Flags of all commands.
+/// Flags common to all commands.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Globals {
     /// Comma-separated node addresses [default: the nodes in --credentials, or
@@ -59,7 +58,7 @@ pub struct Globals {
         value_name = "FILE"
     )]
     pub token_file: Option<PathBuf>,
-    /// How the cluster is reached, if it is secure.
+    /// Client TLS settings and token, if the cluster is secure.
     #[arg(skip)]
     pub security: Option<Security>,
     /// Output format: table, wide (all columns), json, or csv (simulate only).
@@ -74,7 +73,7 @@ pub struct Globals {
         default_value_t
     )]
     pub form: Form,
-    /// The form again, for the commands that know two.
+    /// `form` reduced to table or JSON, the two formats that most commands support.
     #[arg(skip)]
     pub output: Format,
     /// Timeout for each request, including retries, such as 500ms, 5s or 2m.
@@ -89,7 +88,7 @@ pub struct Globals {
     pub timeout: Duration,
 }
 
-/// Forms of the data on stdout, of which most commands know the first two ([`Format`]).
+/// The values of `--output`. Most commands support only table and JSON ([`Format`]).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Form {
     /// A table that fits the terminal.
@@ -104,12 +103,12 @@ pub enum Form {
 }
 
 impl Globals {
-    /// Whether tables have all their columns, however wide that makes them.
+    /// Whether tables show all columns, regardless of the terminal width.
     pub fn is_wide(&self) -> bool {
         self.form == Form::Wide
     }
 
-    /// A table as text, with all of its columns or as many as there is room for.
+    /// Renders a table with as many columns as fit, or with all columns for `-o wide`.
     pub fn table(&self, columns: &[&str], rows: Vec<Vec<Cell>>) -> String {
         match self.is_wide() {
             true => output::whole_table(columns, rows),
@@ -117,7 +116,7 @@ impl Globals {
         }
     }
 
-    /// The same, with words in the last column, of which there may be room for the first only.
+    /// Like `table`, but the last column is free text that may be truncated to fit.
     pub fn text_table(&self, columns: &[&str], rows: Vec<Vec<Cell>>) -> String {
         match self.is_wide() {
             true => output::whole_table(columns, rows),
@@ -125,7 +124,7 @@ impl Globals {
         }
     }
 
-    /// Settles how the cluster is reached, from flags, variables and files.
+    /// Resolves the endpoints, the CA and the token from flags, environment variables and files.
     pub fn settle_security(&mut self) -> Result<(), Failure> {
         let directory = self.credentials.as_deref().map(Credentials::at);
         if self.endpoints.is_empty() {
@@ -178,7 +177,7 @@ impl Globals {
         Ok(())
     }
 
-    /// The same flags for a cluster that is named by addresses of its nodes, or by the folder with its credentials.
+    /// Returns these options for another cluster, given as node addresses or as a credentials directory.
     pub fn of_cluster(&self, name: &str) -> Result<Self, Failure> {
         let directory = Credentials::at(Path::new(name));
         let (endpoints, security) = match directory.exist() {
@@ -200,22 +199,22 @@ impl Globals {
         Ok(Self { endpoints, security, ..self.clone() })
     }
 
-    /// Options of a client with the time that the user gives it.
+    /// Returns client options with `--timeout` as the deadline.
     pub fn options(&self) -> ClientOptions {
         self.options_within(self.timeout)
     }
 
-    /// Options of a client with less time.
+    /// Returns client options with the given deadline.
     pub fn options_within(&self, deadline: Duration) -> ClientOptions {
         ClientOptions { deadline, security: self.security.clone(), ..ClientOptions::default() }
     }
 
-    /// A client that asks the endpoints, without a ring yet.
+    /// Returns a client for the endpoints. It has not fetched the ring yet.
     pub fn client(&self) -> Client {
         Client::new(&self.endpoints, self.options())
     }
 
-    /// The same, as whoever holds the authority's key, if that is in the credentials: no token is needed then.
+    /// Like `client`, but authenticates with an operator certificate instead of a token if the credentials include the CA key.
     pub fn operator_client(&self) -> Result<Client, Failure> {
         let directory = self.credentials.as_deref().map(Credentials::at);
         let Some(directory) = directory else { return Ok(self.client()) };

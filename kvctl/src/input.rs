@@ -1,4 +1,4 @@
-//! What people write on the command line, parsed into types once.
+//! Parsers for command-line arguments and input files.
 
 use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
@@ -22,7 +22,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     duration.ok_or_else(|| "the duration must be greater than zero".to_owned())
 }
 
-/// A parser of whole numbers from `least` to `most`.
+/// Returns a parser for integers from `min` to `max`, inclusive.
 pub fn within<T>(least: T, most: T) -> impl Fn(&str) -> Result<T, String> + Clone
 where
     T: TryFrom<i128> + PartialOrd + Copy + Display,
@@ -68,7 +68,7 @@ pub fn parse_version(text: &str) -> Option<u64> {
     headers::parse_etag(text).or_else(|| headers::parse_etag(&format!("\"{text}\"")))
 }
 
-/// The raw bytes of a key argument, or of its base64url form.
+/// Returns the bytes of a key argument, decoding it from base64url if `is_base64` is set.
 pub fn key_of(argument: OsString, is_base64: bool) -> Result<Bytes, Failure> {
     let usage = |error: KeyPathError| Failure::usage(error.to_string());
     if is_base64 {
@@ -85,7 +85,7 @@ pub fn key_of(argument: OsString, is_base64: bool) -> Result<Bytes, Failure> {
     }
 }
 
-/// A value from an argument, from stdin (`-`), or from a file.
+/// Reads a value from an argument, from stdin (`-`), or from a file.
 pub fn value_of(argument: Option<&OsStr>, file: Option<&Path>) -> Result<Bytes, Failure> {
     match (argument, file) {
         (Some(argument), None) if argument == "-" => read_bounded(std::io::stdin().lock(), "stdin"),
@@ -135,7 +135,7 @@ fn read_bounded(source: impl Read, name: &str) -> Result<Bytes, Failure> {
     Ok(Bytes::from(value))
 }
 
-/// What is wrong with a command line, on one line.
+/// Formats a clap error on one line.
 pub fn one_line(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let reason = text.split("\n\nUsage:").next().unwrap_or_default();

@@ -1,10 +1,10 @@
-//! Being told to end.
+//! Handling of termination signals.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::exit::{Exit, Failure};
 
-/// Requests to end, by signal or terminal.
+/// Listeners for SIGINT, SIGTERM and SIGHUP.
 pub struct Interrupts {
     interrupt: Signal,
     terminate: Signal,
@@ -12,7 +12,7 @@ pub struct Interrupts {
 }
 
 impl Interrupts {
-    /// Takes the signals over from their default, which ends the process at once. Within a runtime.
+    /// Installs the signal handlers, replacing the default of terminating the process. Must be called within a Tokio runtime.
     pub fn listen() -> Result<Self, Failure> {
         let listen = |kind| {
             let listened = signal(kind);
@@ -27,7 +27,7 @@ impl Interrupts {
         })
     }
 
-    /// Waits for the next one.
+    /// Waits for the next signal.
     pub async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
@@ -37,7 +37,7 @@ impl Interrupts {
     }
 }
 
-/// Does work until it has ended or is interrupted; `left` says what becomes of it then.
+/// Runs `work` to completion, or returns the failure from `on_interrupt` if a signal arrives first.
 pub async fn unless_interrupted<T>(
     work: impl Future<Output = Result<T, Failure>>,
     left: impl FnOnce() -> Failure,
@@ -49,7 +49,7 @@ pub async fn unless_interrupted<T>(
     }
 }
 
-/// Listens for signals from its first poll, and completes with `left` at the first signal.
+/// Listens for signals from its first poll, and returns the failure from `on_interrupt` at the first signal.
 pub async fn interruption(left: impl FnOnce() -> Failure) -> Failure {
     match Interrupts::listen() {
         Ok(mut interrupts) => {

@@ -25,7 +25,7 @@ use std::process::ExitCode;
 use crate::cli::{Cli, ParseError};
 use crate::exit::{Exit, Failure};
 
-/// Runs the command that this process was started with.
+/// Parses the process arguments and runs the command.
 pub fn main() -> ExitCode {
     let cli = match cli::parse(std::env::args_os().collect()) {
         Ok(cli) => cli,

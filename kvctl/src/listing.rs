@@ -12,7 +12,7 @@ pub struct Listing {
     client: Client,
     scan: Scan,
     page: std::vec::IntoIter<ListedKey>,
-    /// The partitions that are left out; `None` if none may be.
+    /// The skipped partitions, or `None` if skipping is not allowed.
     missing: Option<Vec<PartitionId>>,
 }
 
@@ -28,7 +28,6 @@ impl Listing {
         Self { client, scan, page: Vec::new().into_iter(), missing }
     }
 
-    /// The next key.
     pub async fn next(&mut self) -> Result<Option<ListedKey>, Failure> {
         loop {
             if let Some(key) = self.page.next() {
@@ -69,7 +68,7 @@ impl Listing {
     }
 }
 
-/// Prints that the keys of these partitions are missing, if there are any.
+/// Warns that the keys of these partitions are missing, if there are any.
 pub fn warn_of_missing(partitions: &[u32]) {
     let mut partitions = partitions.to_vec();
     partitions.sort_unstable();

@@ -1,4 +1,4 @@
-//! `kvctl`: the operator's program, a client of the HTTP API and nothing more.
+//! The `kvctl` binary: the operator's tool, purely a client of the HTTP API.
 
 fn main() -> std::process::ExitCode {
     kvctl::main()

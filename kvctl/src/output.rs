@@ -1,4 +1,4 @@
-//! What is printed: tables or JSON on stdout, notes on stderr.
+//! Output helpers: tables or JSON go to stdout, notes and prompts to stderr.
 
 mod table;
 
@@ -17,57 +17,54 @@ pub use table::{
     whole_table, width,
 };
 
-/// Form of the data on stdout.
+/// The format of the data on stdout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Format {
-    /// For people.
     #[default]
     Table,
-    /// For programs.
     Json,
 }
 
-/// Prints text as it is.
+/// Writes text to stdout unchanged.
 pub fn text(text: &str) -> Result<(), Failure> {
     raw(text.as_bytes())
 }
 
-/// Prints bytes as they are.
+/// Writes bytes to stdout unchanged.
 pub fn raw(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     let written = stdout.write_all(bytes).and_then(|()| stdout.flush());
     written.map_err(|error| Failure::of_stdout(&error))
 }
 
-/// Prints a document.
+/// Writes a document to stdout as pretty-printed JSON.
 pub fn json(document: &impl Serialize) -> Result<(), Failure> {
     let json = serde_json::to_string_pretty(document)
         .map_err(|error| Failure::new(Exit::CheckFailed, error.to_string()))?;
     text(&format!("{json}\n"))
 }
 
-/// Prints a line for people to stderr.
+/// Writes a human-readable line to stderr.
 pub fn note(line: &str) {
     terminal::print(line);
 }
 
-/// Columns that text for people keeps to, also where there is more room.
+/// Maximum width of wrapped text, even on a wider terminal.
 const WIDTH: usize = 80;
-/// Where the text of an entry begins.
+/// The column at which the text of an entry starts.
 const ENTRY_INDENT: usize = 13;
 
-/// A line with a label, such as `epoch        7`, continued under its text where it is too long.
+/// Formats a labeled line, such as `epoch        7`. Long text wraps with a hanging indent.
 pub fn entry(label: &str, text: &str) -> String {
     broken(&format!("{label:<width$}", width = ENTRY_INDENT - 1), text)
 }
 
-/// One of several sentences, continued in the same way.
+/// Formats a list item, wrapped like an entry.
 pub fn item(text: &str) -> String {
     broken("-", text)
 }
 
-/// A text behind its beginning, in as many lines as it takes. They are broken between words, but not within commands,
-/// so that these can be copied.
+/// Wraps `text` after the prefix `begin`. Lines break between words, but never inside a command in backticks, so that it can be copied.
 fn broken(begin: &str, text: &str) -> String {
     let width = width().min(WIDTH);
     let indent = begin.chars().count() + 1;
@@ -85,7 +82,7 @@ fn broken(begin: &str, text: &str) -> String {
     lines.iter().map(|line| format!("{}\n", line.trim_end())).collect()
 }
 
-/// The words of a text; a command in backticks is one.
+/// Splits text into words. A command in backticks counts as one word.
 fn words(text: &str) -> Vec<String> {
     let mut words: Vec<String> = Vec::new();
     for part in text.split(' ') {
@@ -97,7 +94,7 @@ fn words(text: &str) -> Vec<String> {
     words
 }
 
-/// As [`entry`], but in one line where there is no terminal, so that it can be searched for.
+/// Like [`entry`], but does not wrap unless stdout is a terminal, so that the line can be grepped.
 pub fn unbroken_entry(label: &str, text: &str) -> String {
     match terminal::size(io::stdout()) {
         Some(_) => entry(label, text),
@@ -105,12 +102,12 @@ pub fn unbroken_entry(label: &str, text: &str) -> String {
     }
 }
 
-/// The bytes of a key that a response has as text or in base64.
+/// Returns the bytes of a key that a response gives as text or as base64.
 pub fn key_of(text: Option<&str>, base64: Option<&str>) -> Option<Vec<u8>> {
     text.map(|text| text.as_bytes().to_vec()).or_else(|| kvapi::batch::decode_base64(base64?))
 }
 
-/// Text in red, where colours are wanted.
+/// Colors text red if colors are enabled.
 pub fn red(text: &str) -> String {
     match is_coloured() {
         true => format!("\x1b[31m{text}\x1b[39m"),
@@ -118,7 +115,7 @@ pub fn red(text: &str) -> String {
     }
 }
 
-/// A number of bytes for people.
+/// Formats a byte count with a binary unit.
 pub fn bytes(count: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let Some(unit) = (count.max(1).ilog2() / 10).checked_sub(1) else {
@@ -128,19 +125,19 @@ pub fn bytes(count: u64) -> String {
     format!("{amount:.2} {}", UNITS[unit as usize])
 }
 
-/// How much of a number of bytes, such as `1.50 of 3.00 MiB`.
+/// Formats progress in bytes, such as `1.50 of 3.00 MiB`.
 pub fn amount(done: u64, total: u64) -> String {
     two_amounts(done, " of ", total)
 }
 
-/// Two numbers of bytes; a unit that they share stands once.
+/// Formats two byte counts. A shared unit is printed once.
 pub fn two_amounts(first: u64, between: &str, second: u64) -> String {
     let (first, second) = (bytes(first), bytes(second));
     let unit = second.find(' ').map_or("", |at| &second[at..]);
     format!("{}{between}{second}", first.strip_suffix(unit).unwrap_or(&first))
 }
 
-/// A number for each second.
+/// Formats a per-second rate.
 pub fn rate(per_second: f64) -> String {
     match per_second {
         none if none <= 0.0 => "0".to_owned(),
@@ -149,8 +146,7 @@ pub fn rate(per_second: f64) -> String {
     }
 }
 
-/// Asks before something that destroys or moves data, or cannot be undone. `consequence` says in whole
-/// sentences what will happen. Without a terminal nobody can be asked, and only `--yes` confirms.
+/// Prompts before an action that destroys or moves data, or cannot be undone. `consequence` describes the effect in full sentences. Without a terminal, only `--yes` confirms.
 pub fn confirm(consequence: &str, is_confirmed: bool) -> Result<(), Failure> {
     require_confirmable(consequence, is_confirmed)?;
     if is_confirmed || is_answered_yes(consequence) {
@@ -159,7 +155,7 @@ pub fn confirm(consequence: &str, is_confirmed: bool) -> Result<(), Failure> {
     Err(declined())
 }
 
-/// The same in a command that takes interrupts itself: one while the question stands is a no.
+/// Like `confirm`, for a command that handles interrupts itself. An interrupt during the prompt means no.
 pub async fn confirm_or_interrupt(
     consequence: &str,
     is_confirmed: bool,
@@ -171,7 +167,7 @@ pub async fn confirm_or_interrupt(
     }
     let (sender, answer) = oneshot::channel();
     let question = consequence.to_owned();
-    // Nobody waits for this thread: after an interrupt it sits at the terminal until the program ends.
+    // The thread is detached: after an interrupt, it stays blocked on stdin until the process exits.
     std::thread::spawn(move || sender.send(is_answered_yes(&question)));
     let is_yes = tokio::select! {
         answer = answer => answer.unwrap_or(false),
@@ -187,8 +183,7 @@ fn declined() -> Failure {
     Failure::new(Exit::CheckFailed, "not confirmed, nothing was applied")
 }
 
-/// Refuses what nobody has confirmed and nobody can be asked about: for commands that change something
-/// before they come to the question.
+/// Fails if there is neither `--yes` nor a terminal. For commands that change something before they reach the prompt.
 pub fn require_confirmable(consequence: &str, is_confirmed: bool) -> Result<(), Failure> {
     if is_confirmed || is_interactive() {
         return Ok(());
@@ -197,8 +192,7 @@ pub fn require_confirmable(consequence: &str, is_confirmed: bool) -> Result<(), 
     Err(Failure::usage(message).with_hint("pass --yes to confirm without a terminal"))
 }
 
-/// Asks where there is a terminal, and only warns where there is none: for what neither destroys nor
-/// moves data.
+/// Prompts on a terminal, and otherwise only warns. For actions that neither destroy nor move data.
 pub fn confirm_if_interactive(consequence: &str, is_confirmed: bool) -> Result<(), Failure> {
     if is_confirmed || !is_interactive() {
         note(&format!("warning: {consequence}"));

@@ -1,5 +1,4 @@
-//! How far long work is: on a terminal one line with a bar, the amount, the rate and the time left, which is gone
-//! at the end; elsewhere a plain line from time to time.
+//! Progress reporting for long operations. A terminal gets one line with a bar, the amount, the rate and the remaining time, which is erased at the end. Other outputs get a plain line periodically.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,38 +10,38 @@ use std::time::{Duration, Instant};
 use crate::output::{amount, bytes, note, rate, span};
 use crate::terminal;
 
-/// How often the line is drawn. What ends sooner shows nothing.
+/// Redraw interval. Work that finishes sooner shows nothing.
 const DRAW_EVERY: Duration = Duration::from_millis(200);
 /// Without a terminal, a line is printed this often.
 const TELL_EVERY: Duration = Duration::from_secs(10);
-/// The rate is that of so long.
+/// The window over which the rate is measured.
 const RATE_OF: Duration = Duration::from_secs(10);
-/// Characters of a bar between its ends.
+/// Width of the bar in characters, without its ends.
 const BAR_WIDTH: u64 = 12;
 
-/// What is counted.
+/// The unit in which progress is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Unit {
-    /// What the work consists of, such as partitions.
+    /// Items of work, such as partitions.
     Pieces,
     Bytes,
-    /// Seconds, which pass by themselves.
+    /// Elapsed seconds, which advance automatically.
     Seconds,
 }
 
-/// What there is to do.
+/// A description of the work.
 #[derive(Clone, Copy, Debug)]
 struct Task {
     unit: Unit,
-    /// How much there is; none if nobody knows.
+    /// The total amount, if known.
     total: Option<u64>,
-    /// What is done with it, such as `partitions read`.
+    /// The label, such as `partitions read`.
     what: &'static str,
-    /// Whether nothing is said without a terminal.
+    /// Whether to print nothing without a terminal.
     is_quiet: bool,
 }
 
-/// What the command shares with the thread that draws.
+/// Counters shared between the command and the drawing thread.
 #[derive(Debug, Default)]
 struct Counts {
     done: AtomicU64,
@@ -50,38 +49,38 @@ struct Counts {
     total: AtomicU64,
 }
 
-/// How far a command is, while this exists. Threads may share it.
+/// A progress display that lasts until it is dropped. Threads may share it.
 #[derive(Debug)]
 pub struct Progress {
     counts: Arc<Counts>,
-    /// The thread that draws, which ends when the other end of its channel does.
+    /// The drawing thread, which exits when the sender is dropped.
     drawing: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
 
 impl Progress {
-    /// So many pieces are to be done; `what` says of what, and with what, such as `partitions read`.
+    /// Starts a display for `total` items. `what` is the label, such as `partitions read`.
     pub fn new(total: impl TryInto<u64>, what: &'static str) -> Self {
         let total = Some(count(total));
         Self::start(Task { unit: Unit::Pieces, total, what, is_quiet: false })
     }
 
-    /// The same, with nothing to be said without a terminal.
+    /// Like `new`, but prints nothing without a terminal.
     pub fn quiet(total: impl TryInto<u64>, what: &'static str) -> Self {
         let total = Some(count(total));
         Self::start(Task { unit: Unit::Pieces, total, what, is_quiet: true })
     }
 
-    /// So many bytes are to be done, if that is known.
+    /// Starts a display for `total` bytes, if known.
     pub fn of_bytes(total: Option<u64>, what: &'static str) -> Self {
         Self::start(Task { unit: Unit::Bytes, total, what, is_quiet: false })
     }
 
-    /// Nobody knows how many pieces there are.
+    /// Starts a display for an unknown number of items.
     pub fn without_end(what: &'static str) -> Self {
         Self::start(Task { unit: Unit::Pieces, total: None, what, is_quiet: false })
     }
 
-    /// The work is over after some time.
+    /// Starts a display for work of a fixed duration.
     pub fn lasting(time: Duration, what: &'static str) -> Self {
         let total = Some(time.as_secs_f64().ceil() as u64);
         Self::start(Task { unit: Unit::Seconds, total, what, is_quiet: true })
@@ -92,12 +91,12 @@ impl Progress {
         let (working, has_ended) = mpsc::channel();
         let counted = Arc::clone(&counts);
         let thread = std::thread::Builder::new().name("progress".to_owned());
-        // Without it the work goes on all the same.
+        // If the thread cannot start, the work continues without a display.
         let drawing = thread.spawn(move || follow(task, &counted, &has_ended)).ok();
         Self { counts, drawing: drawing.map(|thread| (working, thread)) }
     }
 
-    /// So much is done. What is said at once was done before, and does not count for the rate.
+    /// Sets the completed amount. An amount set right at the start was completed earlier, and does not count toward the rate.
     pub fn set(&self, done: impl TryInto<u64>) {
         self.counts.done.store(count(done), Ordering::Relaxed);
     }
@@ -107,16 +106,16 @@ impl Progress {
         self.counts.total.store(total, Ordering::Relaxed);
     }
 
-    /// So much more is done.
+    /// Adds to the completed amount.
     pub fn add(&self, done: u64) {
         self.counts.done.fetch_add(done, Ordering::Relaxed);
     }
 
-    /// Leaves nothing on the terminal, as dropping it does.
+    /// Erases the progress line. Equivalent to dropping the value.
     pub fn end(self) {}
 }
 
-/// Lengths are counts, too.
+/// Converts a count or length to `u64`, saturating.
 fn count(number: impl TryInto<u64>) -> u64 {
     number.try_into().unwrap_or(u64::MAX)
 }
@@ -125,7 +124,7 @@ impl Drop for Progress {
     fn drop(&mut self) {
         if let Some((working, thread)) = self.drawing.take() {
             drop(working);
-            // It has nothing to say, and whatever is printed next comes after its line was taken away.
+            // Wait for the thread to erase its line before anything else is printed.
             let _ = thread.join();
         }
     }
@@ -156,7 +155,7 @@ fn follow(mut task: Task, counts: &Counts, has_ended: &mpsc::Receiver<()>) {
     terminal::draw("");
 }
 
-/// A bar of which a part is full, such as `[======>           ]`.
+/// Formats a progress bar, such as `[======>     ]`.
 pub fn bar(done: u64, total: u64) -> String {
     let full = BAR_WIDTH * done.min(total) / total.max(1);
     let full = usize::try_from(full).unwrap_or_default();
@@ -165,7 +164,7 @@ pub fn bar(done: u64, total: u64) -> String {
 }
 
 impl Task {
-    /// Such as `120 of 256 partitions read, 34/s, 4 s left`, once the rate is known.
+    /// Formats a line such as `120 of 256 partitions read, 34/s, 4 s left`. The last two parts need a known rate.
     fn in_words(&self, done: u64, per_second: Option<f64>) -> String {
         let amount = match (self.unit, self.total) {
             (Unit::Bytes, Some(total)) => amount(done, total),
@@ -190,20 +189,20 @@ impl Task {
     }
 }
 
-/// How fast something went lately.
+/// Estimates the recent rate of progress.
 #[derive(Debug, Default)]
 struct Speed {
-    /// When more was done than before, and how much.
+    /// The time and the completed amount at each increase.
     steps: VecDeque<(Instant, u64)>,
 }
 
 impl Speed {
-    /// The rate now that so much is done; none before there is a second look. It falls while nothing goes on.
+    /// Records the completed amount and returns the rate, or `None` on the first sample. The rate decays while there is no progress.
     fn after(&mut self, now: Instant, done: u64) -> Option<f64> {
         if self.steps.back().is_none_or(|(_, before)| *before < done) {
             self.steps.push_back((now, done));
         }
-        // Steps that take longer than that have a rate as well.
+        // Keep at least two samples, so that steps longer than the window also have a rate.
         while self.steps.len() > 2 && now.duration_since(self.steps[1].0) >= RATE_OF {
             self.steps.pop_front();
         }
@@ -241,14 +240,14 @@ mod tests {
         assert_eq!(bar(128, 256), "[======>     ]");
         assert_eq!(bar(255, 256), "[===========>]");
         assert_eq!(bar(256, 256), "[============]");
-        assert_eq!(bar(0, 0), "[            ]", "nobody knows yet");
+        assert_eq!(bar(0, 0), "[            ]", "the total is unknown");
     }
 
     #[test]
     fn the_rate_is_that_of_the_last_seconds() {
         let (start, mut speed) = (Instant::now(), Speed::default());
         let at = |seconds| start + Duration::from_secs(seconds);
-        // What an earlier attempt has done is no speed of this one.
+        // Work done by an earlier attempt does not count toward the rate.
         assert_eq!(speed.after(at(0), 500), None);
         assert_eq!(speed.after(at(1), 500), Some(0.0));
         assert_eq!(speed.after(at(2), 520), Some(10.0));

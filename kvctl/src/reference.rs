@@ -58,7 +58,7 @@ fn describe(page: &mut String, parent: &Command, command: &Command, level: usize
     }
 }
 
-/// A table of the visible arguments; empty if there are none.
+/// Formats a table of the visible arguments; empty if there are none.
 fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
     let is_listed =
         |arg: &&Arg| !arg.is_hide_set() && !matches!(arg.get_long(), Some("help" | "version"));
@@ -90,7 +90,7 @@ fn row(arg: &Arg) -> String {
     format!("| {short}`{arg}` | {} |\n", text.replace('|', "\\|"))
 }
 
-/// Help text as Markdown: flags become code, and markup characters outside code are escaped.
+/// Converts help text to Markdown: flags become code, and markup characters outside code are escaped.
 fn markdown(help: &str) -> String {
     let help = match help.strip_suffix(']').and_then(|it| it.split_once(" [default: ")) {
         Some((text, default)) => format!("{text}. Default: {default}"),

@@ -1,4 +1,4 @@
-//! Asks many nodes about themselves at once; a dead one costs its timeout and nothing more.
+//! Queries many nodes for their `NodeInfo` in parallel, so that dead nodes cost only one timeout.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use kvapi::{Client, ClientError, ClientOptions, Endpoint, NodeInfo};
 
 use crate::globals::Globals;
 
-/// Time for one node's answer; all are asked at the same time.
+/// Timeout for one node's response.
 const NODE_TIMEOUT: Duration = Duration::from_millis(1000);
 
-/// What each node at these addresses says about itself, in their order.
+/// Queries the nodes at these addresses, and returns the results in the same order.
 pub async fn ask_all(globals: &Globals, addresses: &[String]) -> Vec<Result<NodeInfo, String>> {
     join_all(addresses.iter().map(|address| ask(globals, address))).await
 }
@@ -20,8 +20,7 @@ async fn ask(globals: &Globals, address: &str) -> Result<NodeInfo, String> {
     ask_once(globals, &endpoint, NODE_TIMEOUT).await.map_err(|error| error.to_string())
 }
 
-/// What the node at an endpoint says about itself. A refused connection is an answer here: one repetition
-/// would only delay it.
+/// Queries one node without retrying. A refused connection is a valid result here, and a retry would only delay it.
 pub async fn ask_once(
     globals: &Globals,
     endpoint: &Endpoint,

@@ -1,8 +1,6 @@
-//! The terminal: how large it is, a last line that changes below everything else, and the whole of it as a
-//! screen.
+//! Terminal handling: its size, a status line that is redrawn below all other output, and a full-screen mode.
 //!
-//! The line and all notes are on stderr, so that stdout has the result alone. They pass through here, so that a
-//! note never stands in the middle of the line.
+//! The status line and all notes go to stderr, so that stdout has only the result. Both pass through this module, so that a note is never printed in the middle of the status line.
 
 mod screen;
 
@@ -14,31 +12,29 @@ use rustix::termios::tcgetwinsize;
 
 pub use screen::Screen;
 
-/// Columns of a terminal that does not say how many it has.
+/// The assumed width of a terminal that does not report its size.
 const COLUMNS_DEFAULT: usize = 80;
-/// Room for the `^C` that an interrupt leaves behind the line: on the next one nobody would wipe it away.
+/// Columns reserved for the `^C` that an interrupt echoes after the status line. If it wrapped to the next line, it would not be erased.
 const COLUMNS_FREE: usize = 3;
 
-/// The last line, empty if nothing stands there; none once it is closed.
+/// The current status line: empty if none is shown, and `None` after `close`.
 static LAST_LINE: Mutex<Option<String>> = Mutex::new(Some(String::new()));
 
-/// How much room there is.
+/// The size of a terminal in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
-    /// Characters of a line.
     pub columns: usize,
-    /// Lines.
     pub rows: usize,
 }
 
-/// The size of the terminal behind a stream; none if there is no terminal, or it does not know.
+/// Returns the size of the terminal behind a stream, or `None` if it is not a terminal or does not report a size.
 pub fn size(stream: impl AsFd) -> Option<Size> {
     let size = tcgetwinsize(stream).ok()?;
     let (columns, rows) = (usize::from(size.ws_col), usize::from(size.ws_row));
     (columns > 0 && rows > 0).then_some(Size { columns, rows })
 }
 
-/// Whether somebody sees a line that changes.
+/// Whether stderr is a terminal that can redraw a status line.
 pub fn has_last_line() -> bool {
     io::stderr().is_terminal() && can_move_cursor()
 }
@@ -47,7 +43,7 @@ fn can_move_cursor() -> bool {
     std::env::var_os("TERM").is_some_and(|kind| !kind.is_empty() && kind != "dumb")
 }
 
-/// Shows a line below everything else, in the place of the one before. An empty one takes that away.
+/// Replaces the status line. An empty line erases it.
 pub fn draw(line: &str) {
     let mut last = LAST_LINE.lock().unwrap_or_else(PoisonError::into_inner);
     let Some(last) = last.as_mut().filter(|last| !(last.is_empty() && line.is_empty())) else {
@@ -58,7 +54,7 @@ pub fn draw(line: &str) {
     say(&format!("\r{last}\x1b[K"));
 }
 
-/// A line that fits into so many columns, with a mark if its end is left out.
+/// Truncates a line to `columns`, and marks the truncation.
 fn shortened(line: &str, columns: usize) -> String {
     const MARK: &str = " ...";
     match line.chars().count() <= columns {
@@ -67,7 +63,7 @@ fn shortened(line: &str, columns: usize) -> String {
     }
 }
 
-/// The start of a line that fits into so many columns. Only a first clause that is too long is cut.
+/// Returns the whole clauses at the start of a line that fit in `columns`. A clause is cut only if the first one is too long.
 fn whole_clauses(line: &str, columns: usize) -> &str {
     let Some((end, next)) = line.char_indices().nth(columns) else { return line };
     let is_break = |it| matches!(it, ',' | ';');
@@ -76,7 +72,7 @@ fn whole_clauses(line: &str, columns: usize) -> &str {
     start[..clauses.or_else(|| start.rfind(' ')).unwrap_or(end)].trim_end()
 }
 
-/// Prints a line to stderr, above the one that changes.
+/// Prints a line to stderr, above the status line.
 pub fn print(line: &str) {
     let last = LAST_LINE.lock().unwrap_or_else(PoisonError::into_inner);
     match last.as_deref() {
@@ -85,13 +81,13 @@ pub fn print(line: &str) {
     }
 }
 
-/// Takes the last line away for good: the program ends, though some of its threads may still be at work.
+/// Erases the status line and disables it, because other threads may still draw while the process exits.
 pub fn close() {
     draw("");
     *LAST_LINE.lock().unwrap_or_else(PoisonError::into_inner) = None;
 }
 
-/// At once, so that nothing flickers. With stderr gone there is nobody to tell.
+/// Writes in one call to avoid flicker. A failed write to stderr cannot be reported.
 fn say(text: &str) {
     let _ = io::stderr().write_all(text.as_bytes());
 }

@@ -1,7 +1,6 @@
-//! Splits JSON text into records, without holding more than one of them in memory. `serde_json` parses each record.
+//! Splits JSON text into records, holding only one record in memory at a time. `serde_json` parses each record.
 //!
-//! Records may stand one after another (JSON Lines, or the indented output of `jq`), in an array, or in an array inside
-//! an envelope such as `{"header": ..., "kvs": [...]}`.
+//! Records may be concatenated (JSON Lines, or the indented output of `jq`), in an array, or in an array inside an envelope such as `{"header": ..., "kvs": [...]}`.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -13,43 +12,40 @@ use serde_json::value::RawValue;
 use crate::text::{LineCounter, NOT_UTF8, Text};
 use crate::{Error, RECORD_BYTES_MAX, quoted};
 
-/// The deepest nesting of arrays and objects in a record.
+/// The maximum nesting depth of arrays and objects in a record.
 pub const DEPTH_MAX: usize = 100;
 const FIELDS_MAX: usize = 100;
 
-/// An object around the records. It is recognised by the name of its first field.
+/// An object that wraps the records. It is recognized by the name of its first field.
 #[derive(Clone, Copy, Debug)]
 pub struct Envelope {
     /// The field that holds the records.
     pub list: &'static str,
-    /// Its other fields.
+    /// The envelope's other fields.
     pub others: &'static [&'static str],
 }
 
 /// A record, or another field of the envelope.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Item {
-    /// The line on which it starts.
+    /// The line on which the item starts.
     pub line: u64,
-    /// The name of the envelope's field; none for a record.
+    /// The name of the envelope's field, or `None` for a record.
     pub field: Option<&'static str>,
     /// The JSON text, which has not been validated.
     pub text: String,
 }
 
 impl Item {
-    /// The fields of a record, in their order.
+    /// Returns the fields of a record, in order.
     ///
     /// # Errors
-    /// If the record is not a valid JSON object, or has a field twice.
+    /// If the record is not a valid JSON object, has a duplicate field, or has more than `FIELDS_MAX` fields.
     pub fn fields(&self) -> Result<Vec<(String, &RawValue)>, Error> {
         self.parse(Fields { count_max: FIELDS_MAX })
     }
 
-    /// As [`Item::fields`], for an object with any number of entries.
-    ///
-    /// # Errors
-    /// The same.
+    /// Like [`Item::fields`], without a limit on the number of entries.
     pub fn entries(&self) -> Result<Vec<(String, &RawValue)>, Error> {
         self.parse(Fields { count_max: usize::MAX })
     }
@@ -64,14 +60,14 @@ impl Item {
     }
 }
 
-/// The message of an error without its position, which counts from the start of the record.
+/// Returns an error's message without its position, which is relative to the record rather than the file.
 #[must_use]
 pub fn reason(error: &serde_json::Error) -> String {
     let position = format!(" at line {} column {}", error.line(), error.column());
     error.to_string().trim_end_matches(&position).to_owned()
 }
 
-/// JSON text without the white space between its tokens. Parsing it would round numbers and reorder fields.
+/// Removes the whitespace between JSON tokens. Parsing and reserializing would round numbers and reorder fields.
 #[must_use]
 pub fn compact(text: &str) -> String {
     let (mut is_in_string, mut is_escaped) = (false, false);
@@ -110,7 +106,7 @@ impl<'de> Visitor<'de> for Fields {
     }
 }
 
-/// The items of a JSON text.
+/// A streaming reader of the items in a JSON text.
 pub struct Items {
     text: Text,
     lines: LineCounter,
@@ -120,7 +116,7 @@ pub struct Items {
 }
 
 impl Items {
-    /// Reads a text that may have this envelope.
+    /// Creates a reader for a text that may be wrapped in `envelope`.
     #[must_use]
     pub fn new(text: Text, envelope: Envelope) -> Self {
         let object = text.head().trim_ascii_start().strip_prefix(b"{").unwrap_or_default();
@@ -131,10 +127,7 @@ impl Items {
         Self { text, lines: LineCounter::new(), envelope, is_in_envelope: false, is_in_list: false }
     }
 
-    /// Skips the lines before this one without parsing them, if the records have nothing around them.
-    ///
-    /// # Errors
-    /// If reading fails.
+    /// Skips to line `first` without parsing. Does nothing if the records are inside an array or envelope.
     pub fn skip_to(&mut self, first: u64) -> Result<(), Error> {
         if self.envelope.is_none() && !self.text.head().trim_ascii_start().starts_with(b"[") {
             self.lines.skip(&mut self.text, |line, _| line < first)?;
@@ -142,7 +135,7 @@ impl Items {
         Ok(())
     }
 
-    /// The next item; none at the end.
+    /// Returns the next item, or `None` at the end.
     ///
     /// # Errors
     /// If reading fails, or the text is truncated or exceeds a limit.
@@ -171,7 +164,7 @@ impl Items {
         }
     }
 
-    /// Reads a field of the envelope; none if it is the list, whose bracket comes next.
+    /// Reads a field of the envelope. Returns `None` for the list of records, whose opening bracket is the next byte.
     fn field(&mut self, envelope: Envelope) -> Result<Option<Item>, Error> {
         let name = self.item(None)?.text;
         let name = name.trim_matches('"');
@@ -186,7 +179,7 @@ impl Items {
         }
     }
 
-    /// Also skips the record separators of `jq --seq`, and the byte-order marks inside concatenated files.
+    /// Skips whitespace and `separator`, as well as the record separators of `jq --seq` and the byte-order marks inside concatenated files.
     fn skip_separators(&mut self, separator: u8) -> Result<Option<u8>, Error> {
         let skips = |_, byte: u8| {
             byte.is_ascii_whitespace()
@@ -228,7 +221,7 @@ const UNCLOSED: &str = "invalid JSON: a closing quote or bracket is missing";
 /// Finds the end of one JSON value.
 #[derive(Default)]
 struct Scan {
-    /// Whether the value has nothing around it, so that `{` at the start of a line starts the next record.
+    /// Whether the value is outside any array or envelope, so that `{` at the start of a line begins the next record.
     is_alone: bool,
     depth: usize,
     is_in_string: bool,
@@ -238,7 +231,7 @@ struct Scan {
 }
 
 impl Scan {
-    /// Returns how many of the bytes belong to the value. No bytes mean the end of the text.
+    /// Returns how many of the bytes belong to the value. An empty slice signals the end of the text.
     fn advance(&mut self, bytes: &[u8]) -> Result<usize, String> {
         self.is_done = bytes.is_empty();
         for (index, &byte) in bytes.iter().enumerate() {
@@ -281,7 +274,7 @@ mod tests {
 
     const ENVELOPE: Envelope = Envelope { list: "kvs", others: &["header", "count"] };
 
-    /// Each item as `line:field=text`, then the error if there is one.
+    /// Returns each item as `line:field=text`, followed by the error, if any.
     fn items(source: impl Read + Send + 'static) -> Vec<String> {
         let mut items = Items::new(Text::new(source).expect("text"), ENVELOPE);
         let mut found = Vec::new();

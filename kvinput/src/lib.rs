@@ -1,8 +1,6 @@
-//! Reads input as people type it and as their editors and spreadsheets save it. Both programs use these parsers, so
-//! they accept the same forms.
+//! Parses user input: typed values, and files saved by editors and spreadsheets. `kvnode` and `kvctl` share these parsers, so they accept the same forms.
 //!
-//! An ordinary file gives the same result as a clean one, and an ambiguous file is rejected with its line number. Files
-//! are streamed: memory is bounded by [`RECORD_BYTES_MAX`].
+//! Common formatting variations do not change the result, and an ambiguous file is rejected with a line number. Files are streamed: memory is bounded by [`RECORD_BYTES_MAX`].
 
 pub mod json;
 pub mod table;
@@ -11,10 +9,10 @@ pub mod value;
 
 use std::io;
 
-/// The longest record. An exported value of 16 MiB takes 96 MiB if JSON escapes every byte.
+/// The maximum size of a record. An exported value of 16 MiB takes 96 MiB if JSON escapes every byte.
 pub const RECORD_BYTES_MAX: usize = 100 << 20;
 
-/// Why a file cannot be read.
+/// An error in reading a file.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A record is invalid.
@@ -22,7 +20,7 @@ pub enum Error {
     Invalid {
         /// The line on which the record starts.
         line: u64,
-        /// What is wrong, and what was expected.
+        /// The problem, and the expected form.
         reason: String,
     },
     /// Reading, decompressing or decoding failed.
@@ -31,7 +29,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// An invalid record that starts on this line.
+    /// Creates the error for an invalid record that starts on `line`.
     pub fn at(line: u64, reason: impl Into<String>) -> Self {
         Self::Invalid { line, reason: reason.into() }
     }

@@ -1,8 +1,6 @@
 //! Reads CSV as spreadsheets save it.
 //!
-//! The header decides the separator and the order of the columns. Titles above the header, empty rows, empty trailing
-//! fields and repeated headers are skipped. Text in quotes is kept exactly. Other fields keep their spaces, unless the
-//! header has spaces around its names.
+//! The header determines the separator and the order of the columns. Titles above the header, empty rows, empty trailing fields and repeated headers are skipped. Quoted text is preserved exactly. Unquoted fields keep their spaces, unless the header has spaces around its names.
 
 use std::io::BufRead;
 
@@ -12,34 +10,34 @@ use crate::text::{LineCounter, Text};
 use crate::{Error, RECORD_BYTES_MAX};
 
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
-/// The header is searched for in so many lines.
+/// The number of leading lines that are searched for the header.
 const HEADER_LINES_MAX: usize = 20;
 const COLUMNS_MAX: usize = 16_384;
 
 /// A row with one field for each column.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The line on which it starts.
+    /// The line on which the row starts.
     pub line: u64,
     /// The fields, without quotes.
     pub fields: Vec<Vec<u8>>,
 }
 
-/// How a table is written.
+/// The CSV dialect and columns of a table.
 #[derive(Clone, Debug)]
 pub struct Layout {
-    /// The names of the columns, as [`name_of`] spells them.
+    /// The column names, normalized by [`normalize_name`].
     pub columns: Vec<String>,
     /// The byte between fields.
     pub separator: u8,
     is_padded: bool,
-    /// The header as it is spelled.
+    /// The header fields before normalization.
     header: Vec<Vec<u8>>,
-    /// The line of the header; 0 if there is none.
+    /// The line of the header, or 0 if there is none.
     pub header_line: u64,
-    /// A row may leave out the columns after this many. By default it may not.
+    /// The number of leading columns that every row must have. Defaults to all columns.
     pub required_columns: usize,
-    /// Whether comments and separator rows are skipped. By default they are rows like any other.
+    /// Whether comments and separator rows are skipped. By default they are treated as data.
     pub skips_remarks: bool,
 }
 
@@ -67,7 +65,7 @@ impl Layout {
         })
     }
 
-    /// The separators that split the first row into this many fields. Of several, those that fit the most rows.
+    /// Returns the separators that split the first row into `fields` fields. If several do, returns those that fit the most leading rows.
     #[must_use]
     pub fn separators(text: &Text, fields: usize) -> Vec<u8> {
         let lines = text.head().split(|byte| b"\n\r".contains(byte));
@@ -78,7 +76,7 @@ impl Layout {
         SEPARATORS.into_iter().zip(rows).filter(|it| Some(it.1) == most).map(|it| it.0).collect()
     }
 
-    /// The layout of a table that has these columns and no header.
+    /// Returns the layout of a table that has these columns and no header.
     #[must_use]
     pub fn without_header(text: &Text, columns: &[&str]) -> Self {
         let separator = Self::separators(text, columns.len()).first().copied().unwrap_or(b',');
@@ -94,14 +92,14 @@ impl Layout {
     }
 }
 
-/// The spelling of a name for comparison: lower case, with `_` between words.
+/// Normalizes a name for comparison: lower case, with `_` between words.
 #[must_use]
 pub fn name_of(text: &str) -> String {
     let is_noise = |it: char| it.is_whitespace() || "\"#\u{feff}".contains(it);
     text.trim_matches(is_noise).to_lowercase().replace([' ', '-'], "_")
 }
 
-/// Whether a cell is the label of a spreadsheet's row of sums.
+/// Whether a cell is the label of a spreadsheet's totals row.
 #[must_use]
 pub fn is_total(field: &[u8]) -> bool {
     matches!(field.trim_ascii(), b"Total" | b"TOTAL" | b"Totals" | b"Grand Total" | b"Grand total")
@@ -125,7 +123,7 @@ fn fields(bytes: &[u8], ends: &[usize]) -> Vec<Vec<u8>> {
     starts.zip(ends).map(|(start, end)| bytes[*start..*end].to_vec()).collect()
 }
 
-/// The rows of a table.
+/// A streaming reader of the rows of a table.
 pub struct Rows {
     text: Text,
     layout: Layout,
@@ -133,7 +131,7 @@ pub struct Rows {
     lines: LineCounter,
     bytes: Vec<u8>,
     ends: Vec<usize>,
-    /// For each field of the last row, whether it was in quotes.
+    /// For each field of the last row, whether it was quoted.
     quoted: Vec<bool>,
     remarks: Option<Remarks>,
 }
@@ -141,14 +139,12 @@ pub struct Rows {
 /// The comments and separator rows that were skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Remarks {
-    /// Their number.
     pub count: u64,
-    /// The line of the first.
+    /// The line of the first skipped row.
     pub first_line: u64,
 }
 
 impl Rows {
-    /// Reads a text with this layout.
     #[must_use]
     pub fn new(text: Text, layout: Layout) -> Self {
         let parser = ReaderBuilder::new().delimiter(layout.separator).build();
@@ -165,16 +161,16 @@ impl Rows {
         }
     }
 
-    /// What was skipped so far because of [`Layout::skips_remarks`].
+    /// Returns the rows skipped so far because of [`Layout::skips_comments`].
     #[must_use]
     pub fn remarks(&self) -> Option<Remarks> {
         self.remarks
     }
 
-    /// The next row with data; none at the end.
+    /// Returns the next data row, or `None` at the end.
     ///
     /// # Errors
-    /// If reading fails, or a row does not fit the header or exceeds a limit.
+    /// If reading fails, or a row does not match the header or exceeds a limit.
     pub fn read(&mut self) -> Result<Option<Row>, Error> {
         while let Some(Row { line, mut fields }) = self.read_any()? {
             let Layout { columns, header_line, required_columns, skips_remarks, .. } = &self.layout;
@@ -207,7 +203,7 @@ impl Rows {
         Ok(None)
     }
 
-    /// Concatenated files repeat their header.
+    /// Whether a row repeats the header, as in concatenated files.
     fn is_header(&self, fields: &[Vec<u8>]) -> bool {
         let is_same = |(field, name): (&Vec<u8>, &Vec<u8>)| {
             let field = field.strip_prefix("\u{feff}".as_bytes()).unwrap_or(field);
@@ -228,7 +224,7 @@ impl Rows {
         self.quoted = vec![false];
         loop {
             let buffer = self.text.reader().fill_buf()?;
-            // The parser would keep padding as text, and would not see a quote that follows it.
+            // Skip padding here. The parser would keep it as text, and would not recognize a quote that follows it.
             if buffer.first().is_some_and(|byte| quotes.is_padding(*byte, &self.layout)) {
                 quotes = if quotes == Quotes::Closed { Quotes::Padding } else { quotes };
                 self.lines.pass(&buffer[..1]);
@@ -236,7 +232,7 @@ impl Rows {
                 continue;
             }
             let buffer = &buffer[..quotes.until_padding(buffer, &self.layout)];
-            // The parser would close an open quote at the end, and hide that the rest of the file is in one field.
+            // Pass a newline instead of EOF. At EOF the parser would close an open quote, hiding that one field swallowed the rest of the file.
             let (input, is_end) =
                 if buffer.is_empty() { (&b"\n"[..], true) } else { (buffer, false) };
             let (result, read, written, ended) =
@@ -288,14 +284,14 @@ impl Rows {
     }
 }
 
-/// Where a row is among its quotes. The parser would join text that follows a closing quote to the field.
+/// The quoting state within a row. It is tracked separately because the parser would append text after a closing quote to the field.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Quotes {
     FieldStart,
     Unquoted,
     Open,
     Closed,
-    /// Spaces have followed the closing quote.
+    /// In whitespace after the closing quote.
     Padding,
 }
 
@@ -309,7 +305,7 @@ impl Quotes {
         is_outside && matches!(byte, b' ' | b'\t') && byte != layout.separator
     }
 
-    /// How many of these bytes come before the next padding, up to the end of the row.
+    /// Returns the number of bytes before the next padding, stopping at the end of the row.
     fn until_padding(mut self, bytes: &[u8], layout: &Layout) -> usize {
         for (index, &byte) in bytes.iter().enumerate() {
             if self.is_padding(byte, layout) {
@@ -336,7 +332,7 @@ impl Quotes {
     }
 }
 
-/// A name of a padded header, as a row has it.
+/// Strips the padding and quotes from a header name, so that it can be compared with a row's field.
 fn unpadded(name: &[u8]) -> &[u8] {
     match name.trim_ascii() {
         [b'"', inner @ .., b'"'] => inner,
@@ -364,7 +360,7 @@ mod tests {
 
     use super::*;
 
-    /// Each row as `line:key=value`.
+    /// Returns each row as `line:key=value`.
     fn read(source: impl Read + Send + 'static) -> Result<Vec<String>, String> {
         let text = Text::new(source).expect("text");
         let has = |names: &[String], name| names.iter().position(|it| it == name);

@@ -1,6 +1,6 @@
 //! Opens text files: decompresses gzip, decodes UTF-16 and removes a byte-order mark.
 //!
-//! Other bytes pass through unchanged, so that a format can reject them with a line number or keep them as they are.
+//! Other bytes pass through unchanged, so that each format can either reject them with a line number or preserve them.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
@@ -12,14 +12,14 @@ use encoding_rs::{UTF_16BE, UTF_16LE};
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
 
-/// A format is recognised by so many bytes at the start of its text.
+/// The number of leading bytes that are used to detect a format.
 const HEAD_BYTES: usize = 64 << 10;
-/// The largest file that is read as a whole, such as a configuration or a certificate.
+/// The maximum size of a file that is read into memory whole, such as a configuration or a certificate.
 const SMALL_BYTES_MAX: usize = 16 << 20;
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const GZIP: &[u8] = b"\x1f\x8b";
 
-/// Files that people pass by mistake, by their first bytes.
+/// The magic bytes of file types that users pass by mistake, with their error messages.
 const UNSUPPORTED: [(&[u8], &str); 8] = [
     (b"\xff\xfe\0\0", "the file is UTF-32: save it as UTF-8"),
     (b"\0\0\xfe\xff", "the file is UTF-32: save it as UTF-8"),
@@ -31,7 +31,7 @@ const UNSUPPORTED: [(&[u8], &str); 8] = [
     (GZIP, "the file is compressed twice: decompress it first"),
 ];
 
-/// What to do about bytes that are not UTF-8.
+/// The error message for text that is not UTF-8.
 pub const NOT_UTF8: &str = "the text is not UTF-8 (Windows-1252, perhaps): save the file as UTF-8";
 
 /// A stream of text whose start can be inspected before it is read.
@@ -40,10 +40,10 @@ pub struct Text(BufReader<io::Chain<Cursor<Vec<u8>>, Source>>);
 type Source = Box<dyn Read + Send>;
 
 impl Text {
-    /// Reads the start of a source, to see how it is compressed and encoded.
+    /// Reads the start of a source to detect its compression and encoding.
     ///
     /// # Errors
-    /// The source's, or [`ErrorKind::InvalidData`] for a kind of file that is not supported.
+    /// [`ErrorKind::InvalidData`] for an unsupported file type, or an I/O error.
     pub fn new(source: impl Read + Send + 'static) -> io::Result<Self> {
         let mut text = Self::peek(source)?;
         if text.head().starts_with(GZIP) {
@@ -56,7 +56,7 @@ impl Text {
             let reason = "the file is a tar archive: unpack it first";
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
-        // Without a mark, UTF-16 shows in the zeros between ASCII characters.
+        // Without a byte-order mark, detect UTF-16 by the zeros between ASCII characters.
         let encoding = match text.head() {
             [1..0x80, 0, 1..0x80, 0, ..] => Some(UTF_16LE),
             [0, 1..0x80, 0, 1..0x80, ..] => Some(UTF_16BE),
@@ -66,10 +66,7 @@ impl Text {
         Self::peek(decoder.encoding(encoding).utf8_passthru(true).strip_bom(true).build(text.0))
     }
 
-    /// Opens a file.
-    ///
-    /// # Errors
-    /// As [`Text::new`].
+    /// Opens a file with [`Text::new`].
     pub fn open(path: &Path) -> io::Result<Self> {
         Self::new(File::open(path)?)
     }
@@ -77,30 +74,29 @@ impl Text {
     fn peek(mut source: impl Read + Send + 'static) -> io::Result<Self> {
         let mut head = Vec::new();
         source.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut head)?;
-        // A terminal would wait for a second end of input.
+        // Do not read again after EOF, because a terminal would wait for a second EOF.
         let rest: Source =
             if head.len() < HEAD_BYTES { Box::new(io::empty()) } else { Box::new(source) };
         Ok(Self(BufReader::with_capacity(HEAD_BYTES, Cursor::new(head).chain(rest))))
     }
 
-    /// The start of the text, however much has been read.
+    /// Returns the start of the text, regardless of how much has been read.
     #[must_use]
     pub fn head(&self) -> &[u8] {
         self.0.get_ref().get_ref().0.get_ref()
     }
 
-    /// The reader for the rest of the text.
+    /// Returns the reader for the rest of the text.
     pub fn reader(&mut self) -> &mut impl BufRead {
         &mut self.0
     }
 }
 
-/// How many bytes a [`Counted`] source has returned. Clones share the count.
+/// The number of bytes that a [`Counted`] source has returned. Clones share the count.
 #[derive(Clone, Debug, Default)]
 pub struct ReadBytes(Arc<AtomicU64>);
 
 impl ReadBytes {
-    /// The count so far.
     #[must_use]
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
@@ -133,7 +129,7 @@ impl<R: Read> Read for Gzip<R> {
 /// Reads a small text file, such as a configuration or a token.
 ///
 /// # Errors
-/// As [`Text::new`]; also if the text is too long or not Unicode.
+/// Fails like [`Text::new`], or if the text is too long or not valid Unicode.
 pub fn read_small(source: impl Read + Send + 'static) -> io::Result<String> {
     let invalid = |reason: String| io::Error::new(ErrorKind::InvalidData, reason);
     let mut bytes = Vec::new();
@@ -150,11 +146,10 @@ pub fn read_small(source: impl Read + Send + 'static) -> io::Result<String> {
     })
 }
 
-/// Reads a PEM file, and repairs the white space that copying and pasting changes: indentation, line ends, and line
-/// breaks that became spaces or `\n`. Text outside the blocks is dropped.
+/// Reads a PEM file, and repairs the whitespace damage from copying and pasting: indentation, line endings, and line breaks that became spaces or `\n`. Text outside the blocks is dropped.
 ///
 /// # Errors
-/// As [`Text::new`]; also if a block is incomplete or there is none.
+/// Fails like [`Text::new`], or if there is no block, or a block is incomplete, encrypted or not base64.
 pub fn read_pem(source: impl Read + Send + 'static) -> io::Result<String> {
     const LINE_BYTES: usize = 64;
     let invalid = |reason: &str| io::Error::new(ErrorKind::InvalidData, reason);
@@ -208,7 +203,7 @@ impl LineCounter {
         }
     }
 
-    /// Consumes bytes while `skips` says so for the line and the byte. Returns the next byte, if there is one.
+    /// Consumes bytes while `skips(line, byte)` is true. Returns the next byte, if any.
     pub fn skip(
         &mut self,
         text: &mut Text,

@@ -1,4 +1,4 @@
-//! One parser for each kind of value. An error says what was expected; the caller names the input.
+//! Parsers for durations, sizes, numbers, booleans and lists. An error states the expected form; the caller adds the name of the input.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -6,14 +6,14 @@ use std::time::Duration;
 use fundu::{CustomDurationParser, CustomTimeUnit, TimeUnit};
 use rust_decimal::Decimal;
 
-/// Longer text is no value, and is not worth parsing.
+/// Longer text is rejected without parsing.
 const TEXT_BYTES_MAX: usize = 100;
-/// Sums of a few sizes stay below 2^64.
+/// Small enough that the sum of a few sizes stays below 2^64.
 const SIZE_MAX: u64 = 1_000_000_000_000_000_000;
-/// Any clock can add this, also in milliseconds.
+/// Small enough to add to any clock without overflow, even in milliseconds.
 const DURATION_MAX: Duration = Duration::from_secs(1_000_000 * 365 * 24 * 3600);
 
-/// Months and years are left out: they have no fixed length, and `5M` is more often meant as minutes.
+/// Months and years are omitted: they have no fixed length, and `5M` more often means minutes.
 const TIME_UNITS: [CustomTimeUnit<'static>; 6] = [
     CustomTimeUnit::with_default(TimeUnit::MilliSecond, &["ms", "msec"]),
     CustomTimeUnit::with_default(TimeUnit::Second, &["s", "sec", "secs", "second", "seconds"]),
@@ -24,16 +24,13 @@ const TIME_UNITS: [CustomTimeUnit<'static>; 6] = [
 ];
 
 /// Parses `500ms`, `1.5s`, `1h30m`, `2 days` or plain seconds.
-///
-/// # Errors
-/// What was expected.
 pub fn duration(text: &str) -> Result<Duration, String> {
     static PARSER: LazyLock<CustomDurationParser<'static>> = LazyLock::new(|| {
         let builder = CustomDurationParser::builder().time_units(&TIME_UNITS);
         builder.allow_time_unit_delimiter().parse_multiple(None).disable_infinity().build()
     });
     let is_complete = |text: &&str| {
-        // In `1h30` and `1 30m`, a number lacks its unit.
+        // Reject `1h30` and `1 30m`, in which a number lacks its unit.
         let has_units = text.ends_with(char::is_alphabetic) && !has_gap_between_digits(text);
         (has_units || text.parse::<f64>().is_ok()) && text.matches('.').count() <= units_in(text)
     };
@@ -42,13 +39,10 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     parsed.ok_or_else(|| "expected a duration such as 500ms, 5s, 1h30m or 7d".to_owned())
 }
 
-/// Parses `4096`, `10 MiB`, `512Mi`, `1.5GB` or `1e6`. Units with an `i` are powers of 1024, the others of 1000.
-///
-/// # Errors
-/// What was expected.
+/// Parses `4096`, `10 MiB`, `512Mi`, `1.5GB` or `1e6`. Units with an `i` are powers of 1024, and the others are powers of 1000.
 pub fn size(text: &str) -> Result<u64, String> {
     let text = short(text).filter(|text| !has_gap_between_digits(text));
-    // The library wants a digit first.
+    // `parse_size` requires a leading digit.
     let text =
         text.map(|text| if text.starts_with('.') { format!("0{text}") } else { text.into() });
     let parsed = text.and_then(|text| parse_size::parse_size(text).ok());
@@ -56,10 +50,7 @@ pub fn size(text: &str) -> Result<u64, String> {
     parsed.ok_or_else(|| "expected a size such as 4096, 64KiB or 10GB".to_owned())
 }
 
-/// Parses a whole number, also as `1_000`, `1000.0` or `1e3`.
-///
-/// # Errors
-/// What was expected.
+/// Parses an integer. Also accepts forms such as `1_000`, `1000.0` and `1e3`.
 pub fn whole<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
     let exact = |text: &str| match text.split_once(['e', 'E']) {
         Some((digits, _)) => {
@@ -77,7 +68,7 @@ pub fn whole<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
     T::try_from(number).map_err(|_| "the number is out of range".to_owned())
 }
 
-/// Whether a number is in scientific notation with digits missing, as spreadsheets round it: `1.90001E+12`.
+/// Whether a number is in scientific notation with digits omitted, as after a spreadsheet has rounded it: `1.90001E+12`.
 #[must_use]
 pub fn is_rounded(text: &str) -> bool {
     let Some((digits, exponent)) = text.trim().split_once(['e', 'E']) else { return false };
@@ -86,10 +77,7 @@ pub fn is_rounded(text: &str) -> bool {
         && exponent.parse::<usize>().is_ok_and(|it| it > decimals)
 }
 
-/// Parses `true` or `false`, also as `yes`, `on`, `1` and their opposites, in any case.
-///
-/// # Errors
-/// What was expected.
+/// Parses `true`, `yes`, `on`, `1` or their opposites, ignoring case.
 pub fn boolean(text: &str) -> Result<bool, String> {
     match text.trim().to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "1" => Ok(true),
@@ -98,12 +86,12 @@ pub fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
-/// The items of a comma-separated list, without spaces around them and without empty items.
+/// Returns the trimmed, non-empty items of a comma-separated list.
 pub fn list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// Whether a number consists of groups of three digits with one of these marks between them, such as `34,000`.
+/// Whether a number uses one of `marks` as a thousands separator, as in `34,000`.
 #[must_use]
 pub fn is_grouped(text: &str, marks: &[char]) -> bool {
     let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
@@ -124,7 +112,7 @@ fn has_gap_between_digits(text: &str) -> bool {
     words.windows(2).any(|pair| pair[0].ends_with(is_numeric) && pair[1].starts_with(is_numeric))
 }
 
-/// A plain number counts as having a unit.
+/// Counts the units in a duration. A plain number counts as having one unit.
 fn units_in(text: &str) -> usize {
     text.split(|it: char| !it.is_alphabetic()).filter(|word| !word.is_empty()).count().max(1)
 }

@@ -1,6 +1,6 @@
 //! The limits of a run, and the accounting that enforces them.
 //!
-//! A halt is sticky: once it is recorded, every later check fails, so a script cannot resume after one.
+//! A halt is sticky: once it is recorded, every later check fails, so a halted script cannot resume.
 
 use std::time::{Duration, Instant};
 
@@ -8,18 +8,18 @@ use kvredis::Reply;
 use kvredis::script::Halt;
 use mlua::{AppDataRefMut, Error, Lua, Result};
 
-/// The most Lua instructions in a run. Work in library functions is converted to instructions.
+/// The maximum number of Lua instructions in a run. Work in library functions is converted to instructions.
 pub const INSTRUCTIONS_MAX: u64 = 20_000_000;
-/// The longest run, including its commands. It is a backstop for instructions that are slow.
+/// The maximum duration of a run, including its commands. This is a backstop for slow instructions.
 pub const DURATION_MAX: Duration = Duration::from_secs(2);
-/// The most memory that a run may add to the interpreter, including uncollected garbage.
+/// The maximum memory that a run may add to the interpreter, including uncollected garbage.
 pub const MEMORY_BYTES_MAX: usize = 64 << 20;
-/// The deepest nesting of tables in a reply.
+/// The maximum nesting depth of tables in a reply.
 pub const REPLY_DEPTH_MAX: usize = 128;
-/// The largest reply, and the largest result of `cjson.encode` or `cmsgpack.pack`.
+/// The maximum size of a reply, and of the result of `cjson.encode` or `cmsgpack.pack`.
 pub const REPLY_BYTES_MAX: usize = 16 << 20;
 
-/// Instructions between checks. It is small because one instruction can compare two huge strings.
+/// The number of instructions between limit checks. It is small because one instruction can compare two huge strings.
 pub(crate) const HOOK_INSTRUCTIONS: u32 = 16;
 
 /// A limit that halts a script.
@@ -58,19 +58,19 @@ struct Budget {
     halt: Option<Halt>,
 }
 
-/// Begins a run with a full budget.
+/// Starts a run with a full budget.
 pub(crate) fn reset(lua: &Lua, memory_bytes_max: usize) {
     let deadline = Instant::now() + DURATION_MAX;
     lua.set_app_data(Budget { instructions: 0, deadline, memory_bytes_max, halt: None });
 }
 
-/// Ends the current run at this time, if that is before its own time limit.
+/// Lowers the current run's deadline to `deadline`, if that is earlier.
 pub(crate) fn limit_time(lua: &Lua, deadline: Instant) {
     let mut budget = budget(lua);
     budget.deadline = budget.deadline.min(deadline);
 }
 
-/// The memory limit of the current run. Library functions apply it to the buffers that they fill outside of Lua.
+/// Returns the memory limit of the current run. Library functions apply it to the buffers that they allocate outside Lua.
 pub(crate) fn memory_bytes_max(lua: &Lua) -> usize {
     budget(lua).memory_bytes_max
 }
@@ -103,7 +103,7 @@ pub(crate) fn halt(lua: &Lua, halt: Halt) -> Error {
     unwind()
 }
 
-/// Why the run was halted, if it was.
+/// Takes the reason that the run was halted, if any.
 pub(crate) fn take_halt(lua: &Lua) -> Option<Halt> {
     budget(lua).halt.take()
 }

@@ -1,4 +1,4 @@
-//! Redis' conversions between replies and Lua values.
+//! Converts between replies and Lua values as Redis does.
 //!
 //! Tables are read without their metamethods, so no script code runs during a conversion.
 
@@ -9,9 +9,9 @@ use mlua::{IntoLua, Lua, LuaString, Result, Table, Value};
 use crate::budget::{Limit, Meter, REPLY_BYTES_MAX, REPLY_DEPTH_MAX};
 use crate::value::{EXACT_DIGITS, as_number, format_number};
 
-/// What each value adds to the size of a reply, in addition to its text.
+/// The overhead that each value adds to the size of a reply, in addition to its text.
 const VALUE_BYTES: usize = 16;
-/// What each table adds to that: it needs an allocation of its own.
+/// The additional overhead of a table, which needs its own allocation.
 const TABLE_BYTES: usize = 112;
 
 /// Converts the reply of a command for a script that has selected `protocol`.
@@ -59,7 +59,7 @@ pub(crate) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
     }
 }
 
-/// An array of strings, such as `KEYS`.
+/// Creates an array of strings, such as `KEYS`.
 pub(crate) fn strings(lua: &Lua, strings: &[Bytes]) -> Result<Value> {
     array(lua, strings.iter().map(|bytes| lua.create_string(bytes).map(Value::String)))
 }
@@ -90,7 +90,7 @@ impl Replier<'_> {
             Value::Number(number) if number.abs() < i64::MAX as f64 => {
                 Reply::Number(*number as i64)
             }
-            // What Redis returns on x86-64, where the conversion overflows to this value.
+            // Matches Redis on x86-64, where the conversion overflows to this value.
             Value::Number(_) => Reply::Number(i64::MIN),
             Value::Table(table) => self.table(table, depth + 1)?,
             _ => Reply::Null,
@@ -109,7 +109,7 @@ impl Replier<'_> {
         items.collect::<Result<_>>().map(Reply::Array)
     }
 
-    /// The reply for a table with a field such as `err`.
+    /// Converts a table that has a special field such as `err`. Returns `None` for any other table.
     fn tagged(&mut self, table: &Table, depth: usize) -> Result<Option<Reply>> {
         let reply = if let Value::String(text) = table.raw_get("err")? {
             Reply::Error(self.text(&text)?.trim_matches(['\r', '\n']).to_owned())
@@ -161,7 +161,7 @@ fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> Result<Value> {
     lua.create_table_from([(tag, value)]).map(Value::Table)
 }
 
-/// Adds items one at a time, because mlua can hold only about 8,000 values at once.
+/// Builds an array one item at a time, because mlua can hold only about 8,000 values simultaneously.
 fn array(lua: &Lua, items: impl Iterator<Item = Result<Value>>) -> Result<Value> {
     let table = lua.create_table_with_capacity(items.size_hint().0, 0)?;
     let mut meter = Meter::new(lua);

@@ -1,6 +1,6 @@
-//! Errors as scripts and clients see them.
+//! Converts errors for scripts and clients.
 //!
-//! mlua raises the error of a Rust function as userdata. A script never sees that: it gets a string or a table.
+//! mlua raises the error of a Rust function as userdata. A script never sees the userdata: it gets a string or a table.
 
 use mlua::{Error, Lua, Result, Value};
 
@@ -28,7 +28,7 @@ pub(crate) fn locate(lua: &Lua, error: Error) -> Error {
 
 /// Converts an error that a script has caught. Fails if the error must not be caught.
 ///
-/// As in Redis, `pcall` gets the text of an error reply, and other catchers get a table.
+/// As in Redis, `pcall` gets the text of an error reply, and other error handlers get a table.
 pub(crate) fn caught(lua: &Lua, (error, wants_text): (Value, bool)) -> Result<Value> {
     if is_out_of_memory(&error) {
         return Err(Limit::Memory.exceeded(lua));
@@ -55,12 +55,12 @@ pub(crate) fn caught(lua: &Lua, (error, wants_text): (Value, bool)) -> Result<Va
 pub(crate) struct Uncaught {
     /// The error code and message.
     pub(crate) text: String,
-    /// Unknown if the script's last act was a tail call.
+    /// The script's line, or `None` if the script ended in a tail call.
     pub(crate) line: Option<usize>,
 }
 
 impl Uncaught {
-    /// Describes an error, before the stack is unwound if possible. Halts the run if memory is exhausted.
+    /// Describes an error. Call it before the stack is unwound if possible. Halts the run if memory is exhausted.
     pub(crate) fn new(lua: &Lua, error: &Value) -> Self {
         if is_out_of_memory(error) {
             budget::halt(lua, Limit::Memory.halt());
@@ -94,7 +94,7 @@ pub(crate) fn is_out_of_memory(error: &Value) -> bool {
     }
 }
 
-/// The text of an error, without mlua's traceback.
+/// Returns the text of an error, without mlua's traceback.
 pub(crate) fn message(error: &Error) -> String {
     match root(error) {
         Error::RuntimeError(message) | Error::SyntaxError { message, .. } => message.clone(),
@@ -122,7 +122,7 @@ fn position(line: Option<usize>) -> String {
     line.map(|line| format!("{}:{line}: ", &SCRIPT_NAME[1..])).unwrap_or_default()
 }
 
-/// The rest of a message that begins with a position in `sandbox.lua`, which would mean nothing to a user.
+/// Strips a leading position in `sandbox.lua`, which would be meaningless to a user. Returns `None` if the message has none.
 fn without_sandbox(text: &[u8]) -> Option<&[u8]> {
     let rest = text.strip_prefix(&SANDBOX_NAME.as_bytes()[1..])?.strip_prefix(b":")?;
     let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();

@@ -13,13 +13,13 @@ use crate::budget::{self, HOOK_INSTRUCTIONS, Limit, MEMORY_BYTES_MAX};
 use crate::failure::{self, SANDBOX_NAME, SCRIPT_NAME, Uncaught};
 use crate::{convert, library};
 
-/// The most compiled scripts that are kept. Each takes one of mlua's 8,000 references.
+/// The maximum number of cached compiled scripts. Each takes one of mlua's 8,000 references.
 pub(crate) const CACHE_SCRIPTS_MAX: usize = 512;
-/// The most source text that the compiled scripts may have in total.
+/// The maximum total source size of the cached scripts.
 const CACHE_BYTES_MAX: usize = 2 << 20;
-/// Garbage beyond this is collected after a run, so that it does not enlarge the next run's memory limit.
+/// Garbage beyond this size is collected after a run, so that it does not raise the next run's memory limit.
 const GARBAGE_BYTES_MAX: usize = 1 << 20;
-/// More references than the cache and the deepest conversion hold together.
+/// Exceeds the number of references that the cache and the deepest conversion hold together.
 const REFERENCES_RESERVED: usize = 3072;
 
 /// A sandboxed Lua interpreter. Reuse it for many runs; it needs a thread stack of 2 MiB.
@@ -29,7 +29,7 @@ pub struct Lua {
     globals: Table,
     /// The read-only view of `globals`.
     environment: Table,
-    /// Its first item is the function that executes commands in the current run.
+    /// A table whose first item is the function that executes commands in the current run.
     host_slot: Table,
     xpcall: Function,
     error_handler: Function,
@@ -48,20 +48,17 @@ pub struct SetupError(#[from] mlua::Error);
 
 impl Lua {
     /// Creates an interpreter and its sandbox.
-    ///
-    /// # Errors
-    /// Lua could not be initialized.
     pub fn new() -> Result<Self, SetupError> {
         let libraries = StdLib::STRING | StdLib::TABLE | StdLib::MATH;
         let state = mlua::Lua::new_with(libraries, LuaOptions::new())?;
         budget::reset(&state, MEMORY_BYTES_MAX);
         let host_slot = state.create_table_with_capacity(1, 0)?;
-        // mlua panics if it cannot grow its stack of references, as at the memory limit. The stack never shrinks.
+        // Grow mlua's reference stack up front, because mlua panics if that fails later, for example at the memory limit. The stack never shrinks.
         let references = (0..REFERENCES_RESERVED).map(|_| state.create_string(""));
         drop(references.collect::<mlua::Result<Vec<_>>>()?);
         let sandbox = state.load(include_str!("sandbox.lua")).set_name(SANDBOX_NAME);
         let (globals, environment) = sandbox.call((library::functions(&state)?, &host_slot))?;
-        // It must not fail, or Lua would call it again for its own error.
+        // The handler must not fail, or Lua would call it again for its own error.
         let error_handler = state.create_function(|lua, error: Value| {
             lua.set_app_data(Uncaught::new(lua, &error));
             Ok(())
@@ -81,12 +78,12 @@ impl Lua {
         })
     }
 
-    /// Sets the memory limit of the next runs, up to [`MEMORY_BYTES_MAX`].
+    /// Sets the memory limit of subsequent runs, up to [`MEMORY_BYTES_MAX`].
     pub fn limit_memory(&mut self, bytes: usize) {
         self.memory_bytes_max = bytes.min(MEMORY_BYTES_MAX);
     }
 
-    /// Halts the next runs at this time, if that is before their own time limit.
+    /// Sets a deadline for subsequent runs, in addition to their own time limit.
     pub fn limit_time(&mut self, deadline: Option<Instant>) {
         self.deadline = deadline;
     }
@@ -111,7 +108,7 @@ impl Lua {
         Ok(function)
     }
 
-    /// Gives the next run its own limits, settings and arguments.
+    /// Resets the limits and settings, and sets the arguments for the next run.
     fn prepare(&self, keys: &[Bytes], arguments: &[Bytes]) -> mlua::Result<()> {
         budget::reset(&self.state, self.memory_bytes_max);
         if let Some(deadline) = self.deadline {
@@ -146,7 +143,7 @@ impl Lua {
         Ok(Reply::Error(format!("{text} script: {id}, on {SCRIPT_NAME}{line}.")))
     }
 
-    /// Releases what a run or a compilation has left behind.
+    /// Releases the memory that a run or a compilation has left behind.
     fn clean_up(&mut self) -> mlua::Result<()> {
         self.state.set_memory_limit(0)?;
         self.state.remove_app_data::<Uncaught>();

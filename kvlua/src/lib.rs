@@ -1,12 +1,11 @@
 //! The sandboxed Lua 5.1 interpreter behind `EVAL`, with the libraries and conversions of Redis 7.
 //!
 //! Invariants:
-//! - a script reaches nothing outside the interpreter except through its host;
-//! - all tables that outlive a run are read-only, so no run can influence a later one (`sandbox.lua`);
-//! - every run is bounded in instructions, time, memory and stack, also inside library functions, and cannot catch
-//!   the error of an exceeded limit.
+//! - a script can access nothing outside the interpreter except through its host;
+//! - all tables that outlive a run are read-only, so no run can influence a later run (`sandbox.lua`);
+//! - every run is bounded in instructions, time, memory and stack, including inside library functions, and a script cannot catch the error for an exceeded limit.
 //!
-//! Which commands a script may call, and when its writes take effect, is decided by the host.
+//! The host decides which commands a script may call, and when its writes take effect.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

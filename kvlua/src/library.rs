@@ -17,7 +17,7 @@ use mlua::{FromLuaMulti, IntoLua, IntoLuaMulti, Lua, Result, Table};
 use crate::budget::{self, HOOK_INSTRUCTIONS};
 use crate::failure;
 
-/// A table of all libraries by name. The library `sandbox` is hidden from scripts.
+/// Returns a table of all libraries by name. The `sandbox` library is hidden from scripts.
 pub(crate) fn functions(lua: &Lua) -> Result<Table> {
     let all = lua.create_table()?;
     let library = |name: &str| -> Result<Library<'_>> {
@@ -70,7 +70,7 @@ impl Library<'_> {
     }
 }
 
-/// The current run's value of a setting that [`reset`] restores.
+/// Returns the current run's value of a setting that [`reset`] restores.
 fn setting<T: 'static>(lua: &Lua) -> mlua::AppDataRefMut<'_, T> {
     lua.app_data_mut().expect("settings are reset before each run")
 }

@@ -1,10 +1,10 @@
-//! Arguments of library functions, and numbers as text.
+//! Argument checks for library functions, and number formatting.
 
 use mlua::{Error, Lua, LuaString, Result, Value};
 
 /// The significant digits with which Lua prints a number.
 pub(crate) const LUA_DIGITS: usize = 14;
-/// The significant digits that preserve any number.
+/// The significant digits needed to round-trip any number.
 pub(crate) const EXACT_DIGITS: usize = 17;
 
 /// Checks the arguments of the library function with this name. Positions begin at 1.
@@ -22,7 +22,7 @@ impl Arguments<'_> {
         self.0.coerce_number(value)?.ok_or_else(|| self.mismatch(position, "number", found))
     }
 
-    /// An optional number, truncated.
+    /// Returns an optional number, truncated to an integer.
     pub(crate) fn integer(self, position: usize, value: Value) -> Result<Option<i64>> {
         if value.is_nil() { Ok(None) } else { Ok(Some(self.number(position, value)? as i64)) }
     }
@@ -36,7 +36,7 @@ impl Arguments<'_> {
     }
 }
 
-/// The result of Lua's `type`.
+/// Returns the result of Lua's `type`.
 pub(crate) fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Integer(_) => "number",
@@ -45,7 +45,7 @@ pub(crate) fn type_name(value: &Value) -> &'static str {
     }
 }
 
-/// The value, if it is a number. Lua 5.1 has only doubles, but mlua presents whole ones as integers.
+/// Returns the value if it is a number. Lua 5.1 has only doubles, but mlua presents integral values as integers.
 pub(crate) fn as_number(value: &Value) -> Option<f64> {
     match value {
         Value::Integer(integer) => Some(*integer as f64),

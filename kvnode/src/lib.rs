@@ -1,7 +1,6 @@
-//! A ringkv node: the core of `kvcore` with a disk, a network, a clock and a face for clients.
+//! A ringkv node: connects the core of `kvcore` to the disk, the network, the clock and the client frontends.
 //!
-//! The core runs on one thread and owns all state of replication. Everything around it holds
-//! handles: a bounded queue into the core, tables that the core's thread publishes, and the store.
+//! The core owns all replication state and runs on the core threads, one per shard. All other modules hold only handles: bounded queues into the core, tables that the core threads publish, and the store.
 
 pub mod config;
 pub mod control;

@@ -1,4 +1,4 @@
-//! The program `kvnode`: start, run until a signal, stop in order; and what it says when it cannot.
+//! The `kvnode` process: startup, serving until a signal arrives, graceful shutdown, and exit codes.
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -34,10 +34,10 @@ use crate::redis::{self, RedisServer};
 use crate::runtime::{allocator, listen};
 use crate::tls::{Credentials, CredentialsError};
 
-/// Time from the request to stop to the end of the process.
+/// Maximum duration of a graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_millis(9500);
 
-/// Why a node did not start, or did not end as it should.
+/// Why the node failed to start or to shut down cleanly.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error(transparent)]
@@ -89,7 +89,7 @@ impl Failure {
     }
 }
 
-/// An evicted node has left its cluster. An old copy exits as a store that has lost writes does: with `outdated`.
+/// Returns the exit code for a fence. An evicted node has left its cluster, which is a clean exit. An outdated clone exits with `outdated`, like a store that has lost writes.
 fn exit_code_of_fence(fence: &Fence, outdated: u8) -> u8 {
     match fence {
         Fence::Barred { .. } => 0,
@@ -108,35 +108,35 @@ fn exit_code_of(error: &OpenError) -> u8 {
     }
 }
 
-/// Runs the program with the process's arguments, and ends the process.
+/// Runs `kvnode` with the process's arguments, then exits.
 pub fn run() -> ! {
     run_with(std::env::args_os().collect(), TestHooks::default())
 }
 
-/// What only tests ask for; no setting does.
+/// Hooks for tests. No setting enables them.
 #[derive(Clone, Debug, Default)]
 pub struct TestHooks {
-    /// Deliberate faults.
+    /// Injected faults.
     pub faults: Faults,
-    /// A file that says where plans are to be held back.
+    /// A file that names the step in which plans are paused.
     #[cfg(feature = "faults")]
     pub hold_file: Option<std::path::PathBuf>,
 }
 
-/// Runs the program with what tests ask for, and ends the process.
+/// Runs `kvnode` with test hooks, then exits.
 pub fn run_with(arguments: Vec<OsString>, hooks: TestHooks) -> ! {
     end_the_process_on_panic();
     allocator::tune();
     let failure = invoke(arguments, hooks).err();
     storage::last_words(failure.as_ref().map(|failure| chain(failure).replace('\n', " ")));
-    // Threads that are left over may still use the store.
+    // Remaining threads may still be using the store.
     storage::exit(failure.map_or(0, |failure| failure.exit_code().into()))
 }
 
 fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
     let environment = |name: &str| std::env::var_os(name);
     let read_file = |path: &Path| kvinput::text::read_small(std::fs::File::open(path)?);
-    // First, because the default of `open_files_max` follows the raised limit.
+    // Must come first, because the default of `open_files_max` depends on the raised limit.
     let raised = raise_descriptor_limit();
     let machine = Machine::detect();
     // For the offline commands, which read no configuration.
@@ -155,7 +155,7 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
             })
         }
         Invocation::Run(mut config) => {
-            // Before the log starts its thread.
+            // Must happen before the logger starts its thread.
             allocator::limit_arenas(config.malloc_arenas(&machine));
             logging::start(&config.log_level, config.log_format)?;
             if let Err(error) = raised {
@@ -176,7 +176,7 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
                 .build()
                 .map_err(|source| Failure::Runtime { rule: "cannot start the runtime", source })?;
             let ended = runtime.block_on(Box::pin(serve_until_stopped(&config, &machine, hooks)));
-            // Blocking calls that are left over must not hold up the end.
+            // Remaining blocking calls must not delay the exit.
             runtime.shutdown_background();
             ended
         }
@@ -210,7 +210,7 @@ async fn serve_until_stopped(
     let socket = take(config.client_addr)?;
     let listened = socket.1.local_addr().unwrap_or(config.client_addr);
     let redis_socket = config.redis_addr.map(take).transpose()?;
-    // It may take long: the store waits while its disk has no room.
+    // Startup may take long, because the store waits while its disk is full.
     let node = tokio::select! {
         node = Node::start(node_config(config, listened, credentials.clone(), hooks)) => Arc::new(node?),
         name = either(&mut terminate, &mut interrupt) => {
@@ -264,10 +264,10 @@ async fn serve_until_stopped(
         }
     }
     let orderly = async {
-        // Leaderships leave while requests under way end; both take their time.
+        // Transfer leaderships while open requests drain, since both take time.
         stop.send_replace(true);
         node.core().deliver(Event::HandOver).await;
-        // A panic there has ended the process.
+        // A panic in the server would already have aborted the process.
         let _ = server.await;
         if let Some(redis_server) = redis_server {
             let _ = redis_server.await;
@@ -291,18 +291,18 @@ async fn serve_until_stopped(
     Ok(())
 }
 
-/// Takes an address, so that nobody else does while the node starts.
+/// Binds an address without listening, so that no other process takes it while the node starts.
 fn take(address: SocketAddr) -> Result<(SocketAddr, TcpSocket), Failure> {
     let taken = listen::take(address).map(|socket| (address, socket));
     taken.map_err(|source| Failure::Listen { address, source })
 }
 
-/// Listens on an address that was taken.
+/// Starts listening on a bound socket.
 fn listen((address, socket): (SocketAddr, TcpSocket)) -> Result<TcpListener, Failure> {
     listen::listen(socket).map_err(|source| Failure::Listen { address, source })
 }
 
-/// Logs what the machine has, and the effective values of the settings that follow it.
+/// Logs the machine's resources and the effective values of the settings that depend on them.
 fn log_sizing(config: &Config, machine: &Machine) {
     tracing::info!(
         memory = %format_args!("{}MiB", machine.memory_bytes >> 20),
@@ -344,7 +344,7 @@ fn replicas(node: &Node) -> usize {
     node.groups().load().local().filter(of_partition).count()
 }
 
-/// A drain leaves no replica, unless it is known only from another node's later disk snapshot.
+/// Logs an error if a drained node still has replicas. That happens only if the node learned of the drain from another node's later disk snapshot.
 fn warn_of_replicas_left(node: &Node) {
     let is_drained =
         node.info().registration_state == RegistrationState::Departed { is_lost: false };
@@ -411,8 +411,7 @@ async fn keep_metrics(metrics: Arc<Metrics>) {
     }
 }
 
-/// A panic in any thread ends the process: a node without one of its parts would look alive. One
-/// line says where and why.
+/// Makes a panic in any thread abort the process, because a node that has lost a component would still look alive. The location and message are printed on one line.
 fn end_the_process_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
@@ -423,7 +422,7 @@ fn end_the_process_on_panic() {
     }));
 }
 
-/// Connections and the store's files need more descriptors than many systems give at first.
+/// Raises the soft limit to the hard limit. Connections and the store's files need more descriptors than many systems allow by default.
 fn raise_descriptor_limit() -> rustix::io::Result<()> {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };

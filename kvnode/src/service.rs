@@ -1,7 +1,6 @@
-//! What a node does for its frontends: one trait for keys, one for transactions, and one for administration.
+//! The traits through which the frontends call the node: one for keys, one for transactions, and one for administration.
 //!
-//! A running [`Node`](crate::node::Node) implements all three. A frontend never
-//! decides where a request goes or whether a condition holds: it parses, calls the service, and formats the result.
+//! A running [`Node`](crate::node::Node) implements all three. A frontend never decides where a request goes or whether a condition holds: it parses the request, calls the service, and formats the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -36,69 +35,55 @@ use crate::rpc::listing::KeyRange;
 use crate::view::{View, ViewHandle};
 use crate::watch::{Interest, Position, WatchError, Watching};
 
-/// Why a leadership was not moved.
+/// An error of a leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TransferError {
-    /// No node has this name.
     #[error("no node is named {name}")]
-    NoSuchNode {
-        /// The name.
-        name: NodeName,
-    },
-    /// No partition has this number.
+    NoSuchNode { name: NodeName },
     #[error("partition {partition} does not exist")]
-    NoSuchPartition {
-        /// The number.
-        partition: PartitionId,
-    },
-    /// The node that should lead is no owner of the partition.
+    NoSuchPartition { partition: PartitionId },
+    /// The target node is not an owner of the partition.
     #[error("{name} is not an owner of partition {partition}")]
-    NotAnOwner {
-        /// The node.
-        name: NodeName,
-        /// The partition.
-        partition: PartitionId,
-    },
-    /// The order did not get through, or its outcome is not known.
+    NotAnOwner { name: NodeName, partition: PartitionId },
+    /// The request failed, or its outcome is unknown.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
 
-/// Serves keys. Both frontends use it.
+/// Reads, writes, scans and watches keys. Both frontends use it.
 pub trait KeyService: Debug + Send + Sync + 'static {
-    /// Name of this node.
     fn node_name(&self) -> &NodeName;
 
-    /// The view in force here, and those that follow.
+    /// Returns the handle for reading the current view and waiting for later ones.
     fn views(&self) -> &ViewHandle;
 
-    /// Epoch of the ring in force here; 0 before the cluster was founded. Asked for every answer.
+    /// Returns the epoch of the current ring, or 0 before the bootstrap. Called for every response.
     fn epoch(&self) -> Epoch {
         self.views().epoch()
     }
 
-    /// The view in force here; none before the cluster was founded.
+    /// Returns the current view, or `None` before the bootstrap.
     fn view(&self) -> Option<Arc<View>> {
         self.views().load()
     }
 
-    /// What time it is for the cluster, in unix milliseconds.
+    /// Returns the cluster's time in Unix milliseconds.
     fn clock_ms(&self) -> u64;
 
-    /// The newest view there is, as group 0's leader has it; this node's own if nobody tells in time.
+    /// Refreshes the view from group 0's leader and returns it. Falls back to the local view on a timeout.
     fn newest_view(&self) -> BoxFuture<'_, Option<Arc<View>>>;
 
-    /// Where a key lives and who leads its partition; none before the cluster was founded.
+    /// Returns a key's placement and its partition's leader, or `None` before the bootstrap.
     fn locate(&self, key: &[u8]) -> Option<Located>;
 
-    /// Executes a command of a client and waits for its outcome, until the deadline at most.
+    /// Executes a client's write, and waits for its outcome until the deadline.
     fn write(
         &self,
         command: Command,
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>>;
 
-    /// Reads a key, until the deadline at most.
+    /// Reads a key, waiting at most until the deadline.
     fn read(
         &self,
         key: Bytes,
@@ -106,7 +91,7 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>>;
 
-    /// Lists keys with their records, but not those of the `skipped` partitions, until the deadline at most.
+    /// Returns a page of keys with their records, omitting the `skipped` partitions. Waits at most until the deadline.
     fn list(
         &self,
         range: KeyRange,
@@ -115,7 +100,7 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<KeyPage, RequestError>>;
 
-    /// Watches keys, from now on or from where a token says.
+    /// Starts a watch, either now or at the position from a resume token.
     fn watch(
         &self,
         interest: Interest,
@@ -127,20 +112,16 @@ pub trait KeyService: Debug + Send + Sync + 'static {
 /// Runs the transactions, scripts and atomic reads of Redis clients.
 pub trait TransactionService: Debug + Send + Sync + 'static {
     /// Counts the keys of commands that are about to run as a transaction against the rate limits.
-    ///
-    /// # Errors
-    /// The limit that is exceeded.
     fn admit(&self, uses: &[(&[u8], Use)]) -> Result<(), RequestError>;
 
-    /// Runs a transaction and waits for its verdict, until the deadline at most.
+    /// Runs a transaction, and waits for its verdict until the deadline.
     fn transact(
         &self,
         transaction: Transaction,
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
 
-    /// Reads keys of one tag atomically, and counts them against the rate limits. Returns one reply for each key; none
-    /// if the values exceed the limit of a reply. Needs feature level 14.
+    /// Reads keys of one tag atomically, and counts them against the rate limits. Returns one reply for each key, or `None` if the values exceed the size limit of a reply. Needs feature level 14.
     fn read_keys(
         &self,
         read: KeysRead,
@@ -150,7 +131,7 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
     /// Caches a script on this node, if it compiles.
     fn load_script<'a>(&'a self, script: &'a Script) -> BoxFuture<'a, Result<(), Reply>>;
 
-    /// The script with a digest, if any node has it cached.
+    /// Returns the script with this digest, if any node has it cached.
     fn find_script(&self, id: ScriptId) -> BoxFuture<'_, Option<Script>>;
 
     /// Empties the script caches of all nodes that respond.
@@ -159,65 +140,61 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
 
 /// Administers the node and its cluster.
 pub trait AdminService: KeyService {
-    /// Time since the view was last confirmed.
+    /// Returns the time since the view was last confirmed.
     fn view_age(&self) -> Duration;
 
-    /// Tries once to bring the view up to date with group 0's leader; returns whether that worked before the deadline.
+    /// Makes one attempt to bring the view up to date with group 0's leader. Returns whether it succeeded before the deadline.
     fn confirm_view(&self, deadline: Instant) -> BoxFuture<'_, bool>;
 
-    /// Whether this node serves: founded, and every local group knows a leader.
-    ///
-    /// # Errors
-    /// The reasons why it does not.
+    /// Checks whether this node is ready: the cluster is bootstrapped, and every local group knows a leader. The error lists the reasons why the node is not ready.
     fn ready(&self) -> Result<(), Vec<String>>;
 
-    /// What this node says about itself; its replicas one by one only if asked for.
+    /// Returns this node's status, with details of each replica if `with_replicas` is set.
     fn node_info(&self, with_replicas: bool) -> BoxFuture<'_, NodeInfo>;
 
-    /// Founds a cluster of the nodes at these peer addresses.
+    /// Bootstraps a cluster from the nodes at these peer addresses.
     fn init(
         &self,
         founders: Vec<String>,
         options: FoundingOptions,
     ) -> BoxFuture<'_, Result<Founded, InitError>>;
 
-    /// What the nodes that answer until the deadline tell of their disks and replicas; this node
-    /// alone unless `others` are to be asked.
+    /// Collects reports on disks and replicas from the nodes that respond before the deadline. Queries only this node unless `include_peers` is set.
     fn reports(
         &self,
         others: bool,
         deadline: Instant,
     ) -> BoxFuture<'_, BTreeMap<NodeId, NodeReport>>;
 
-    /// The hottest keys of the nodes that answer until the deadline; of this node alone unless `others` are to be asked.
+    /// Collects the hottest keys of the nodes that respond before the deadline. Queries only this node unless `include_peers` is set.
     fn hot_keys(
         &self,
         others: bool,
         deadline: Instant,
     ) -> BoxFuture<'_, BTreeMap<NodeId, HottestKeys>>;
 
-    /// How many requests of clients all nodes answered lately, as far as they tell until the deadline.
+    /// Returns the recent client traffic of all nodes, as far as they respond before the deadline.
     fn answered_lately(&self, deadline: Instant) -> BoxFuture<'_, Lately>;
 
-    /// The newest feature level that each node supports, of those that answer until the deadline.
+    /// Returns the newest supported feature level of each node that responds before the deadline.
     fn supported_levels(&self, deadline: Instant) -> BoxFuture<'_, BTreeMap<NodeId, Level>>;
 
-    /// Has group 0 execute a command.
+    /// Executes a command in group 0.
     fn cluster(
         &self,
         command: ClusterCommand,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ClusterOutcome, RequestError>>;
 
-    /// The nodes that answer at the addresses of the seeds.
+    /// Returns the nodes that respond at the seed addresses.
     fn nodes_at_seeds(&self) -> BoxFuture<'_, BTreeSet<NodeId>>;
 
-    /// A seed that belonged to a cluster when this node last tried to register.
+    /// Returns a seed that belonged to a cluster when this node last tried to register.
     fn seed_in_cluster(&self) -> Option<SeedInCluster> {
         None
     }
 
-    /// Has group 0, which has lost its majority, go on from this node alone; `gone` are given up.
+    /// Recovers group 0 from a lost majority, using only the replica on `node`. The `lost` nodes are evicted.
     fn recover_group0(
         &self,
         node: NodeId,
@@ -225,7 +202,7 @@ pub trait AdminService: KeyService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>>;
 
-    /// Has a node replace its data of these partitions by that of other nodes; returns once that has begun.
+    /// Instructs a node to replace its replicas of these partitions with snapshots from other nodes. Returns once the replacement has started.
     fn replace_data(
         &self,
         node: NodeId,
@@ -233,7 +210,7 @@ pub trait AdminService: KeyService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>>;
 
-    /// Starts a compaction on a node, or queries it. The error says why the node gave no report.
+    /// Starts a compaction on a node, or queries its progress. The error explains why the node sent no report.
     fn compaction(
         &self,
         node: NodeId,
@@ -241,14 +218,14 @@ pub trait AdminService: KeyService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<CompactionReport, String>>;
 
-    /// Reads all of a partition of which a replica is here.
+    /// Streams the contents of a partition from the local replica.
     fn contents(
         &self,
         wanted: ContentsWanted,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Contents, RequestError>>;
 
-    /// Stores records of a backup under versions above this one; without any, the versions of all partitions are raised.
+    /// Stores records from a backup with versions greater than `above`. Without records, raises the version counters of all partitions.
     fn restore(
         &self,
         above: Version,
@@ -256,15 +233,14 @@ pub trait AdminService: KeyService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>>;
 
-    /// Has all partitions take no writes of clients for so many milliseconds; with 0 they take them again. Returns the
-    /// version of each since when that holds.
+    /// Makes all partitions reject client writes for `millis` milliseconds, or accept them again if `millis` is 0. Returns the version of each partition at which the change took effect.
     fn set_read_only(
         &self,
         millis: u64,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Vec<Version>, RequestError>>;
 
-    /// Moves the leadership of a partition; returns once the node leads.
+    /// Transfers the leadership of a partition. Returns once `to` is the leader.
     fn transfer(
         &self,
         partition: PartitionId,

@@ -1,6 +1,6 @@
-//! The last verified view of the cluster, as everything outside the core sees it.
+//! The latest verified view of the cluster, shared with everything outside the core.
 //!
-//! Readers load it without a lock; the core's thread alone publishes, and only newer views.
+//! Readers load the view without a lock. Only the core publishes views, and each is newer than the last.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,26 +15,24 @@ use tokio::sync::watch;
 
 use crate::runtime::clock;
 
-/// A verified cluster state with the ring evaluated.
+/// A verified cluster state, with its ring prepared for lookups.
 #[derive(Debug)]
 pub struct View {
-    /// The cluster state.
     pub state: Arc<ClusterState>,
-    /// Its ring, ready for lookups.
     pub ring: Arc<Ring>,
-    /// The progress of the open plans, over this and the earlier views.
+    /// Progress meters of the unfinished plans, carried over from earlier views.
     meters: Vec<Meter>,
 }
 
 impl View {
-    /// Evaluates the ring of a state that the core verified.
+    /// Builds the view of a state that the core has verified.
     #[must_use]
     pub fn new(state: Arc<ClusterState>) -> Self {
         let ring = Arc::new(Ring::new(Arc::new(state.ring.clone())));
         Self { meters: measure(&[], &state), state, ring }
     }
 
-    /// The view after this one. Most have the same ring, which is evaluated once.
+    /// Builds the next view. Reuses the ring if it is unchanged, which is the common case.
     fn followed_by(&self, state: Arc<ClusterState>) -> Self {
         let ring = match state.ring.checksum() == self.state.ring.checksum() {
             true => Arc::clone(&self.ring),
@@ -43,32 +41,30 @@ impl View {
         Self { meters: measure(&self.meters, &state), state, ring }
     }
 
-    /// The current rate of a plan, and the time left.
+    /// Returns a plan's current rate and remaining time.
     #[must_use]
     pub fn estimate(&self, plan: &Plan) -> Estimate {
         let meter = self.meters.iter().find(|meter| meter.plan() == plan.id);
         meter.map(|meter| meter.estimate(now_ms())).unwrap_or_default()
     }
 
-    /// The epoch in force.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.ring.epoch()
     }
 
-    /// The directory's line about a node.
+    /// Returns a node's record in the node directory.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&NodeRecord> {
         self.state.nodes.get(&node)
     }
 
-    /// The name of a node of the directory.
     #[must_use]
     pub fn name_of(&self, node: NodeId) -> Option<&NodeName> {
         self.node(node).map(|record| &record.registration.name)
     }
 
-    /// The nodes that should hold a partition, the primary first.
+    /// Returns a partition's owners, primary first.
     pub fn owners(&self, partition: PartitionId) -> impl ExactSizeIterator<Item = NodeId> + '_ {
         self.ring.owner_ids(partition)
     }
@@ -89,7 +85,7 @@ fn now_ms() -> u64 {
     clock::now().as_nanos() / 1_000_000
 }
 
-/// Shared access to the view in force. Cheap to clone.
+/// A shared handle to the current view. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ViewHandle {
     shared: Arc<Shared>,
@@ -100,7 +96,7 @@ struct Shared {
     current: ArcSwapOption<View>,
     epoch: AtomicU64,
     verified_at: AtomicU64,
-    /// 0 for the default.
+    /// 0 means the default election timeout.
     election_timeout_ms: AtomicU64,
     changes: watch::Sender<Revision>,
 }
@@ -112,7 +108,7 @@ impl Default for ViewHandle {
 }
 
 impl ViewHandle {
-    /// A handle without a view: the node knows no cluster yet.
+    /// Creates a handle without a view, for a node that does not belong to a cluster yet.
     #[must_use]
     pub fn new() -> Self {
         let shared = Shared {
@@ -125,30 +121,30 @@ impl ViewHandle {
         Self { shared: Arc::new(shared) }
     }
 
-    /// The view in force; none before the node knows a cluster.
+    /// Returns the current view, or `None` before the node belongs to a cluster.
     #[must_use]
     pub fn load(&self) -> Option<Arc<View>> {
         self.shared.current.load_full()
     }
 
-    /// Runs `use_view` on the view in force without counting a reference: for hot paths.
+    /// Calls `use_view` with the current view, without changing its reference count. Use this on hot paths.
     pub fn with<T>(&self, use_view: impl FnOnce(Option<&View>) -> T) -> T {
         use_view(self.shared.current.load().as_deref())
     }
 
-    /// The epoch in force; 0 before the node knows a cluster.
+    /// Returns the current epoch, or 0 before the node belongs to a cluster.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         Epoch::new(self.shared.epoch.load(Ordering::Acquire))
     }
 
-    /// The revision of the view in force; 0 before the node knows a cluster.
+    /// Returns the current view's revision, or 0 before the node belongs to a cluster.
     #[must_use]
     pub fn revision(&self) -> Revision {
         *self.shared.changes.borrow()
     }
 
-    /// What a time that suits the default election timeout is under the cluster's.
+    /// Scales a duration by the ratio of the cluster's election timeout to the default.
     #[must_use]
     pub fn scaled(&self, time: Duration) -> Duration {
         match self.shared.election_timeout_ms.load(Ordering::Relaxed) {
@@ -157,15 +153,14 @@ impl ViewHandle {
         }
     }
 
-    /// The name of a node, for people; its identity if the view in force does not have it.
+    /// Returns a node's display name, or its ID if the node is not in the current view.
     #[must_use]
     pub fn name_of(&self, node: NodeId) -> String {
         let name = self.with(|view| view?.name_of(node).map(ToString::to_string));
         name.unwrap_or_else(|| node.to_string())
     }
 
-    /// Whether a copy to a node brings back what a group has lost: the node votes in it and is behind, or takes the
-    /// place of one that was given up.
+    /// Whether a snapshot transfer to `node` restores the group's redundancy: the node is a lagging voter, or it replaces an evicted node.
     #[must_use]
     pub fn restores(&self, node: NodeId, group: GroupId) -> bool {
         let is_member = |view: &View| view.state.members(group).iter().any(|it| it.node == node);
@@ -180,14 +175,14 @@ impl ViewHandle {
         self.with(|view| view.is_some_and(|view| is_member(view) || comes_for_a_lost_one(view)))
     }
 
-    /// Time since the view was last known to be group 0's newest; none without a view.
+    /// Returns the time since the view was last confirmed to be group 0's latest, or `None` without a view.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
         let verified_at = self.shared.verified_at.load(Ordering::Acquire);
         (verified_at != 0).then(|| clock::now().since(Time::from_nanos(verified_at)))
     }
 
-    /// Waits until the view in force satisfies `condition`.
+    /// Waits until the current view satisfies `condition`.
     pub async fn wait_until(&self, mut condition: impl FnMut(&View) -> bool) -> Arc<View> {
         let mut changes = self.shared.changes.subscribe();
         loop {
@@ -201,13 +196,13 @@ impl ViewHandle {
         }
     }
 
-    /// Told of every change of the view.
+    /// Subscribes to view changes.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<Revision> {
         self.shared.changes.subscribe()
     }
 
-    /// Puts a view in force. Only the core's thread calls this, in the order of its effects.
+    /// Publishes a new view. Only the core thread calls this, in the order of its effects.
     pub(crate) fn publish(&self, state: Arc<ClusterState>) {
         let revision = state.revision;
         let timeout = state.settings.election_timeout_ms.map(|_| state.settings.election_timeout());
@@ -224,7 +219,7 @@ impl ViewHandle {
         self.shared.changes.send_replace(revision);
     }
 
-    /// Notes that the view in force is group 0's newest, as somebody just said who should know.
+    /// Records that an up-to-date source has just confirmed the current view as group 0's latest.
     pub(crate) fn note_verified(&self) {
         self.shared.verified_at.store(clock::now().as_nanos(), Ordering::Release);
     }

@@ -8,14 +8,14 @@ use kvcore::cluster::Scopes;
 pub struct KeyUse<'a> {
     /// The stored key.
     pub key: &'a Bytes,
-    /// Whether the caller needs read access. A script's key needs either kind, and each of its commands is checked.
+    /// Whether the caller needs read access. A script's key sets neither flag and needs either read or write access; each of the script's commands is checked when it runs.
     pub reads: bool,
     /// Whether the caller needs write access.
     pub writes: bool,
 }
 
 impl KeyUse<'_> {
-    /// Whether a token with these scopes allows it.
+    /// Whether a token with these scopes allows this use.
     #[must_use]
     pub fn is_allowed(&self, scopes: &Scopes) -> bool {
         match (self.reads, self.writes) {

@@ -1,4 +1,4 @@
-//! What a request asks for.
+//! Parsed commands.
 
 use bytes::Bytes;
 use kvcore::partition::{Action, Condition, Lifetime, Write, WriteOutcome};
@@ -10,22 +10,22 @@ use crate::operation::{Event, Operation};
 use crate::reply::{Protocol, Reply};
 use crate::script::{Script, ScriptId};
 
-/// A request that was understood.
+/// A parsed request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
-    /// It needs nothing to be answered.
+    /// A command whose reply is known after parsing, such as `PING`.
     Answered(Reply),
-    /// It is about the connection or the node.
+    /// A command on the connection or the node.
     Session(Session),
-    /// It is about one key.
+    /// A command on one key.
     Key(Operation),
-    /// It is about several keys, each by itself.
+    /// A multi-key command such as `MGET` or `DEL`, with one operation per key.
     Keys(Vec<Operation>, Combine),
-    /// It stores several values together.
+    /// `MSET` or `MSETNX`.
     Together(Together),
-    /// A page of the names of keys.
+    /// `SCAN`.
     Scan(Scan),
-    /// The number of keys.
+    /// `DBSIZE`.
     Size,
     /// `KEYS` with a pattern.
     Names(Bytes),
@@ -33,13 +33,11 @@ pub enum Call {
     FlushDatabase,
     /// `FLUSHALL`.
     FlushAll,
-    /// It renames or copies a key.
     Transfer(Transfer),
-    /// It runs a script.
     Eval(Eval),
-    /// It is about the script cache.
+    /// A command on the script cache.
     Scripts(ScriptCall),
-    /// It begins, ends or guards a transaction.
+    /// A command that controls a transaction.
     Control(Control),
 }
 
@@ -61,9 +59,9 @@ pub struct Transfer {
 pub struct Eval {
     /// The script, or the digest of a script that must be looked up first.
     pub script: Result<Script, ScriptId>,
-    /// `KEYS`, as the client has named them.
+    /// `KEYS`, as the client sent them.
     pub names: Vec<Bytes>,
-    /// The stored keys for these names.
+    /// The stored keys for `names`.
     pub keys: Vec<Bytes>,
     /// `ARGV`.
     pub arguments: Vec<Bytes>,
@@ -74,55 +72,45 @@ pub struct Eval {
 /// A subcommand of `SCRIPT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScriptCall {
-    /// `LOAD`.
     Load(Script),
-    /// `EXISTS`; none for an argument that is no digest.
+    /// The digests of `SCRIPT EXISTS`, with `None` for an argument that is not a valid digest.
     Exists(Vec<Option<ScriptId>>),
-    /// `FLUSH`.
     Flush,
 }
 
 /// A command that controls a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Control {
-    /// `MULTI`.
     Multi,
-    /// `EXEC`.
     Exec,
-    /// `DISCARD`.
     Discard,
     /// `WATCH` with stored keys.
     Watch(Vec<Bytes>),
-    /// `UNWATCH`.
     Unwatch,
 }
 
 /// A subcommand of `CLUSTER`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterQuery {
-    /// `SLOTS`.
     Slots,
-    /// `SHARDS`.
     Shards,
-    /// `NODES`.
     Nodes,
-    /// `INFO`.
     Info,
     /// `MYID`.
     Id,
 }
 
-/// How the answers for several keys become one.
+/// How the per-key replies of a multi-key command are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Combine {
-    /// As a list, in the order of the keys.
+    /// An array, in the order of the keys.
     List,
-    /// As their sum.
+    /// The sum of the integer replies.
     Sum,
 }
 
 impl Combine {
-    /// Combines the replies for single keys. A sum with an error in it is that error.
+    /// Combines per-key replies. A sum returns the first error among them, if any.
     #[must_use]
     pub fn replies(self, replies: Vec<Reply>) -> Reply {
         if self == Self::List {
@@ -134,58 +122,53 @@ impl Combine {
     }
 }
 
-/// What is asked of the connection or the node.
+/// A command on the connection or the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Session {
-    /// `HELLO`: who the client is and what it speaks.
+    /// `HELLO`.
     Hello {
-        /// The version of the protocol, if it is to change.
+        /// The protocol version to switch to, if any.
         protocol: Option<Protocol>,
-        /// A name and a password.
+        /// A user name and a password.
         credentials: Option<(Bytes, Bytes)>,
         /// A name for the connection.
         name: Option<Bytes>,
     },
-    /// `AUTH`: who the client is.
+    /// `AUTH`.
     Authenticate {
-        /// The name, if there is one.
         user: Option<Bytes>,
-        /// The password.
         password: Bytes,
     },
-    /// The number of the connection.
+    /// `CLIENT ID`.
     Id,
-    /// The connection's name.
+    /// `CLIENT GETNAME`.
     Name,
-    /// Names the connection.
+    /// `CLIENT SETNAME`.
     SetName(Bytes),
-    /// A line about the connection.
+    /// `CLIENT INFO`.
     Describe,
-    /// `INFO` with the sections that are wanted; all if none is named.
+    /// `INFO` with the requested sections. An empty list selects all sections.
     Info(Vec<Bytes>),
-    /// `CONFIG GET` with patterns of names.
+    /// `CONFIG GET` with name patterns.
     Settings(Vec<Bytes>),
-    /// `CLUSTER`.
     Cluster(ClusterQuery),
-    /// `SELECT`.
     Select(Database),
-    /// Makes the connection as it was in the beginning.
+    /// `RESET`, which restores the connection's initial state.
     Reset,
-    /// Ends the connection.
     Quit,
 }
 
-/// Values that are stored together. That is atomic for keys that share a tag.
+/// `MSET` or `MSETNX`. The write is atomic for keys that share a tag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Together {
-    /// Keys with their values; of several values for a key the last one counts.
+    /// The keys and their values. If the request repeats a key, its last value wins.
     pub pairs: Vec<(Bytes, Bytes)>,
     /// Whether all keys must be absent.
     pub only_new: bool,
 }
 
 impl Together {
-    /// The writes, which are one batch.
+    /// Returns the writes, which must be applied as one batch.
     #[must_use]
     pub fn writes(self) -> Vec<Write> {
         let condition = if self.only_new { Condition::Absent } else { Condition::Always };
@@ -196,7 +179,7 @@ impl Together {
         self.pairs.into_iter().map(write).collect()
     }
 
-    /// The answer to what became of them.
+    /// Converts the outcome of the batch to the command's reply.
     #[must_use]
     pub fn answer(only_new: bool, outcome: WriteOutcome) -> Reply {
         match Event::of(outcome) {
@@ -208,21 +191,21 @@ impl Together {
     }
 }
 
-/// Which names of keys are wanted.
+/// The arguments of `SCAN`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scan {
-    /// Where to go on; 0 is the beginning.
+    /// The position at which to resume, or 0 to start.
     pub cursor: u64,
-    /// What they match.
+    /// The `MATCH` pattern.
     pub pattern: Option<Bytes>,
-    /// How many there should be on a page, before the pattern is looked at.
+    /// The number of keys per page, before the pattern is applied.
     pub count: u32,
-    /// The type that they must have, in lower case.
+    /// The `TYPE` filter, in lower case.
     pub kind: Option<Bytes>,
 }
 
 impl Call {
-    /// The keys that it names.
+    /// Returns the keys that the call names, and how it uses them.
     #[must_use]
     pub fn uses(&self) -> Vec<KeyUse<'_>> {
         let used = |reads, writes| move |key| KeyUse { key, reads, writes };
@@ -249,13 +232,13 @@ impl Call {
         }
     }
 
-    /// Whether all of its keys share a tag.
+    /// Whether all keys of the call share a tag.
     #[must_use]
     pub fn has_one_tag(&self) -> bool {
         self.uses().windows(2).all(|pair| share_tag(pair[0].key, pair[1].key))
     }
 
-    /// Whether it may change a key.
+    /// Whether the call may change a key.
     #[must_use]
     pub fn writes(&self) -> bool {
         match self {
@@ -277,7 +260,7 @@ impl Call {
         }
     }
 
-    /// Whether somebody may ask for it who has not said who they are.
+    /// Whether an unauthenticated client may send this call.
     #[must_use]
     pub fn is_for_strangers(&self) -> bool {
         matches!(

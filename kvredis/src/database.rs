@@ -14,24 +14,24 @@ impl Database {
     /// The database that HTTP clients see.
     pub const ZERO: Self = Self(0);
 
-    /// The database with a number from 0 to 15.
+    /// Returns the database with this number, if it is between 0 and 15.
     #[must_use]
     pub fn new(number: i64) -> Option<Self> {
         u8::try_from(number).ok().filter(|number| *number < COUNT).map(Self)
     }
 
-    /// The databases 1 to 15.
+    /// Returns the databases 1 to 15.
     pub fn with_prefixes() -> impl Iterator<Item = Self> {
         (1..COUNT).map(Self)
     }
 
-    /// How many databases a cluster has, depending on whether 1 to 15 are enabled.
+    /// Returns the number of databases in a cluster, depending on whether 1 to 15 are enabled.
     #[must_use]
     pub fn count(are_enabled: bool) -> u8 {
         if are_enabled { COUNT } else { 1 }
     }
 
-    /// The database that a stored key belongs to, if 1 to 15 are enabled.
+    /// Returns the database that a stored key belongs to, assuming that 1 to 15 are enabled.
     #[must_use]
     pub fn of(stored: &[u8]) -> Self {
         match stored.strip_prefix(ROOT.as_bytes()) {
@@ -41,19 +41,18 @@ impl Database {
         }
     }
 
-    /// Its number.
     #[must_use]
     pub fn number(self) -> u8 {
         self.0
     }
 
-    /// The prefix of its stored keys.
+    /// Returns the prefix of the database's stored keys.
     #[must_use]
     pub fn prefix(self) -> Bytes {
         if self == Self::ZERO { Bytes::new() } else { format!("{ROOT}{}/", self.0).into() }
     }
 
-    /// The stored key for a key of this database.
+    /// Converts a client's key in this database to the stored key.
     #[must_use]
     pub fn stored(self, key: &Bytes) -> Bytes {
         if self == Self::ZERO { key.clone() } else { [&self.prefix()[..], key].concat().into() }

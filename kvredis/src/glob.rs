@@ -1,7 +1,6 @@
-//! Patterns such as `user:*`, for the names of keys and settings.
+//! Glob patterns such as `user:*`, for keys and setting names.
 
-/// Whether a text matches a pattern: `*` stands for any bytes, `?` for one, `[a-c]` and `[^a-c]` for one out of a set, and
-/// `\` takes the byte after it literally. It takes no longer than the lengths of both multiplied.
+/// Whether a text matches a pattern. `*` matches any bytes, `?` any one byte, and `[a-c]` and `[^a-c]` one byte from a set. `\` escapes the next byte. Runs in `O(pattern.len() * text.len())`.
 #[must_use]
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     // As in Redis, `**` does not match an empty text.
@@ -9,7 +8,7 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
         return pattern.is_empty() || pattern == b"*";
     }
     let (mut at, mut read) = (0, 0);
-    // Where to go on if the rest does not match: the last `*` then stands for one byte more.
+    // The backtracking point: after a mismatch, the last `*` consumes one more byte.
     let mut star: Option<(usize, usize)> = None;
     while read < text.len() {
         if pattern.get(at) == Some(&b'*') {
@@ -29,14 +28,14 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     pattern[at..].iter().all(|byte| *byte == b'*')
 }
 
-/// The bytes that all texts begin with which match a pattern.
+/// Returns the literal prefix that every match of a pattern begins with.
 #[must_use]
 pub fn prefix(pattern: &[u8]) -> &[u8] {
     let special = pattern.iter().position(|byte| b"*?[\\".contains(byte));
     &pattern[..special.unwrap_or(pattern.len())]
 }
 
-/// Length of what stands for one byte at the beginning of a pattern, if the byte matches it.
+/// Matches a byte against the first element of a pattern. Returns the element's length if it matches.
 fn one(pattern: &[u8], byte: u8) -> Option<usize> {
     match pattern {
         [] => None,
@@ -47,7 +46,7 @@ fn one(pattern: &[u8], byte: u8) -> Option<usize> {
     }
 }
 
-/// Length of a set without its first bracket, if the byte is in it. A set that is not closed ends with the pattern.
+/// Matches a byte against a set, given without its opening bracket. Returns the set's length if it matches. An unclosed set extends to the end of the pattern.
 fn in_set(set: &[u8], byte: u8) -> Option<usize> {
     let is_negated = set.first() == Some(&b'^');
     let mut at = usize::from(is_negated);
@@ -107,7 +106,10 @@ mod tests {
             assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), expected, "{pattern} {text}");
         }
         let (long, pattern) = ("a".repeat(4000), format!("{}b", "a*".repeat(2000)));
-        assert!(!matches(pattern.as_bytes(), long.as_bytes()), "and it does not take for ever");
+        assert!(
+            !matches(pattern.as_bytes(), long.as_bytes()),
+            "backtracking must not be exponential"
+        );
     }
 
     #[test]

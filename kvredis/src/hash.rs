@@ -23,13 +23,13 @@ pub fn is_hash(record: &Record) -> bool {
     record.content_type.as_deref() == Some(CONTENT_TYPE)
 }
 
-/// The name of a record's type, as `TYPE` returns it.
+/// Returns the name of a record's type, as reported by `TYPE`.
 #[must_use]
 pub fn type_of(record: &Record) -> &'static str {
     if is_hash(record) { "hash" } else { "string" }
 }
 
-/// The stored value of a hash with these fields; none if it has no field.
+/// Encodes fields as the stored value of a hash. Returns `None` if there are no fields.
 pub fn encode(fields: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Bytes> {
     let fields: IndexMap<_, _> = fields.into_iter().collect();
     (!fields.is_empty()).then(|| json::encode(fields.iter(), 0))
@@ -58,7 +58,7 @@ pub enum HashRead {
     Scan(Option<Bytes>),
     /// `HRANDFIELD`.
     Random {
-        /// How many fields; with repetitions if negative.
+        /// The number of fields to return. A negative count allows repeats.
         count: Option<i32>,
         /// Whether the values are returned too.
         with_values: bool,
@@ -83,7 +83,7 @@ pub enum HashWrite {
 }
 
 impl HashRead {
-    /// Answers from a record. Only a command that can return any field parses all of them.
+    /// Executes the read on a record. Copies only the requested fields, unless the command can return any field.
     pub(crate) fn answer(&self, record: Option<&Record>) -> Result<Reply, Reply> {
         let mut wanted: Vec<&[u8]> = match self {
             Self::Get(field) | Self::Exists(field) | Self::ValueLength(field) => vec![&field[..]],
@@ -102,7 +102,7 @@ impl HashRead {
     }
 }
 
-/// A parsed hash. A command on some fields costs the same however many others there are.
+/// A parsed hash. The cost of a command on specific fields is independent of the number of other fields.
 #[derive(Debug, Default)]
 pub(crate) struct Hash {
     fields: IndexMap<Bytes, Entry>,
@@ -116,17 +116,17 @@ pub(crate) struct Hash {
 #[derive(Debug)]
 struct Entry {
     value: Bytes,
-    /// Its rank in the insertion order.
+    /// The field's rank in insertion order.
     sequence: u64,
-    /// What it adds to the stored form.
+    /// The bytes that the field adds to the stored form.
     bytes: usize,
 }
 
 impl Hash {
-    /// The memory of a parsed field beyond its text, roughly: its entry, its index slot and two allocations.
+    /// The approximate memory of a parsed field beyond its text: its entry, its index slot and two allocations.
     const FIELD_OVERHEAD_BYTES: usize = 128;
 
-    /// The hash in a record. A missing key is an empty hash.
+    /// Parses the hash in a record. A missing key is an empty hash.
     pub fn of(record: Option<&Record>) -> Result<Self, Reply> {
         Self::select(record, |_| true)
     }
@@ -134,7 +134,7 @@ impl Hash {
     fn select(record: Option<&Record>, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Self, Reply> {
         let mut hash = Self::default();
         decode(record, |field, value| {
-            // Copies, so that a short reply does not keep the whole record in memory.
+            // Copy the field, so that a short reply does not keep the whole record in memory.
             if is_wanted(&field) {
                 hash.insert(field.into_owned().into(), value.into_owned().into());
             }
@@ -142,22 +142,22 @@ impl Hash {
         Ok(hash)
     }
 
-    /// Whether it has no field, so that its key does not exist.
+    /// Whether the hash has no fields, in which case its key does not exist.
     pub fn is_empty(&self) -> bool {
         self.fields.is_empty()
     }
 
-    /// The length of its stored form.
+    /// Returns the length of the stored form.
     pub fn stored_bytes(&self) -> usize {
         1 + self.entry_bytes
     }
 
-    /// The memory that it takes beyond its stored form, roughly.
+    /// Returns the approximate memory that the hash uses beyond its stored form.
     pub fn overhead_bytes(&self) -> usize {
         self.fields.len() * Self::FIELD_OVERHEAD_BYTES
     }
 
-    /// The stored form.
+    /// Returns the stored form.
     pub fn encode(&mut self) -> Bytes {
         let capacity = self.stored_bytes();
         json::encode(self.in_order(), capacity)
@@ -208,8 +208,7 @@ impl Hash {
         }
     }
 
-    /// Returns the reply, and whether the hash has to be stored. An error leaves the hash unchanged, also if its stored
-    /// form would exceed `bytes_max`.
+    /// Applies a write. Returns the reply, and whether the hash must be stored. Fails if the stored form would exceed `bytes_max`. An error leaves the hash unchanged.
     pub fn write(&mut self, write: &HashWrite, bytes_max: usize) -> Result<(Reply, bool), Reply> {
         Ok(match write {
             HashWrite::Set(pairs) => (Reply::count(self.set(pairs, bytes_max)?), true),
@@ -243,7 +242,7 @@ impl Hash {
 
     /// Returns the number of new fields.
     fn set(&mut self, pairs: &[(Bytes, Bytes)], bytes_max: usize) -> Result<usize, Reply> {
-        // A repeated field has its first position and its last value.
+        // A repeated field keeps its first position and its last value.
         let pairs: IndexMap<_, _> = pairs.iter().map(|(field, value)| (field, value)).collect();
         let added: usize = pairs.iter().map(|(field, value)| json::pair_bytes(field, value)).sum();
         let replaced = self.bytes_of(pairs.keys().copied());
@@ -266,7 +265,7 @@ impl Hash {
         for field in &present {
             self.fields.swap_remove(*field);
         }
-        // Only the fields that remain are counted as memory.
+        // Release spare capacity, because `overhead_bytes` counts only the remaining fields.
         if self.fields.len() < self.fields.capacity() / 4 {
             self.fields.shrink_to_fit();
         }
@@ -291,7 +290,7 @@ impl Hash {
         fields.filter_map(|field| self.fields.get(field)).map(|entry| entry.bytes).sum()
     }
 
-    /// The fields and their values in insertion order.
+    /// Returns the fields and their values in insertion order.
     fn in_order(&mut self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         if std::mem::take(&mut self.is_shuffled) {
             self.fields.sort_by(|_, one, _, other| one.sequence.cmp(&other.sequence));

@@ -13,30 +13,27 @@ use crate::script::ScriptId;
 
 const SLOTS: i64 = 16384;
 
-/// What a node knows of itself.
+/// The node's configuration and statistics, as reported to Redis clients.
 #[derive(Clone, Debug)]
 pub struct Facts {
-    /// Its name.
+    /// The node's name.
     pub node: String,
     /// The version of ringkv.
     pub version: &'static str,
-    /// The host at which Redis clients reach it.
+    /// The host advertised to Redis clients.
     pub host: String,
-    /// The port at which Redis clients reach it.
+    /// The port advertised to Redis clients.
     pub port: u16,
-    /// Seconds since its start.
     pub uptime_seconds: u64,
-    /// Connections of Redis clients.
+    /// The number of open Redis connections.
     pub connections: usize,
-    /// Longest value.
     pub value_bytes_max: usize,
-    /// The most connections at a time.
     pub connections_max: usize,
-    /// Connections that were accepted since its start.
+    /// Connections accepted since the node started.
     pub connections_total: u64,
-    /// Commands that were answered since its start.
+    /// Replies sent since the node started.
     pub commands_total: u64,
-    /// Commands that were answered with an error since its start.
+    /// Error replies sent since the node started.
     pub errors_total: u64,
     /// Resident memory of the process.
     pub memory_bytes: u64,
@@ -44,7 +41,7 @@ pub struct Facts {
     pub databases: u8,
 }
 
-/// The section `keyspace` of `INFO`: the number of keys in each database.
+/// The `keyspace` section of `INFO`: the number of keys in each database.
 #[derive(Debug, Default)]
 pub struct KeyCounts(BTreeMap<u8, KeyCount>);
 
@@ -56,8 +53,7 @@ struct KeyCount {
 }
 
 impl KeyCounts {
-    /// Whether `INFO` names the section. Counting reads every key, so `all` and the default, which clients and
-    /// exporters send all the time, do not include it.
+    /// Whether `INFO` explicitly requests the section. Counting reads every key, so it is excluded from `all` and the default, which clients and exporters request constantly.
     #[must_use]
     pub fn are_wanted(sections: &[Bytes]) -> bool {
         sections.iter().any(|name| name.eq_ignore_ascii_case(b"keyspace"))
@@ -82,7 +78,7 @@ impl KeyCounts {
 }
 
 impl Facts {
-    /// The answer to `INFO` with these sections; all of them if none is named.
+    /// Returns the reply to `INFO` with the requested sections, or with all sections if none is named.
     #[must_use]
     pub fn info(&self, wanted: &[Bytes], counts: Option<&KeyCounts>) -> Reply {
         let Self { node, version, port, uptime_seconds, connections, memory_bytes, .. } = self;
@@ -148,7 +144,7 @@ impl Facts {
         Reply::Text(sections.map(text).collect::<Vec<_>>().join("\r\n"))
     }
 
-    /// The reply to `CLUSTER`. Every node serves every key, so each one reports itself as the owner of all slots.
+    /// Returns the reply to `CLUSTER`. Every node serves every key, so each node reports itself as the owner of all slots.
     #[must_use]
     pub fn cluster(&self, query: ClusterQuery) -> Reply {
         let (id, host, port) =
@@ -192,12 +188,12 @@ impl Facts {
         }
     }
 
-    /// 40 hexadecimal digits that identify the node.
+    /// Returns the node's ID as 40 hexadecimal digits.
     fn id(&self) -> String {
         ScriptId::of(self.node.as_bytes()).to_string()
     }
 
-    /// The answer to `CONFIG GET` with these patterns.
+    /// Returns the reply to `CONFIG GET` with these patterns.
     #[must_use]
     pub fn settings(&self, patterns: &[Bytes]) -> Reply {
         let settings = [

@@ -1,14 +1,12 @@
-//! The Redis protocol without a network: requests are parsed, commands become reads and writes of keys, and what came
-//! back becomes replies.
+//! The Redis protocol without I/O: parses requests, translates commands into reads and writes of keys, and builds replies from the results.
 //!
 //! Invariants:
-//! - whatever a client sends takes a bounded amount of memory ([`parser`]);
-//! - a command that changes a key does so in one entry of the log, under a condition where it has looked before
-//!   ([`operation`]);
-//! - commands that take effect together are validated and written in one entry ([`transaction`]);
-//! - errors have the words of Redis 7 where Redis has such an error.
+//! - any client input takes a bounded amount of memory ([`parser`]);
+//! - a command changes a key in one log entry, which is conditional if the command has read the key first ([`operation`]);
+//! - commands that take effect atomically are validated and written in one entry ([`transaction`]);
+//! - error messages match those of Redis 7 wherever Redis has an equivalent error.
 //!
-//! Who may do what, where a key lives, and how long a client is waited for is decided by `kvnode`.
+//! Authorization, routing and client timeouts belong to `kvnode`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -37,5 +35,5 @@ pub use parser::{Parser, ParserLimits, ProtocolError, Request};
 pub use reply::{Protocol, Reply};
 pub use table::{Origin, check, parse};
 
-/// The release of Redis whose replies these are. Clients choose by it what they send.
+/// The Redis version whose replies are emulated. Clients use it to choose which commands to send.
 pub const REDIS_VERSION: &str = "7.0.15";

@@ -1,4 +1,4 @@
-//! `MULTI`: queues the commands of a connection, and divides them by tag when `EXEC` arrives.
+//! Splits the queued commands of a `MULTI` by tag when `EXEC` arrives.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,10 @@ use crate::strings;
 use crate::table::is_valid_key;
 use crate::transaction::{Step, Transaction};
 
-/// What happens to `MSET`, or `MULTI` without `WATCH`, if the keys have different tags.
+/// The policy for `MSET`, and for `MULTI` without `WATCH`, if the keys have different tags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CrossTag {
-    /// It fails with `CROSSSLOT`.
+    /// The command fails with `CROSSSLOT`.
     #[default]
     Reject,
     /// The part for each tag is atomic, and the parts run concurrently.
@@ -23,7 +23,7 @@ pub enum CrossTag {
 }
 
 impl CrossTag {
-    /// The error for keys that must share a tag whatever the setting.
+    /// Returns the error for keys that must share a tag regardless of the setting.
     #[must_use]
     pub fn never() -> Reply {
         Reply::Error(strings::CROSS_SLOT.to_owned())
@@ -44,7 +44,7 @@ impl CrossTag {
     }
 }
 
-/// What keys have in common if they are in one partition.
+/// Returns a key's tag, or the whole key if it has no tag. Keys with equal results share a partition.
 #[must_use]
 pub fn tag_of(key: &Bytes) -> Bytes {
     key_tag(key).map_or_else(|| key.clone(), |tag| key.slice_ref(tag))
@@ -53,26 +53,25 @@ pub fn tag_of(key: &Bytes) -> Bytes {
 /// A command between `MULTI` and `EXEC`.
 #[derive(Debug)]
 pub struct Queued {
-    /// The request.
     pub step: Step,
     /// The parsed request, or its error. As in Redis, an invalid argument fails only its own command.
     pub call: Result<Call, Reply>,
 }
 
-/// How the reply to a queued command comes about.
+/// The source of the reply to a queued command.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Slot {
-    /// It is known.
+    /// The reply is already known.
     Ready(Reply),
     /// The connection executes the command after the transaction, because it uses no keys.
     Local(Call),
-    /// It is the reply to a step: the index of the part, and the index of the step in it.
+    /// The reply to one step, given as the index of the part and the index of the step within the part.
     Step(usize, usize),
-    /// It combines the replies to several steps. Without a [`Combine`], it is the first error or `OK`.
+    /// The combined replies to several steps. Without a [`Combine`], the result is the first error or `OK`.
     Steps(Vec<(usize, usize)>, Option<Combine>),
 }
 
-/// The commands of a `MULTI`, divided by tag.
+/// The commands of a `MULTI`, split by tag.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// One transaction for each tag.
@@ -83,10 +82,10 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Divides queued commands. The steps of each part keep their order.
+    /// Splits queued commands by tag. The steps of each part keep their order.
     ///
     /// # Errors
-    /// `CROSSSLOT`, if there are several tags and they cannot be split.
+    /// `CROSSSLOT`, if there are several tags and the transaction cannot be split.
     pub fn new(
         queued: Vec<Queued>,
         watched: Vec<(Bytes, Condition)>,
@@ -136,7 +135,7 @@ impl Plan {
         let Step { database, words } = step;
         let pieces = words[1..].chunks(words_per_key).map(|piece| {
             let words = [&words[..1], piece].concat();
-            // An invalid key has no partition, and any leader can report that it is missing.
+            // An invalid key has no partition, and any leader can report it as missing.
             let key = Some(database.stored(&piece[0])).filter(|key| is_valid_key(key));
             self.add(Some(key.as_ref().unwrap_or(&first)), Step { database, words })
         });
@@ -161,10 +160,10 @@ impl Plan {
 }
 
 impl Slot {
-    /// The reply, taken from the replies of each part.
+    /// Takes the slot's reply from the replies of the parts.
     ///
     /// # Errors
-    /// The call, if the connection must execute it.
+    /// Returns the call if the connection must execute it.
     pub fn resolve(self, replies: &mut [Vec<Reply>]) -> Result<Reply, Call> {
         let mut take = |(part, index): (usize, usize)| {
             let reply = replies.get_mut(part).and_then(|replies| replies.get_mut(index));

@@ -1,11 +1,11 @@
-//! Numbers as Redis reads them.
+//! Parses and adds numbers as Redis does.
 
 use bytes::Bytes;
 use rust_decimal::Decimal;
 
 use crate::reply::Reply;
 
-/// Reads a whole number that is written in the one way in which Redis writes it: without blanks, plus, or leading zeros.
+/// Parses an integer in Redis's canonical form: no whitespace, plus sign or leading zeros.
 pub fn integer(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     let is_canonical = text == b"0" || matches!(digits.first(), Some(b'1'..=b'9'));
@@ -15,24 +15,22 @@ pub fn integer(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// A floating-point number, as a client has written it.
+/// A floating-point number, kept as the text that the client sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Float(String);
 
 impl Float {
-    /// Reads a number without blanks. Infinity is a number, NaN is not.
+    /// Parses a number without whitespace. Accepts infinity and rejects NaN.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
         text.parse::<f64>().ok().filter(|number| !number.is_nan()).map(|_| Self(text.to_owned()))
     }
 
-    /// Whether it is infinite.
     pub fn is_infinite(&self) -> bool {
         self.0.parse().is_ok_and(f64::is_infinite)
     }
 
-    /// Adds it to a number, or to 0. Redis calculates with 80 bits and prints 17 decimals, so that 0.1 + 0.2 is 0.3.
-    /// Decimal arithmetic gives the same results where binary with 64 bits would not.
+    /// Adds this number to `other`, or to 0. Redis computes with 80-bit floats and prints 17 decimals, so that 0.1 + 0.2 is 0.3. Decimal arithmetic reproduces those results, and `f64` would not.
     pub fn added_to(&self, other: Option<&Self>) -> Result<Bytes, Reply> {
         const DECIMALS: u32 = 17;
         let texts = [&self.0[..], other.map_or("0", |other| &other.0)];
@@ -42,7 +40,7 @@ impl Float {
             return Ok(sum.round_dp(DECIMALS).normalize().to_string().into());
         }
         match texts.iter().filter_map(|text| text.parse::<f64>().ok()).sum::<f64>() {
-            // It rounds to zero in the decimals that are printed.
+            // The sum rounds to zero at 17 decimals.
             sum if sum.abs() < 5e-18 => Ok("0".into()),
             sum if sum.is_finite() => Ok(sum.to_string().into()),
             _ => Err(Reply::error("increment would produce NaN or Infinity")),

@@ -1,8 +1,6 @@
-//! What a command does to one key, step by step: it is told what was read and written, and says what comes next.
+//! Single-key commands as state machines: `Operation::next` takes the result of the last read or write and returns the next effect.
 //!
-//! Most commands are one write. Those that answer with the value they replace are an atomic batch that reads first. Those
-//! that decide by the value read it, and write on the condition that it still has the same version; otherwise they begin
-//! anew. For that, whatever changes when a key expires gives it a new version here.
+//! Most commands are one write. A command that returns the value it replaces is an atomic batch that starts with a read. A command that depends on the current value reads it, writes on the condition that its version is unchanged, and restarts on a conflict. To make that safe, changing a key's expiry here also gives the key a new version.
 
 mod look;
 
@@ -20,54 +18,51 @@ use crate::strings;
 pub use look::Look;
 pub(crate) use look::range;
 
-/// What a step may depend on beside the key.
+/// The inputs of an operation other than its key.
 #[derive(Clone, Copy, Debug)]
 pub struct Context {
-    /// What time it is, in unix milliseconds.
+    /// The current time, in Unix milliseconds.
     pub now_ms: u64,
-    /// Longest value.
     pub value_bytes_max: usize,
     /// The cluster's feature level.
     pub level: Level,
 }
 
-/// What has happened.
+/// The result of an operation's previous effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Nothing yet.
+    /// The operation is starting or restarting.
     Begun,
     /// The key was read.
     Read(Option<Record>),
     /// The writes took effect, with these results.
     Written(Vec<WriteResult>),
-    /// A write could not take effect, and none of its batch did.
+    /// A write was rejected, so no write of its batch took effect.
     Refused(WriteResult),
 }
 
-/// What is to be done next.
+/// The next step that the caller must perform for an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Read the key.
     Read,
-    /// Do these writes together or not at all.
+    /// Apply these writes atomically.
     Write(Vec<Write>),
-    /// Answer; there is nothing more to do.
+    /// Send this reply. The operation is complete.
     Answer(Reply),
-    /// Do this write and answer. If its condition fails, continue with [`Event::Begun`].
+    /// Apply this write and send the reply. If the write's condition fails, continue with [`Event::Start`].
     Replace(Write, Reply),
 }
 
 /// When a value expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ends {
-    /// Never.
     Never,
-    /// When the value before it would have.
+    /// Keeps the expiry of the previous value.
     Kept,
-    /// At this time, in unix milliseconds, computed from a duration. The leader gets the duration, so that the clocks
-    /// of the nodes need not agree. It may be over.
+    /// A time in Unix milliseconds, computed from a TTL, and possibly in the past. The leader receives the TTL, so the nodes' clocks need not agree.
     At(i64),
-    /// At a time that the client has named, in unix milliseconds. It is stored exactly, and may be over.
+    /// A time in Unix milliseconds, given by the client, and possibly in the past. It is stored exactly.
     Exactly(i64),
 }
 
@@ -93,16 +88,16 @@ impl Ends {
     }
 }
 
-/// Which expiry a key must have for `EXPIRE` to change it.
+/// The conditions under which `EXPIRE` changes a key's expiry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExpiryRule {
-    /// None at all.
+    /// `NX`.
     pub none: bool,
-    /// Any.
+    /// `XX`.
     pub some: bool,
-    /// An earlier one; never is later than any.
+    /// `GT`: the new expiry is later. A key without an expiry counts as expiring last.
     pub earlier: bool,
-    /// A later one.
+    /// `LT`: the new expiry is earlier.
     pub later: bool,
 }
 
@@ -120,7 +115,7 @@ impl ExpiryRule {
     }
 }
 
-/// How a write is answered that may not take place.
+/// How the reply to a conditional write reports success and failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Told {
     /// `OK` or null.
@@ -132,68 +127,55 @@ pub enum Told {
 /// What a command does to its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Deed {
-    /// Looks at it.
+    /// Reads the string, or the key's type or expiry.
     Look(Look),
     /// Stores a value.
     Put {
-        /// The value.
         value: Bytes,
-        /// When it expires.
         ends: Ends,
-        /// When to store it.
         condition: Condition,
-        /// How it is answered.
         told: Told,
     },
-    /// Stores a value and answers with the one before.
+    /// Stores a value and returns the previous value.
     Exchange {
-        /// The value.
         value: Bytes,
-        /// When it expires.
         ends: Ends,
-        /// When to store it.
         condition: Condition,
     },
-    /// Removes it.
     Delete,
-    /// Removes it and answers with its value.
+    /// `GETDEL`.
     Take,
-    /// Adds to its number.
+    /// `INCRBY` and its variants.
     Add(i64),
-    /// Adds to the end of its value.
     Append(Bytes),
-    /// Writes over a part of its value.
+    /// `SETRANGE`.
     Overwrite {
-        /// Where the part begins.
         offset: usize,
-        /// What is there afterwards.
+        /// The bytes to write at `offset`.
         part: Bytes,
     },
-    /// Answers with its value and changes when it expires.
+    /// `GETEX`.
     LookAndExpire(Ends),
-    /// Changes when it expires.
+    /// `EXPIRE` and its variants.
     Expire(Ends, ExpiryRule),
-    /// Keeps it for ever if it would expire.
+    /// Removes the key's expiry.
     Persist,
-    /// Adds to its floating-point number.
+    /// `INCRBYFLOAT`.
     AddFloat(Float),
-    /// Reads its hash.
     ReadHash(HashRead),
-    /// Changes its hash.
     WriteHash(HashWrite),
 }
 
-/// What a command does to one key.
+/// A command on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// The key.
+    /// The stored key.
     pub key: Bytes,
-    /// What is done.
     pub deed: Deed,
 }
 
 impl Event {
-    /// What became of a command of [`Effect::Write`]; none if it was another kind of command, or not taken.
+    /// Converts the outcome of an [`Effect::Write`]. Returns `None` if the outcome belongs to another kind of command, or if the command was not accepted.
     #[must_use]
     pub fn of(outcome: WriteOutcome) -> Option<Self> {
         let settled = match outcome {
@@ -208,14 +190,14 @@ impl Event {
     }
 }
 
-/// The command for writes that take effect together or not at all.
+/// Builds the command that applies writes atomically.
 #[must_use]
 pub fn command_of(mut writes: Vec<Write>) -> Command {
     if writes.len() == 1 { Command::Write(writes.remove(0)) } else { Command::Batch(writes) }
 }
 
 impl Operation {
-    /// Whether the value is told to whoever asks: then it takes the right to read it.
+    /// Whether the reply reveals the value, so that the caller needs read access.
     #[must_use]
     pub fn reads(&self) -> bool {
         matches!(
@@ -228,25 +210,24 @@ impl Operation {
         )
     }
 
-    /// Whether something may change.
+    /// Whether the operation may change its key.
     #[must_use]
     pub fn writes(&self) -> bool {
         !matches!(self.deed, Deed::Look(_) | Deed::ReadHash(_))
     }
 
-    /// How it uses its key.
     #[must_use]
     pub fn key_use(&self) -> KeyUse<'_> {
         KeyUse { key: &self.key, reads: self.reads(), writes: self.writes() }
     }
 
-    /// Whether it writes depending on the value's type, so that it must run in a transaction once hashes can exist.
+    /// Whether this is a write that depends on the value's type. Such a write must run in a transaction once hashes can exist.
     #[must_use]
     pub fn writes_by_type(&self) -> bool {
         self.writes_string() || matches!(self.deed, Deed::WriteHash(_))
     }
 
-    /// Whether it writes, and must fail on a hash. [`Deed::Add`] fails anyway, because a hash is no number.
+    /// Whether this is a write that must fail on a hash. [`OperationKind::Increment`] fails anyway, because a hash is not a number.
     pub(crate) fn writes_string(&self) -> bool {
         matches!(
             self.deed,
@@ -259,13 +240,13 @@ impl Operation {
         )
     }
 
-    /// Whether one write alone is all that it ever does. Several of them to one key can share an entry of the log.
+    /// Whether the operation is always a single write. Several such operations on one key can share a log entry.
     #[must_use]
     pub fn is_one_write(&self) -> bool {
         matches!(self.deed, Deed::Put { .. } | Deed::Delete | Deed::Add(_))
     }
 
-    /// Says what comes next.
+    /// Advances the state machine and returns the next effect.
     pub fn next(&self, event: Event, context: &Context) -> Effect {
         match event {
             Event::Begun => self.begin(context),
@@ -313,7 +294,7 @@ impl Operation {
         })
     }
 
-    /// Goes on where the value matters.
+    /// Chooses the next effect after the key has been read.
     fn decide(&self, record: Option<Record>, context: &Context) -> Result<Effect, Reply> {
         let record = record.as_ref();
         let unchanged = record.map_or(Condition::Absent, |it| Condition::Version(it.version));
@@ -365,7 +346,7 @@ impl Operation {
                 Effect::Write(self.expire(Ends::Never, unchanged, context))
             }
             Deed::Expire(_, _) | Deed::Persist => Effect::Answer(Reply::flag(false)),
-            // The value stood against storing another one. If it is gone since, there is nothing against it any more.
+            // The existing value made the conditional write fail. If the key has been deleted since, try again.
             Deed::Exchange { .. } => match record {
                 Some(record) => Effect::Answer(Reply::Bulk(record.value.clone())),
                 None => self.begin(context),
@@ -379,7 +360,7 @@ impl Operation {
         })
     }
 
-    /// The answer once something has taken effect.
+    /// Builds the reply after the writes have taken effect.
     fn done(&self, results: Vec<WriteResult>) -> Reply {
         let read = |result: Option<&WriteResult>| match result {
             Some(WriteResult::Read(Some(bytes))) => Record::decode(bytes.clone()).ok().map(Some),
@@ -414,12 +395,12 @@ impl Operation {
         }
     }
 
-    /// Goes on where a write did not take effect.
+    /// Chooses the next effect after a write was rejected.
     fn refused(&self, result: &WriteResult) -> Effect {
         let text = match result {
             WriteResult::ConditionFailed(current) => return self.overtaken(*current),
             WriteResult::Absent => return self.overtaken(None),
-            // The error depends on the type.
+            // Read the key, because the error depends on its type.
             WriteResult::NotANumber(_) => return Effect::Read,
             WriteResult::Overflow(_) => strings::OVERFLOW,
             WriteResult::TooLong { .. } => strings::TOO_LONG,
@@ -434,7 +415,7 @@ impl Operation {
         Effect::Answer(Reply::error(text))
     }
 
-    /// Goes on where a condition was false.
+    /// Chooses the next effect after a write's condition failed.
     fn overtaken(&self, current: Option<Version>) -> Effect {
         match &self.deed {
             Deed::Put { told: Told::Status, .. } | Deed::Take | Deed::LookAndExpire(_) => {
@@ -456,7 +437,7 @@ impl Operation {
         }
     }
 
-    /// Changes when the key expires, and its version with it.
+    /// Returns the writes that change the key's expiry and give it a new version.
     fn expire(&self, ends: Ends, condition: Condition, context: &Context) -> Vec<Write> {
         if ends.is_over(context) {
             return vec![self.write(Action::Delete, condition)];
@@ -476,7 +457,7 @@ impl Operation {
     }
 }
 
-/// Writes a part over a value, which is padded with zeros. An error leaves the value unchanged.
+/// Writes `part` at `offset`, padding the value with zeros if necessary. An error leaves the value unchanged.
 pub(crate) fn overwrite(
     value: &mut Vec<u8>,
     offset: usize,

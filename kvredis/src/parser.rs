@@ -1,84 +1,79 @@
-//! Requests out of the bytes of a connection, whatever pieces they arrive in.
+//! An incremental parser for RESP requests, which may arrive in arbitrary pieces.
 //!
-//! What a request takes of the memory is bounded: one that is too large is read to its end and dropped, so that the client
-//! can be told. Only bytes that are no request end the connection.
+//! The memory of a request is bounded. An oversized request is read to its end and dropped, so that the client can get an error reply. Only a protocol error closes the connection.
 
 use bytes::{Buf, Bytes, BytesMut};
 use thiserror::Error;
 
 use crate::number::integer;
 
-/// Longest line: a request as plain text, or the head of an argument.
+/// The maximum length of a line: an inline request or a length header.
 const LINE_BYTES_MAX: usize = 64 << 10;
-/// The most arguments of a request.
 const ARGUMENTS_MAX: i64 = 1 << 20;
-/// Longest argument that is read and dropped.
+/// The longest argument that is skipped. A longer argument is a protocol error.
 const DROPPED_BYTES_MAX: i64 = 64 << 20;
-/// What every argument takes beside its bytes.
+/// The memory that each argument takes in addition to its bytes.
 const ARGUMENT_OVERHEAD: usize = size_of::<Bytes>();
-/// Longer arguments share the memory in which they arrived. Shorter ones would keep all of it for their few bytes.
+/// Arguments up to this length are copied, because a slice would keep the whole input buffer alive. Longer arguments share the buffer.
 const COPIED_BYTES_MAX: usize = 16 << 10;
-/// The most arguments of who has not said who they are.
 const STRANGER_ARGUMENTS_MAX: i64 = 10;
-/// Longest argument of who has not said who they are.
+/// The maximum length of an argument from an unauthenticated client.
 const STRANGER_BYTES_MAX: i64 = 16 << 10;
 
-/// What a connection's requests may take.
+/// The size limits of requests.
 #[derive(Clone, Copy, Debug)]
 pub struct ParserLimits {
-    /// Longest argument.
     pub argument_bytes_max: usize,
-    /// Longest request, with what its arguments take beside their bytes.
+    /// The maximum size of a request, including the overhead of each argument.
     pub request_bytes_max: usize,
 }
 
-/// What a client has sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// The name of a command and its arguments; at least one in all.
+    /// The command name and its arguments. Never empty.
     Command(Vec<Bytes>),
-    /// A request that is larger than allowed, and was dropped.
+    /// A request that was dropped because it exceeds the limits.
     TooLarge,
-    /// A request for which there was no memory, and which was dropped.
+    /// A request that was dropped for lack of memory.
     Dropped,
 }
 
-/// Why what a client has sent is no request. The connection has to end.
+/// A protocol violation, after which the connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ProtocolError {
-    /// The head of an HTTP request.
+    /// The input looks like an HTTP request.
     #[error("Protocol error: this port does not speak HTTP")]
     Http,
-    /// A line of plain text does not end.
+    /// An inline request exceeds the line limit.
     #[error("Protocol error: too big inline request")]
     LongInline,
-    /// A quote is opened and not closed, or something follows it directly.
+    /// A quote is unclosed, or a closing quote is not followed by whitespace.
     #[error("Protocol error: unbalanced quotes in request")]
     Quotes,
-    /// The number of arguments does not end.
+    /// The line with the argument count exceeds the line limit.
     #[error("Protocol error: too big mbulk count string")]
     LongCount,
-    /// The number of arguments is none, or too large.
+    /// The argument count is not a number, or is too large.
     #[error("Protocol error: invalid multibulk length")]
     Count,
-    /// Many arguments before authentication.
+    /// Too many arguments before authentication.
     #[error("Protocol error: unauthenticated multibulk length")]
     StrangerCount,
-    /// The length of an argument does not end.
+    /// The line with an argument's length exceeds the line limit.
     #[error("Protocol error: too big bulk count string")]
     LongLength,
-    /// Something else stands where an argument should begin.
+    /// An argument begins with this byte instead of `$`.
     #[error("Protocol error: expected '$', got '{}'", char::from(*.0))]
     Argument(u8),
-    /// The length of an argument is none, or far too large.
+    /// An argument's length is invalid, or too large to skip.
     #[error("Protocol error: invalid bulk length")]
     Length,
-    /// A long argument before authentication.
+    /// An argument is too long before authentication.
     #[error("Protocol error: unauthenticated bulk length")]
     StrangerLength,
 }
 
-/// Reads the requests of one connection.
+/// The request parser of one connection.
 #[derive(Debug)]
 pub struct Parser {
     limits: ParserLimits,
@@ -87,16 +82,16 @@ pub struct Parser {
     partial: Option<Partial>,
 }
 
-/// A request of which a part has arrived.
+/// A partially received request.
 #[derive(Debug)]
 struct Partial {
     arguments_left: i64,
     arguments: Vec<Bytes>,
-    /// What the arguments take.
+    /// The memory of `arguments`.
     bytes: usize,
-    /// Bytes of the argument that comes next, with the end of its line.
+    /// The bytes of the current argument that are still to be consumed, including its CRLF.
     next: Option<usize>,
-    /// How the request is answered if it is not kept.
+    /// The result to return if the request is being dropped.
     dropped: Option<Request>,
 }
 
@@ -111,53 +106,52 @@ impl Partial {
 }
 
 impl Parser {
-    /// A parser for a new connection.
     #[must_use]
     pub fn new(limits: ParserLimits) -> Self {
         Self { limits, is_stranger: false, drops_all: false, partial: None }
     }
 
-    /// Takes only short requests from now on, or all again.
+    /// Enables or disables the stricter limits for unauthenticated clients.
     pub fn treat_as_stranger(&mut self, is_stranger: bool) {
         self.is_stranger = is_stranger;
     }
 
-    /// Whether a part of a request was read.
+    /// Whether a request has been partially parsed.
     #[must_use]
     pub fn is_within_request(&self) -> bool {
         self.partial.is_some()
     }
 
-    /// Bytes that the request holds which is being read, without those that are still in the input.
+    /// Returns the memory held by the partial request, excluding bytes that are still in the input buffer.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.partial.as_ref().map_or(0, |partial| partial.bytes)
     }
 
-    /// Bytes that are needed next if that is known. They need not all be there at once if the request is dropped.
+    /// Returns the number of bytes that must be buffered to parse the current argument. Returns 0 if that is unknown or the request is being dropped.
     #[must_use]
     pub fn next_bytes(&self) -> usize {
         let kept = self.partial.as_ref().filter(|partial| partial.dropped.is_none());
         kept.and_then(|partial| partial.next).unwrap_or(0)
     }
 
-    /// Drops the request that is being read, since there is no memory for it.
+    /// Drops the partial request for lack of memory.
     pub fn drop_request(&mut self) {
         if let Some(partial) = &mut self.partial {
             partial.drop_as(Request::Dropped);
         }
     }
 
-    /// Drops the request that is being read and all later ones, so that they can be counted without memory.
+    /// Drops the partial request and all later requests, so that they can be counted without using memory.
     pub fn drop_all_requests(&mut self) {
         self.drops_all = true;
         self.drop_request();
     }
 
-    /// Takes the next request off the input; none if more has to arrive first.
+    /// Parses and consumes the next request. Returns `None` if more input is needed.
     ///
     /// # Errors
-    /// [`ProtocolError`], after which the input makes no sense any more.
+    /// [`ProtocolError`], after which the rest of the input cannot be parsed.
     pub fn next(&mut self, input: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
         loop {
             if let Some(partial) = &mut self.partial {
@@ -165,7 +159,7 @@ impl Parser {
                     return Ok(None);
                 }
                 let Partial { arguments, dropped, .. } =
-                    self.partial.take().expect("it was there a moment ago");
+                    self.partial.take().expect("the partial request was just read");
                 return Ok(Some(dropped.unwrap_or(Request::Command(arguments))));
             }
             match input.first() {
@@ -201,7 +195,7 @@ impl Parser {
 }
 
 impl Partial {
-    /// Reads arguments; whether all are there.
+    /// Consumes the available arguments. Returns whether the request is complete.
     fn read(
         &mut self,
         input: &mut BytesMut,
@@ -255,7 +249,7 @@ impl Partial {
     }
 }
 
-/// Reads the head of an argument.
+/// Parses an argument's `$<length>` header.
 fn length_of(line: &[u8], is_stranger: bool) -> Result<usize, ProtocolError> {
     match line.first() {
         Some(b'$') => {}
@@ -269,7 +263,7 @@ fn length_of(line: &[u8], is_stranger: bool) -> Result<usize, ProtocolError> {
     usize::try_from(length).map_err(|_| ProtocolError::Length)
 }
 
-/// Takes a line off the input, without its end; none if that has not arrived.
+/// Consumes a line and returns it without its CRLF. Returns `None` if the line is incomplete.
 fn take_line(
     input: &mut BytesMut,
     too_long: ProtocolError,
@@ -285,7 +279,7 @@ fn take_line(
     }
 }
 
-/// Takes a request that is a line of plain text; none if it has not arrived.
+/// Consumes an inline request. Returns `None` if the line is incomplete.
 fn take_inline(input: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
     let end = input.iter().take(LINE_BYTES_MAX + 1).position(|byte| *byte == b'\n');
     let Some(end) = end else {
@@ -297,7 +291,7 @@ fn take_inline(input: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError
     words(line.strip_suffix(b"\r").unwrap_or(&line)).map(Some).ok_or(ProtocolError::Quotes)
 }
 
-/// Splits a line into words, which may stand in quotes; none if those do not match.
+/// Splits a line into words, which may be quoted. Returns `None` if the quotes are unbalanced.
 fn words(line: &[u8]) -> Option<Vec<Bytes>> {
     let is_blank = |byte: u8| byte == 0 || byte.is_ascii_whitespace() || byte == 0x0b;
     let (mut words, mut rest) = (Vec::new(), line);

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::reply::Reply;
 use crate::table::name_of;
 
-/// Commands of Redis that ringkv does not have. Other names are counted together, because a client can send any text.
+/// Redis commands that ringkv does not support. All other names are counted together, because a client can send any text.
 const UNSUPPORTED: &str = "acl asking bgrewriteaof bgsave bitcount bitfield bitop bitpos blmove \
     blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin debug dump fcall fcall_ro function geoadd \
     geodist geopos georadius geosearch getbit hexpire hpexpire httl lastsave latency lcs lindex \
@@ -18,7 +18,7 @@ const UNSUPPORTED: &str = "acl asking bgrewriteaof bgsave bitcount bitfield bito
     zincrby zinterstore zpopmax zpopmin zrange zrangebylex zrangebyscore zrank zrem zremrangebyrank \
     zremrangebyscore zrevrange zrevrangebyscore zrevrank zscan zscore zunionstore";
 
-/// The name under which a request is counted: one from a fixed set.
+/// Returns the name under which a request is counted, from a fixed set.
 #[must_use]
 pub fn name(request: &[Bytes]) -> &'static str {
     let word = request.first().map_or(&[][..], |word| word);
@@ -26,7 +26,7 @@ pub fn name(request: &[Bytes]) -> &'static str {
     name_of(word).or_else(unsupported).unwrap_or("other")
 }
 
-/// Why a command that works on Redis does not work here, without its arguments; none for other replies.
+/// Returns the reason that a valid Redis command is unsupported here, without the command's arguments. Returns `None` for any other reply.
 #[must_use]
 pub fn reason(reply: &Reply) -> Option<&str> {
     let Reply::Error(text) = reply else { return None };

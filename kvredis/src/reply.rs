@@ -1,4 +1,4 @@
-//! Replies, and their bytes in both versions of the protocol.
+//! Replies and their RESP2 and RESP3 encodings.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -7,21 +7,20 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// The most bytes of values in a reply that combines several values.
+/// The maximum total size of the values in a multi-value reply.
 pub const REPLY_BYTES_MAX: usize = 16 << 20;
 
-/// A version of the protocol.
+/// A RESP version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
-    /// RESP2, with which every connection begins.
+    /// RESP2, the default for a new connection.
     #[default]
     Two,
-    /// RESP3, which has maps, sets, and one null.
+    /// RESP3, which adds maps, sets and a single null type.
     Three,
 }
 
 impl Protocol {
-    /// Its number.
     #[must_use]
     pub fn number(self) -> i64 {
         match self {
@@ -31,22 +30,21 @@ impl Protocol {
     }
 }
 
-/// What a command is answered with. Nodes send replies to each other, so add new variants at the end.
+/// The reply to a command. Nodes send replies to each other, so add new variants at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// A word such as `OK`.
+    /// A simple string such as `OK`.
     Status(Cow<'static, str>),
-    /// What went wrong; the first word is a code for programs.
+    /// An error message, whose first word is the error code.
     Error(String),
-    /// A number.
+    /// An integer.
     Number(i64),
-    /// Any bytes.
+    /// A bulk string.
     Bulk(Bytes),
-    /// Text for people, in several lines.
+    /// Human-readable multi-line text; a verbatim string in RESP3.
     Text(String),
-    /// Nothing.
     Null,
-    /// No array: the reply to an `EXEC` whose watched keys have changed.
+    /// The null array: the reply to an `EXEC` whose watched keys have changed.
     NullArray,
     /// True or false; 1 or 0 in RESP2.
     Boolean(bool),
@@ -54,63 +52,60 @@ pub enum Reply {
     Double(String),
     /// An integer of any size, as text; a bulk string in RESP2.
     BigNumber(String),
-    /// Replies in order.
     Array(#[serde(deserialize_with = "nested")] Vec<Reply>),
-    /// Replies in no order; an array in RESP2.
+    /// An unordered set; an array in RESP2.
     Set(#[serde(deserialize_with = "nested")] Vec<Reply>),
-    /// Names with their values; an array of both in turn in RESP2.
+    /// A map; a flat array of alternating keys and values in RESP2.
     Map(#[serde(deserialize_with = "nested")] Vec<(Reply, Reply)>),
-    /// An array of pairs; an array of both parts in turn in RESP2.
+    /// An array of pairs; a flat array in RESP2.
     Pairs(#[serde(deserialize_with = "nested")] Vec<(Reply, Reply)>),
 }
 
 impl Reply {
-    /// What most changes are answered with.
     pub const OK: Self = Self::status("OK");
 
-    /// A fixed word such as `PONG`.
+    /// Creates a simple string such as `PONG`.
     #[must_use]
     pub const fn status(word: &'static str) -> Self {
         Self::Status(Cow::Borrowed(word))
     }
 
-    /// An error of a command that cannot be understood or executed.
+    /// Creates an error with the generic `ERR` code.
     #[must_use]
     pub fn error(text: impl std::fmt::Display) -> Self {
         Self::Error(format!("ERR {text}"))
     }
 
-    /// The error for a command that cannot be used in this way, or with the current settings.
+    /// Creates the error for a command that is unsupported in this form or with the current settings.
     #[must_use]
     pub fn unsupported(reason: impl std::fmt::Display) -> Self {
         Self::error(format_args!("not supported: {reason}"))
     }
 
-    /// A text that is given as any bytes.
+    /// Creates a bulk string from text.
     #[must_use]
     pub fn text(text: impl Into<String>) -> Self {
         Self::Bulk(Bytes::from(text.into()))
     }
 
-    /// A number of things.
+    /// Creates an integer from a count, saturating at `i64::MAX`.
     #[must_use]
     pub fn count(count: usize) -> Self {
         Self::Number(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
-    /// 1 for yes and 0 for no.
+    /// Creates the integer 1 for `true` and 0 for `false`.
     #[must_use]
     pub fn flag(flag: bool) -> Self {
         Self::Number(i64::from(flag))
     }
 
-    /// Whether something went wrong.
     #[must_use]
     pub fn is_error(&self) -> bool {
         matches!(self, Self::Error(_))
     }
 
-    /// About how many bytes it has: those of its values, and a few for each item of a list.
+    /// Returns the approximate size: the bytes of the values, with a minimum for each array item.
     #[must_use]
     pub fn value_bytes(&self) -> usize {
         const ITEM_BYTES: usize = 8;
@@ -130,19 +125,19 @@ impl Reply {
         }
     }
 
-    /// The reply, or an error if it is larger than [`REPLY_BYTES_MAX`].
+    /// Returns the reply, or an error if it is larger than [`REPLY_BYTES_MAX`].
     #[must_use]
     pub fn bounded(self) -> Self {
         if self.value_bytes() <= REPLY_BYTES_MAX { self } else { Self::too_large() }
     }
 
-    /// The error for a reply that is larger than [`REPLY_BYTES_MAX`].
+    /// Returns the error for a reply that is larger than [`REPLY_BYTES_MAX`].
     #[must_use]
     pub fn too_large() -> Self {
         Self::error(format_args!("the total size of the values exceeds {REPLY_BYTES_MAX} bytes"))
     }
 
-    /// Adds the reply's bytes.
+    /// Appends the encoded reply to `output`.
     pub fn write(&self, protocol: Protocol, output: &mut BytesMut) {
         let is_third = protocol == Protocol::Three;
         match self {
@@ -184,7 +179,7 @@ impl Reply {
 
 /// Decodes the items of a reply from another node, unless they are nested so deeply that the stack could overflow.
 fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(items: D) -> Result<T, D::Error> {
-    /// Twice what a script can return.
+    /// Twice the depth that a script can return.
     const DEPTH_MAX: usize = 256;
     thread_local!(static DEPTH: Cell<usize> = const { Cell::new(0) });
     let depth = DEPTH.get();
@@ -198,7 +193,7 @@ fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(items: D) -> Result<T,
 }
 
 fn length(length: usize) -> i64 {
-    i64::try_from(length).expect("it is in memory")
+    i64::try_from(length).expect("an in-memory length fits in i64")
 }
 
 fn line(output: &mut BytesMut, kind: u8, text: &[u8]) {
@@ -208,7 +203,7 @@ fn line(output: &mut BytesMut, kind: u8, text: &[u8]) {
     output.put_slice(b"\r\n");
 }
 
-/// A line that may contain a client's text, in which a line break would end the reply early.
+/// Writes a line that may contain client input. Line breaks become spaces, because they would end the reply early.
 fn text_line(output: &mut BytesMut, kind: u8, text: &str) {
     output.put_u8(kind);
     let is_break = |byte: u8| matches!(byte, b'\r' | b'\n');
@@ -216,7 +211,7 @@ fn text_line(output: &mut BytesMut, kind: u8, text: &str) {
     output.put_slice(b"\r\n");
 }
 
-/// A line with a number, written without allocating.
+/// Writes a line with a number, without allocating.
 fn head(output: &mut BytesMut, kind: u8, number: i64) {
     const DIGITS_MAX: usize = 20;
     let mut digits = [0; DIGITS_MAX];

@@ -8,7 +8,7 @@ use sha1_smol::Sha1;
 
 use crate::reply::Reply;
 
-/// The longest script. A script is sent to the partition's leader with every call.
+/// The maximum length of a script. A script is sent to the partition's leader with every call.
 pub const SCRIPT_BYTES_MAX: usize = 128 << 10;
 
 /// The SHA-1 digest of a script's text.
@@ -16,7 +16,7 @@ pub const SCRIPT_BYTES_MAX: usize = 128 << 10;
 pub struct ScriptId([u8; 20]);
 
 impl ScriptId {
-    /// The digest of any bytes.
+    /// Computes the digest of arbitrary bytes.
     #[must_use]
     pub fn of(text: &[u8]) -> Self {
         Self(Sha1::from(text).digest().bytes())
@@ -64,38 +64,38 @@ impl Script {
         Ok(Self { id: ScriptId::of(&text), text, code_offset, is_read_only })
     }
 
-    /// A copy that does not keep the buffer of its request in memory.
+    /// Returns a copy that does not keep the request's buffer in memory.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self { text: Bytes::copy_from_slice(&self.text), ..*self }
     }
 
-    /// The digest by which `EVALSHA` names it.
+    /// Returns the digest that identifies the script in `EVALSHA`.
     #[must_use]
     pub fn id(&self) -> ScriptId {
         self.id
     }
 
-    /// The text as the client sent it.
+    /// Returns the text as the client sent it.
     #[must_use]
     pub fn text(&self) -> &Bytes {
         &self.text
     }
 
-    /// The Lua code. A `#!` line is left empty, so that line numbers stay correct.
+    /// Returns the Lua code. A `#!` line is left empty, so that line numbers stay correct.
     #[must_use]
     pub fn code(&self) -> &[u8] {
         &self.text[self.code_offset..]
     }
 
-    /// Whether it declares the flag `no-writes`.
+    /// Whether the script declares the `no-writes` flag.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.is_read_only
     }
 }
 
-/// Parses a line such as `#!lua flags=no-writes,allow-stale`.
+/// Parses a line such as `#!lua flags=no-writes,allow-stale`, and returns whether it has `no-writes`.
 fn forbids_writes(line: &str) -> Result<bool, Reply> {
     let mut words = line.split_whitespace();
     if let Some(engine) = words.next().filter(|engine| *engine != "#!lua") {
@@ -118,7 +118,7 @@ fn forbids_writes(line: &str) -> Result<bool, Reply> {
     Ok(forbids)
 }
 
-/// The reply to an `EVALSHA` of a script that no node has.
+/// Returns the reply to an `EVALSHA` of a script that no node has.
 #[must_use]
 pub fn no_script() -> Reply {
     Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned())
@@ -139,8 +139,7 @@ pub trait Interpreter {
     /// The error reply, if the script does not compile.
     fn compile(&mut self, script: &Script) -> Result<(), Reply>;
 
-    /// Runs a script with these `KEYS` and `ARGV`. An error that the script raises or returns is a [`Reply::Error`],
-    /// and the writes before it stay, as in Redis.
+    /// Runs a script with these `KEYS` and `ARGV`. An error that the script raises or returns is a [`Reply::Error`], and earlier writes are kept, as in Redis.
     ///
     /// # Errors
     /// The script exceeded a limit, or `host` halted it.

@@ -1,4 +1,4 @@
-//! Commands on several keys, such as `MGET` and `DEL`: divides their keys into parts that are atomic.
+//! Splits multi-key commands, such as `MGET` and `DEL`, into atomic parts.
 
 use bytes::Bytes;
 use kvcore::Level;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::operation::{Deed, Look, Operation};
 use crate::reply::Reply;
 
-/// Reads distinct keys of one tag from one snapshot.
+/// A request to read distinct keys of one tag from one snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeysRead {
     /// The stored keys.
@@ -19,7 +19,7 @@ pub struct KeysRead {
 }
 
 impl KeysRead {
-    /// Bytes that it takes in a request, roughly.
+    /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         self.keys.iter().map(|key| 32 + key.len()).sum()
@@ -40,14 +40,14 @@ pub enum PartRequest {
 /// Keys of a command that are read or deleted in one atomic step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// The request. It has one reply for each distinct key.
+    /// The request, which yields one reply per distinct key.
     pub request: PartRequest,
-    /// For each reply, the positions in the command that get it. A repeated key is deleted only at its first position.
+    /// For each reply, the key positions in the command that it belongs to. A repeated key is deleted only at its first position.
     pub positions: Vec<Vec<usize>>,
 }
 
 impl Part {
-    /// The bytes that the part's replies add to the command's reply.
+    /// Returns the bytes that the part's replies add to the command's reply.
     #[must_use]
     pub fn reply_bytes(&self, replies: &[Reply]) -> usize {
         let pairs = replies.iter().zip(&self.positions);
@@ -55,8 +55,7 @@ impl Part {
     }
 }
 
-/// Divides the operations of a command. Each tag is one part, unless it has more keys than an atomic batch or the
-/// cluster's `level` is too low. Each of its keys is a part then.
+/// Splits the operations of a command into one part per tag. If a tag has more keys than an atomic batch allows, or the cluster's `level` is too low, each of its keys is a separate part.
 #[must_use]
 pub fn split(operations: &[Operation], level: Level) -> Vec<Part> {
     let keys_max = if level >= Level::MULTI_KEY_COMMANDS { Limits::BATCH_MAX } else { 1 };
@@ -89,7 +88,7 @@ pub fn split(operations: &[Operation], level: Level) -> Vec<Part> {
     parts
 }
 
-/// The reply for one key of a [`PartRequest::Delete`].
+/// Returns the reply for one key of a [`PartRequest::Delete`].
 #[must_use]
 pub fn deleted(result: &WriteResult) -> Reply {
     Reply::flag(matches!(result, WriteResult::Deleted(_)))
@@ -106,7 +105,7 @@ enum Kind {
 impl Kind {
     fn of(operation: &Operation) -> Option<Self> {
         match operation.deed {
-            // An invalid key has a result of its own.
+            // An invalid key gets its own part.
             _ if !(1..=Limits::KEY_BYTES_MAX).contains(&operation.key.len()) => None,
             Deed::Look(Look::ValueIfString) => Some(Self::Get),
             Deed::Look(Look::Exists) => Some(Self::Exists),

@@ -1,4 +1,4 @@
-//! Errors that several commands share, in the words of Redis.
+//! Error messages that several commands share, worded as in Redis.
 
 pub(crate) const NOT_AN_INTEGER: &str = "value is not an integer or out of range";
 pub(crate) const NOT_A_FLOAT: &str = "value is not a valid float";

@@ -1,4 +1,4 @@
-//! The commands: their names, how many arguments they take, and where their keys stand.
+//! The command table: names, arities, flags and key positions.
 
 mod expiry;
 mod hashes;
@@ -17,16 +17,16 @@ use crate::reply::Reply;
 use crate::strings;
 pub(crate) use invalid_keys::is_valid_key;
 
-/// A command, as `COMMAND` tells it.
+/// A command's metadata, as `COMMAND` reports it, and its parser.
 #[derive(Debug)]
 pub struct Row {
-    /// Its name, in small letters.
+    /// The name, in lower case.
     name: &'static str,
-    /// How many words a request has, with the name; at least so many if negative.
+    /// The number of words in a request, including the name. A negative arity is a minimum.
     arity: i64,
-    /// What it does, in Redis' words.
+    /// Redis command flags, separated by spaces.
     flags: &'static str,
-    /// Places of the first and the last key, and the step between keys.
+    /// The positions of the first and last key, and the step between keys.
     keys: [i64; 3],
     parse: fn(&Arguments<'_>) -> Result<Call, Reply>,
 }
@@ -39,7 +39,7 @@ const PAIRS: [i64; 3] = [1, -1, 2];
 
 macro_rules! rows {
     ($($name:literal $arity:literal $flags:literal $keys:ident $parse:path;)+) => {
-        /// All commands, those first that are used most.
+        /// All commands. The most frequent come first, because lookup is linear.
         const ROWS: &[Row] = &[$(Row {
             name: $name, arity: $arity, flags: $flags, keys: $keys, parse: $parse,
         }),+];
@@ -152,7 +152,7 @@ const SUBCOMMANDS: [(&str, &[(&str, i64)]); 5] = [
     ("script", &[("load", 3), ("exists", -3), ("flush", -2), ("kill", 2)]),
 ];
 
-/// Why a request is not a command.
+/// The reason that a request matches no command in the table.
 enum Mismatch {
     Command,
     Subcommand(&'static Row),
@@ -160,9 +160,9 @@ enum Mismatch {
     Arity(String),
 }
 
-/// The words of a request, and when it came.
+/// A request that has been matched to a command.
 struct Arguments<'a> {
-    /// The command's name, in small letters.
+    /// The command's name, in lower case.
     name: &'static str,
     /// The subcommand's name in lower case; empty if there is none.
     subcommand: &'static str,
@@ -171,7 +171,7 @@ struct Arguments<'a> {
     origin: Origin,
 }
 
-/// When and where a request is executed.
+/// The time and database in which a request is executed.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin {
     /// Unix time in milliseconds.
@@ -189,7 +189,7 @@ impl Arguments<'_> {
         self.origin.database.stored(key)
     }
 
-    /// The words from a position on, as pairs.
+    /// Returns the words starting at position `from`, as pairs.
     fn pairs(&self, from: usize) -> Result<impl Iterator<Item = (Bytes, Bytes)>, Reply> {
         let (pairs, []) = self.words[from..].as_chunks() else { return Err(self.wrong_number()) };
         Ok(pairs.iter().map(|[one, other]| (one.clone(), other.clone())))
@@ -207,7 +207,7 @@ impl Arguments<'_> {
         Float::parse(&self.words[place]).ok_or_else(|| Reply::error(strings::NOT_A_FLOAT))
     }
 
-    /// For a number of arguments that the table alone does not tell.
+    /// Returns the arity error, for argument counts that the table's arity cannot express.
     fn wrong_number(&self) -> Reply {
         wrong_number(self.name)
     }
@@ -237,22 +237,21 @@ fn syntax<T>() -> Result<T, Reply> {
     Err(Reply::error(strings::SYNTAX))
 }
 
-/// The command with a name.
+/// Looks up a command by name, ignoring case.
 fn row(name: &[u8]) -> Option<&'static Row> {
     ROWS.iter().find(|row| row.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
-/// Understands a request: the name of a command and its arguments. The call names stored keys.
+/// Parses a command name and its arguments. The keys in the call are stored keys, with the database's prefix.
 ///
 /// # Errors
-/// The reply that says what is wrong.
+/// The error reply for an invalid request.
 pub fn parse(request: &[Bytes], origin: Origin) -> Result<Call, Reply> {
     let (row, subcommand) = look_up(request).map_err(|mismatch| mismatch.reply(request))?;
     row.call(subcommand, request, origin)
 }
 
-/// As [`parse`], for a command that a script calls. As in Redis, the command's flags decide whether it is allowed,
-/// whatever its arguments are.
+/// Like [`parse`], for a command that a script calls. As in Redis, the command's flags decide whether it is allowed, regardless of its arguments.
 pub(crate) fn parse_in_script(
     request: &[Bytes],
     origin: Origin,
@@ -276,14 +275,11 @@ pub(crate) fn parse_in_script(
 }
 
 /// Checks that a request names a supported command and subcommand, and has the right number of arguments.
-///
-/// # Errors
-/// The reply that says what is wrong.
 pub fn check(request: &[Bytes]) -> Result<(), Reply> {
     look_up(request).map(drop).map_err(|mismatch| mismatch.reply(request))
 }
 
-/// The command of a request, and the name of its subcommand.
+/// Returns the table row of a request's command, and the name of its subcommand.
 fn look_up(request: &[Bytes]) -> Result<(&'static Row, &'static str), Mismatch> {
     let row = request.first().and_then(|name| row(name)).ok_or(Mismatch::Command)?;
     if !takes(row.arity, request.len()) {
@@ -304,7 +300,7 @@ fn takes(arity: i64, words: usize) -> bool {
     if arity < 0 { words >= -arity } else { words == arity }
 }
 
-/// The name of a supported command, in lower case.
+/// Returns the lower-case name of a supported command.
 pub(crate) fn name_of(word: &[u8]) -> Option<&'static str> {
     row(word).map(|row| row.name)
 }
@@ -324,7 +320,7 @@ impl Row {
         self.flags.split(' ').any(|it| it == flag)
     }
 
-    /// What `COMMAND INFO` tells.
+    /// Returns the command's entry in `COMMAND INFO`.
     fn describe(&self) -> Reply {
         let flags = self.flags.split(' ').map(Reply::status).collect();
         let [first, last, step] = self.keys.map(Reply::Number);
@@ -367,7 +363,7 @@ impl Mismatch {
     }
 }
 
-/// The most bytes of a request that an error quotes.
+/// The maximum number of bytes of a request that an error quotes.
 const SHOWN_MAX: usize = 128;
 
 fn shown(word: &[u8], bytes_max: usize) -> String {

@@ -1,13 +1,11 @@
 //! Optimistic transactions on the keys of one tag.
 //!
-//! A partition's leader runs the waiting transactions of a tag as a [`Round`]: one after another, on one private copy of
-//! the keys that they read. The round's writes are one atomic batch, on the condition that no key has changed since it
-//! was read.
+//! A partition's leader runs the waiting transactions of a tag as a [`Round`]: sequentially, in one private workspace that holds the keys they read. The round's writes form one atomic batch, on the condition that no key has changed since it was read.
 //!
 //! Invariants:
-//! - no [`Verdict`] may reach a client before the round's batch has been applied, if the round has one;
-//! - if a condition of the batch fails, nothing has happened, and the transactions can run again;
-//! - a transaction that exceeds a limit, or that its [`Guard`] stops, leaves nothing in the round.
+//! - no [`Verdict`] may reach a client before the round's batch has been applied, if the round has a batch;
+//! - if a condition of the batch fails, nothing has taken effect, and the transactions can run again;
+//! - a transaction that exceeds a limit, or that its [`Guard`] stops, leaves no reads or writes in the round.
 
 mod commands;
 mod drafts;
@@ -28,20 +26,19 @@ use commands::Executor;
 use workspace::Workspace;
 pub use workspace::{KEYS_MAX, Source, Unreadable};
 
-/// Commands that take effect together.
+/// Commands that take effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// A stored key with the tag that all keys must share; none for a script that declares no keys.
+    /// A stored key with the tag that all keys must share. `None` for a script that declares no keys.
     pub anchor: Option<Bytes>,
-    /// The commands.
     pub steps: Vec<Step>,
-    /// Stored keys as `WATCH` has seen them.
+    /// The watched stored keys, each with the condition that it is unchanged since `WATCH`.
     pub watched: Vec<(Bytes, Condition)>,
-    /// What the client's token allows; none if everything is allowed.
+    /// The scopes of the client's token. `None` allows everything.
     pub scopes: Option<Scopes>,
 }
 
-/// A command as the client has sent it.
+/// An unparsed command, as the client sent it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
     /// The database that was selected.
@@ -53,18 +50,18 @@ pub struct Step {
 /// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// It took effect, with one reply for each step.
+    /// The transaction took effect, with one reply for each step.
     Committed(Vec<Reply>),
     /// A watched key has changed.
     Aborted,
-    /// It changed nothing, because of this error.
+    /// The transaction failed with this error and changed nothing.
     Rejected(Reply),
-    /// It has no anchor and needs this key. Run it again with the key as its anchor.
+    /// The transaction has no anchor and uses this key. Run it again with the key as its anchor.
     Elsewhere(Bytes),
 }
 
 impl Transaction {
-    /// Bytes that it takes in a request, roughly.
+    /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         let scopes = self.scopes.iter().flat_map(|it| it.read.iter().chain(&it.write));
@@ -73,7 +70,7 @@ impl Transaction {
         words.chain(watched).chain(scopes).chain(&self.anchor).map(|word| 32 + word.len()).sum()
     }
 
-    /// Whether it runs a script.
+    /// Whether any step runs a script.
     #[must_use]
     pub fn has_script(&self) -> bool {
         let names = self.steps.iter().filter_map(|step| step.words.first()?.get(..4));
@@ -82,7 +79,7 @@ impl Transaction {
 }
 
 impl Verdict {
-    /// Bytes that it takes in a response, roughly.
+    /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         match self {
@@ -94,34 +91,33 @@ impl Verdict {
     }
 }
 
-/// What has become of a transaction in a round.
+/// The result of running a transaction in a round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ran {
-    /// Its verdict, if the round commits.
+    /// The verdict, which is valid only if the round commits.
     pub verdict: Verdict,
-    /// Whether some of the round's writes come from it.
+    /// Whether the transaction contributed writes to the round.
     pub has_written: bool,
 }
 
-/// Why a transaction did not run in a round.
+/// The reason that a transaction did not run in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotRun {
     /// The round is full. The transaction can run in the next one.
     Full,
     /// The source could not read a key.
     Unreadable,
-    /// Its [`Guard`] has stopped it.
+    /// The transaction's [`Guard`] stopped it.
     Interrupted,
 }
 
-/// Decides before each command, also of a script, whether a transaction continues. The argument is the extra memory
-/// that the transaction takes to keep several hashes parsed, in bytes.
+/// Decides whether a transaction may continue. Called before each command, including the commands of a script. The argument is the extra memory, in bytes, that the transaction uses to keep several hashes parsed.
 pub type Guard<'a> = dyn Fn(usize) -> bool + 'a;
 
-/// Why a transaction stops, and its writes are discarded.
+/// The reason that a transaction stops and its writes are discarded.
 #[derive(Debug)]
 enum Stop {
-    /// The round exceeds a limit. This is the error if the transaction is alone in it.
+    /// The round exceeds a limit. The error is returned if the transaction is the only one in the round.
     Full(Reply),
     Rejected(Reply),
     Elsewhere(Bytes),
@@ -129,7 +125,7 @@ enum Stop {
     Interrupted,
 }
 
-/// Transactions that share a private copy and a batch.
+/// Transactions that share a workspace and a write batch.
 pub struct Round<'a> {
     workspace: Workspace<'a>,
     reply_bytes: usize,
@@ -137,15 +133,15 @@ pub struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    /// An empty round. Each read of `source` must be linearizable.
+    /// Creates an empty round. Each read of `source` must be linearizable.
     pub fn new(context: Context, source: &'a mut Source<'a>) -> Self {
         Self { workspace: Workspace::new(context, source), reply_bytes: 0, rejected: Vec::new() }
     }
 
-    /// Runs a transaction after those that have run so far.
+    /// Runs a transaction on top of the round's earlier transactions.
     ///
     /// # Errors
-    /// [`NotRun`]; the round is then as it was before.
+    /// [`NotRun`], which leaves the round unchanged.
     pub fn run(
         &mut self,
         transaction: &Transaction,
@@ -209,13 +205,13 @@ impl<'a> Round<'a> {
         Ok(Verdict::Committed(replies))
     }
 
-    /// The names of the unsupported commands that scripts have called.
+    /// Returns the names of the unsupported commands that scripts have called.
     #[must_use]
     pub fn rejected(&self) -> &[&'static str] {
         &self.rejected
     }
 
-    /// The batch that validates the round's reads and applies its writes. It is empty if the round is already valid.
+    /// Returns the batch that validates the round's reads and applies its writes. The batch is empty if there is nothing to validate or write.
     #[must_use]
     pub fn into_batch(self) -> Vec<Write> {
         self.workspace.into_batch()

@@ -27,7 +27,7 @@ pub use tally::{End, Latency, Report, Series, UNFINISHED};
 pub use timeline::{Moment, Timeline};
 pub use worker::Client;
 
-/// Why a load could not be run. Failed operations are not errors: the [`Report`] counts them.
+/// An error that prevents a load from running. Failed operations are not errors: the [`Report`] counts them.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The ring could not be fetched.

@@ -18,7 +18,7 @@ use tokio::time::{Instant, Sleep};
 
 type Driver = http1::Connection<TokioIo<Stream>, Full<Bytes>>;
 
-/// Most bytes kept of the body of a refusal.
+/// Maximum number of bytes kept from the body of an error response.
 const REJECTION_BYTES_MAX: usize = 64 << 10;
 
 /// An open connection to a node.
@@ -28,55 +28,50 @@ pub struct Link {
     headers: HeaderMap,
 }
 
-/// A request, without the headers that the link adds.
+/// A request, without the headers that the connection adds.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// HTTP method.
     pub method: Method,
     /// Path and query.
     pub uri: Uri,
     /// An additional header.
     pub header: Option<(HeaderName, HeaderValue)>,
-    /// The request body.
     pub body: Bytes,
 }
 
-/// What came back.
+/// The parts of a response that the load generator uses.
 #[derive(Debug)]
 pub struct Reply {
-    /// HTTP status.
     pub status: u16,
-    /// Epoch of the ring at the node.
+    /// The ring epoch that the node reported.
     pub epoch: Option<u64>,
-    /// The body of a refusal; empty for values.
+    /// The body of an error response (status 400 or above). Empty otherwise.
     pub rejection: Bytes,
 }
 
-/// Why nothing came back.
+/// The reason a request got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkError {
-    /// The connection was closed before a byte was sent.
+    /// The connection failed or was closed before the request was sent.
     NotSent,
-    /// It broke afterwards.
+    /// The connection broke after the request was sent.
     Broken,
-    /// No answer in time.
+    /// The request timed out.
     Timeout,
 }
 
-/// A timer for the current request. Arming the runtime's timer for each request would cost more
-/// than the rest of the bookkeeping, so it is moved only when it fires too early.
+/// A reusable request timer. Arming a runtime timer per request would cost more than all other bookkeeping, so the timer is reset only when it fires before the current deadline.
 pub struct Watchdog {
     sleep: Pin<Box<Sleep>>,
     timeout: Duration,
 }
 
 impl Watchdog {
-    /// A timer for requests that may take this long.
     pub fn new(timeout: Duration) -> Self {
         Self { sleep: Box::pin(tokio::time::sleep(timeout)), timeout }
     }
 
-    /// Completes with the future, or with nothing once it has taken too long.
+    /// Awaits `exchange`. Returns `None` if the timeout, measured from `started`, expires first.
     pub async fn limit<T>(
         &mut self,
         started: Instant,
@@ -104,7 +99,7 @@ impl Watchdog {
 }
 
 impl Link {
-    /// Connects to a node.
+    /// Connects to a node. With `is_direct`, requests carry `KV-Route: direct` and are not forwarded.
     pub async fn open(
         address: &str,
         is_direct: bool,
@@ -130,7 +125,7 @@ impl Link {
         Ok(Self { sender, driver: Some(Box::pin(driver)), headers })
     }
 
-    /// Sends a request and reads the answer to the end. After an error the link is of no more use.
+    /// Sends a request and reads the whole response. The connection is unusable after an error.
     pub async fn exchange(
         &mut self,
         call: Call,
@@ -171,7 +166,7 @@ impl Link {
             if let Some(connection) = driver
                 && connection.as_mut().poll(context).is_ready()
             {
-                // Dropping it ends the exchange with an error, if it has not ended well.
+                // Dropping the driver fails the exchange, unless the exchange has already completed.
                 *driver = None;
             }
             exchange.as_mut().poll(context)

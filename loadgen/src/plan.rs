@@ -5,22 +5,18 @@ use kvapi::paths;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
-/// Skew of the Zipf distribution, as YCSB has it.
+/// Skew of the Zipf distribution, as in YCSB.
 const ZIPF_EXPONENT: f64 = 0.99;
-/// Values are windows into one random buffer; this many different ones, so that those which share a block on
-/// disk have little in common: compressed, they would cost less than they should.
+/// Number of distinct values. Each value is a window into one random buffer. The count is large so that values in the same disk block rarely overlap; otherwise compression would make them unrealistically cheap.
 const VALUES: usize = 1 << 20;
 
-/// What an operation does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Reads.
     Get,
-    /// Writes.
     Put,
 }
 
-/// How often each key is chosen.
+/// The key access distribution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Distribution {
     /// All keys are equally likely.
@@ -29,38 +25,33 @@ pub enum Distribution {
     Zipf,
 }
 
-/// One operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// What it does.
     pub kind: Kind,
-    /// Number of the key.
+    /// The key's number, in `0..keys`.
     pub key: u64,
 }
 
-/// What a load consists of.
+/// The parameters of a [`Plan`].
 #[derive(Clone, Debug)]
 pub struct PlanOptions {
-    /// Start of the pseudo-random sequence.
     pub seed: u64,
     /// Number of keys.
     pub keys: u64,
-    /// Share of reads, 0 to 1.
+    /// Fraction of operations that are reads, from 0 to 1.
     pub read_share: f64,
-    /// How often each key is chosen.
     pub distribution: Distribution,
-    /// Bytes of each value.
+    /// Size of each value.
     pub value_bytes: usize,
-    /// First bytes of every key.
     pub key_prefix: String,
 }
 
-/// The whole sequence of operations.
+/// A deterministic sequence of operations.
 #[derive(Debug)]
 pub struct Plan {
     seed: u64,
     keys: u64,
-    /// Reads are those whose draw is below this.
+    /// An operation is a read if its random draw is below this threshold.
     read_below: u64,
     zipf: Option<Zipf>,
     value_bytes: usize,
@@ -70,7 +61,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// A sequence; the number of keys is at least one.
+    /// Creates a plan. `options.keys` must be at least 1.
     pub fn new(options: PlanOptions) -> Self {
         let mut values = vec![0; options.value_bytes + VALUES];
         SmallRng::seed_from_u64(options.seed).fill_bytes(&mut values);
@@ -92,12 +83,11 @@ impl Plan {
         }
     }
 
-    /// Number of keys.
     pub fn keys(&self) -> u64 {
         self.keys
     }
 
-    /// The operation at an index.
+    /// Returns the operation at `index`.
     pub fn operation(&self, index: u64) -> Operation {
         let first = mix(self.seed ^ mix(index));
         let second = mix(first);
@@ -105,19 +95,19 @@ impl Plan {
             None => scale(second, self.keys),
             Some(zipf) => zipf.rank(second),
         };
-        // The upper bound counts as a read, so that a share of 1 means all.
+        // A draw of `u64::MAX` must also be a read when `read_share` is 1.
         let is_read = first < self.read_below || self.read_below == u64::MAX;
         Operation { kind: if is_read { Kind::Get } else { Kind::Put }, key }
     }
 
-    /// Writes the raw bytes of a key into a buffer that is used again and again.
+    /// Replaces the contents of the reusable `buffer` with the key's bytes.
     pub fn write_key(&self, key: u64, buffer: &mut Vec<u8>) {
         buffer.clear();
         buffer.extend_from_slice(self.key_prefix.as_bytes());
         write_digits(key, buffer);
     }
 
-    /// The path of a key.
+    /// Returns the HTTP path of a key.
     pub fn path(&self, key: u64) -> Bytes {
         let mut path = Vec::with_capacity(self.path_prefix.len() + 20);
         path.extend_from_slice(self.path_prefix.as_bytes());
@@ -125,7 +115,7 @@ impl Plan {
         Bytes::from(path)
     }
 
-    /// The value that the operation at an index writes.
+    /// Returns the value that the operation at `index` writes.
     pub fn value(&self, index: u64) -> Bytes {
         let start = scale(mix(index), VALUES as u64) as usize;
         self.values.slice(start..start + self.value_bytes)
@@ -153,7 +143,7 @@ impl Zipf {
     }
 
     fn rank(&self, random: u64) -> u64 {
-        // 53 bits are what a double holds.
+        // An `f64` has 53 bits of precision.
         let uniform = (random >> 11) as f64 / (1u64 << 53) as f64;
         let scaled = uniform * self.zeta;
         if scaled < 1.0 || self.keys < 2 {
@@ -167,7 +157,7 @@ impl Zipf {
     }
 }
 
-/// The finaliser of SplitMix64.
+/// The SplitMix64 finalizer.
 fn mix(value: u64) -> u64 {
     let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -175,12 +165,12 @@ fn mix(value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-/// A random number brought into `0..below`.
+/// Maps a random number to `0..below`.
 fn scale(random: u64, below: u64) -> u64 {
     ((u128::from(random) * u128::from(below)) >> 64) as u64
 }
 
-/// Ten digits at least, so that keys are equally long and sort by number.
+/// Appends `number`, zero-padded to ten digits so that keys have equal length and sort numerically.
 fn write_digits(mut number: u64, buffer: &mut Vec<u8>) {
     let mut digits = [b'0'; 20];
     let mut at = digits.len();

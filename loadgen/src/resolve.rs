@@ -10,10 +10,10 @@ use kvapi::RouteTable;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-/// A name that takes longer to resolve is of no use.
+/// An address that takes longer to resolve counts as unresolvable.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The advertised addresses that cannot be resolved here.
+/// Returns the advertised addresses that do not resolve on this machine.
 pub async fn unresolvable(routes: &RouteTable) -> Vec<String> {
     let addresses = routes.nodes().iter().map(|node| node.client_address.as_str());
     let lost = addresses.map(async |address| {

@@ -17,33 +17,31 @@ use super::routing::Routes;
 use super::tally::End;
 use super::worker::{COOL_DOWN, Client};
 
-/// Refusals that name another leader are followed at once this often in a row, then with a pause:
-/// while a leader changes, two nodes may name each other.
+/// Maximum number of consecutive redirects followed without a pause. During a leader change, two nodes may redirect to each other.
 const IMMEDIATE_REDIRECTS_MAX: u64 = 2;
 
-/// How operations find a node.
+/// How a client picks the node for an operation.
 #[derive(Clone, Debug)]
 pub enum Route {
-    /// Straight to the leader.
+    /// Send directly to the partition's leader.
     Ring(Arc<Routes>),
-    /// To these addresses, each worker to its own.
+    /// Send to one of these addresses, selected by the client's number.
     Any(Arc<[String]>),
 }
 
-/// How a cluster is reached.
+/// The connection settings for a cluster.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// Where operations go.
     pub route: Route,
-    /// Time for one answer.
+    /// Request timeout.
     pub timeout: Duration,
-    /// How nodes are reached, if the cluster is secure.
+    /// TLS settings and credentials, if the cluster is secure.
     pub security: Option<Security>,
-    /// Appended to the paths of reads.
+    /// Query string appended to the path of each read.
     pub read_query: &'static str,
 }
 
-/// The request that a write is sent as.
+/// The kind of request used for writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Write {
     /// A plain put.
@@ -56,11 +54,11 @@ pub enum Write {
     Increment,
 }
 
-/// One client.
+/// The load generator's client for ringkv.
 pub struct RingkvClient {
     target: Arc<Target>,
     plan: Arc<Plan>,
-    /// Its number, which spreads clients over addresses.
+    /// Selects the address for `Route::Any`. Incremented when that address is unreachable.
     number: usize,
     write: Write,
     links: Vec<Option<Link>>,
@@ -70,7 +68,7 @@ pub struct RingkvClient {
 }
 
 impl RingkvClient {
-    /// A client without connections; `number` spreads clients over addresses. Within a runtime.
+    /// Creates a client that connects lazily. `number` spreads clients over addresses. Must be called within a Tokio runtime.
     pub fn new(target: Arc<Target>, plan: Arc<Plan>, number: usize) -> Self {
         let watchdog = Watchdog::new(target.timeout);
         let key = Vec::with_capacity(64);
@@ -105,7 +103,7 @@ impl RingkvClient {
                 let deadline = Instant::now() + target.timeout;
                 let mut redirects = 0;
                 loop {
-                    // While a leader changes, a newer ring may come.
+                    // Reload the table on each attempt: a newer ring may arrive during a leader change.
                     let table = self.table(routes);
                     let partition = table.ring().partition_of(&self.key);
                     let (reply, followed) =
@@ -126,8 +124,7 @@ impl RingkvClient {
         }
     }
 
-    /// Sends to the leader, and on to the leader that a refusal names, a few times. Another owner is
-    /// asked only if nothing was sent to the one before.
+    /// Sends the request to the leader and follows up to `IMMEDIATE_REDIRECTS_MAX` leader hints. Falls back to another owner only if the request was never sent.
     async fn follow_leader(
         &mut self,
         table: &RouteTable,
@@ -197,7 +194,7 @@ impl RingkvClient {
         }
         let started = Instant::now();
         let mut reply = Err(LinkError::NotSent);
-        // The second round is for a connection that the node had closed in the meantime.
+        // Retry once, in case the node has closed the cached connection.
         for _ in 0..2 {
             let mut link = match self.links[slot].take() {
                 Some(link) => link,
@@ -266,7 +263,7 @@ impl Client for RingkvClient {
     }
 }
 
-/// Connections in the order of another table: places mean other nodes there.
+/// Reorders `connections` to match the node indexes of the table `to`.
 fn moved(mut links: Vec<Option<Link>>, from: &RouteTable, to: &RouteTable) -> Vec<Option<Link>> {
     let mut link_to = |address: &str| links.get_mut(from.node_by_address(address)?)?.take();
     to.nodes().iter().map(|node| link_to(&node.client_address)).collect()
@@ -280,7 +277,7 @@ fn leader_of(table: &RouteTable, rejection: &[u8]) -> Option<usize> {
         .or_else(|| table.node_by_address(&leader.client_address))
 }
 
-/// How an operation with this response is counted.
+/// Classifies a response for the statistics.
 pub fn end_of(kind: Kind, reply: &Result<Reply, LinkError>) -> End {
     match reply {
         Err(LinkError::NotSent) => End::Connect,

@@ -11,23 +11,22 @@ use super::ringkv::Route;
 use crate::Error;
 use crate::resolve::unresolvable;
 
-/// How often routes are renewed, and how often a newer ring is looked for in between.
+/// The interval between periodic refreshes, and the interval for checking whether a node has reported a newer ring.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The routes that all clients use, replaced while they run.
+/// The route table shared by all clients. It can be replaced while they run.
 #[derive(Debug)]
 pub struct Routes {
     pub(super) generation: AtomicU64,
     pub(super) table: Mutex<Arc<RouteTable>>,
-    /// Some node has a newer ring.
+    /// A node has reported a newer ring epoch.
     pub(super) is_outdated: AtomicBool,
     /// A request was routed since the last refresh.
     is_used: AtomicBool,
 }
 
 impl Routes {
-    /// Routes by this table.
     pub(super) fn new(table: Arc<RouteTable>) -> Self {
         Self {
             generation: AtomicU64::new(1),
@@ -37,14 +36,14 @@ impl Routes {
         }
     }
 
-    /// Notes that a request is routed. Reading first keeps the workers from fighting over a cache line.
+    /// Marks the routes as used. Loading the flag first avoids cache line contention between workers.
     pub(super) fn note_use(&self) {
         if !self.is_used.load(Ordering::Relaxed) {
             self.is_used.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Routes by another table from now on, unless it is the same.
+    /// Installs `table`, unless it is already the current table.
     fn replace(&self, table: Arc<RouteTable>) {
         let mut current = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         if !Arc::ptr_eq(&current, &table) {
@@ -54,18 +53,16 @@ impl Routes {
     }
 }
 
-/// A route by the ring, and the thread that keeps it current until this is dropped.
+/// A route and, for ring routing, the thread that refreshes it. Dropping this value stops the thread.
 #[derive(Debug)]
 pub struct Routing {
-    /// The route.
     pub route: Route,
     is_over: Arc<AtomicBool>,
     renewal: Option<std::thread::JoinHandle<()>>,
 }
 
 impl Routing {
-    /// Straight to the leaders; to the client's endpoints if this machine does not know their names.
-    /// `note` receives the message that says so.
+    /// Routes requests directly to the leaders. If a node's advertised address does not resolve on this machine, falls back to the client's endpoints and passes a notice to `note`.
     pub fn by_ring(client: Client, note: impl FnOnce(&str)) -> Result<Self, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(Error::Runtime)?;
@@ -86,7 +83,7 @@ impl Routing {
         Ok(Self { route, is_over, renewal: Some(renewal) })
     }
 
-    /// To the client's endpoints, whoever leads.
+    /// Routes requests to the client's endpoints, regardless of leadership.
     pub fn by_endpoint(client: &Client) -> Self {
         let addresses = client.endpoints().iter().map(|it| it.authority().to_string());
         let route = Route::Any(addresses.collect());
@@ -98,13 +95,13 @@ impl Drop for Routing {
     fn drop(&mut self) {
         self.is_over.store(true, Ordering::Relaxed);
         if let Some(renewal) = self.renewal.take() {
-            // Its results are of no more use, whatever became of it.
+            // The thread's result is not needed, even if it panicked.
             let _ = renewal.join();
         }
     }
 }
 
-/// Renews routes until told to end, also while a node keeps it waiting.
+/// Refreshes the routes until `should_stop` is set. Stopping cancels a refresh in progress.
 async fn renew(client: Client, routes: Arc<Routes>, is_over: Arc<AtomicBool>) {
     let over = async {
         while !is_over.load(Ordering::Relaxed) {
@@ -117,7 +114,7 @@ async fn renew(client: Client, routes: Arc<Routes>, is_over: Arc<AtomicBool>) {
     }
 }
 
-/// Renews routes now and then while they are used, and soon after a node showed a newer ring.
+/// Refreshes the routes periodically while they are in use, and soon after a node reports a newer ring.
 async fn keep_renewing(client: Client, routes: Arc<Routes>) {
     let mut renewed = Instant::now();
     loop {
@@ -129,7 +126,7 @@ async fn keep_renewing(client: Client, routes: Arc<Routes>) {
             continue;
         }
         renewed = Instant::now();
-        // Without an answer the routes at hand stay in use.
+        // Keep the current routes if the refresh fails.
         if let Ok(table) = client.refresh().await {
             routes.replace(table);
         }

@@ -14,40 +14,38 @@ use super::tally::{Report, Tally};
 use super::worker::{Client, Load, Pace, Worker};
 use crate::Error;
 
-/// How often the end of a run is looked for.
+/// Interval for checking whether the run has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The clock of an open loop sleeps at least this long; arrivals in between are released together.
+/// Minimum sleep of the open loop's pacing thread. Operations that become due during a sleep are released together.
 const TICK_MIN: Duration = Duration::from_micros(100);
-/// Operations under way at the end have this long to end as well. What takes longer is counted as
-/// unfinished: a run ends in time, whatever the nodes do.
+/// How long in-flight operations may take to complete after the run ends. The rest are counted as unfinished, so a run ends on time even if nodes hang.
 const DRAIN: Duration = Duration::from_secs(1);
 
-/// How hard the load is.
+/// The concurrency and controls of a run.
 #[derive(Clone, Debug)]
 pub struct Intensity {
-    /// Requests in flight at the most.
+    /// Maximum number of requests in flight.
     pub connections: usize,
-    /// Threads of the load generator.
+    /// Number of load generator threads.
     pub threads: usize,
-    /// Width of the slots in which latency over time is kept, if it is.
+    /// Slot width of the latency timeline. `None` disables the timeline.
     pub slot: Option<Duration>,
-    /// Set when no more operations are to start.
+    /// Set to stop starting operations.
     pub is_ended: Arc<AtomicBool>,
 }
 
 /// When operations start.
 #[derive(Clone, Copy, Debug)]
 pub enum Schedule {
-    /// One after the other in each worker, for this long.
+    /// Closed loop for this duration: each worker starts an operation when its previous operation completes.
     Closed(Duration),
-    /// At this rate per second, for this long.
+    /// Open loop at this rate per second, for this duration.
     Open(f64, Duration),
-    /// Each key once.
+    /// Write each key once.
     Preload,
 }
 
-/// [`run`] for ringkv's clients. It is not generic, so the load generator is compiled in this crate, fully optimized,
-/// whatever the caller's settings are.
+/// [`run`] for ringkv clients. This function is not generic, so the load generator is compiled in this crate with full optimization, regardless of the caller's profile.
 #[inline(never)]
 pub fn run_ringkv(
     plan: &Arc<Plan>,
@@ -58,8 +56,7 @@ pub fn run_ringkv(
     run(plan, schedule, intensity, client)
 }
 
-/// Performs a load and gives its results. Each worker gets its client by its number, within the runtime in
-/// which it runs.
+/// Runs a load and returns its report. `client` is called with each worker's number, inside that worker's runtime.
 pub fn run<C: Client>(
     plan: &Arc<Plan>,
     schedule: Schedule,
@@ -140,7 +137,7 @@ fn run_thread<C: Client>(
     Ok(tally)
 }
 
-/// Ends some time after the run, by the clock or because it was told to end.
+/// Waits until the run reaches its deadline or is stopped, then for `DRAIN_TIMEOUT`.
 async fn drained(load: &Load, ends_at: Option<Instant>) {
     let is_over = || ends_at.is_some_and(|end| Instant::now() >= end);
     while !is_over() && !load.is_ended.load(Ordering::Relaxed) {
@@ -149,9 +146,7 @@ async fn drained(load: &Load, ends_at: Option<Instant>) {
     tokio::time::sleep(DRAIN).await;
 }
 
-/// Releases each operation of an open loop when its time has come. A thread that sleeps keeps time
-/// twenty times better than the runtime's timer, which counts milliseconds. Returns how many no worker
-/// was free for.
+/// Releases each operation of an open loop when it is due. A sleeping thread is twenty times more precise than the runtime's timer, which has millisecond resolution. Returns the number of operations that never started because no worker was free.
 fn keep_time(load: &Load, duration: Duration) -> u64 {
     let Pace::Open { due, started, interval_nanos } = &load.pace else {
         return 0;
@@ -169,7 +164,7 @@ fn keep_time(load: &Load, duration: Duration) -> u64 {
         let pause = next.saturating_sub(started.elapsed());
         std::thread::sleep(pause.max(TICK_MIN));
     }
-    // Workers take what was released before they see the end.
+    // Let the workers take the released permits before closing the semaphore.
     let is_taken = || load.next.load(Ordering::Relaxed) >= released;
     let until = started.elapsed() + DRAIN;
     while !is_taken() && started.elapsed() < until {

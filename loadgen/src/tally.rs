@@ -10,39 +10,39 @@ use tokio::time::Instant;
 use super::plan::Kind;
 use super::timeline::Timeline;
 
-/// Latencies are kept from a microsecond to a minute, with three significant digits.
+/// Latencies are recorded from one microsecond to one minute, with three significant digits.
 const LATENCY_MIN_NANOS: u64 = 1_000;
 const LATENCY_MAX_NANOS: u64 = 60_000_000_000;
 
-/// What operations are counted as that were under way when the run was over.
+/// The error kind for operations still in flight when the run ends.
 pub const UNFINISHED: &str = "unfinished";
 
-/// How an operation ended.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum End {
-    /// As asked.
+    /// The operation succeeded.
     Done,
-    /// A read that found nothing.
+    /// The key was not found.
     Miss,
-    /// Refused as not applied; may be sent again (503, 429).
+    /// Rejected without being applied (429 or 503). Safe to retry.
     Retryable(u16),
-    /// No connection.
+    /// The client could not connect.
     Connect,
-    /// The connection broke with the request under way.
+    /// The connection broke while the request was in flight.
     Broken,
-    /// No answer in time.
+    /// The request timed out.
     Timeout,
     /// The outcome is unknown (504).
     Unknown,
-    /// Nodes named one another as the leader too often.
+    /// The request was still being redirected when it timed out.
     Redirects,
-    /// Another status.
+    /// Any other HTTP status.
     Status(u16),
-    /// Another system's way to say no.
+    /// An error response from a system other than ringkv.
     Rejected,
 }
 
-/// The results of one thread, or of all.
+/// The statistics of one thread, or the merged statistics of all threads.
 #[derive(Debug)]
 pub struct Tally {
     gets: Histogram<u64>,
@@ -51,25 +51,18 @@ pub struct Tally {
     redirects: u64,
     retryable: u64,
     errors: BTreeMap<String, u64>,
-    /// Operations that have started and not ended.
     in_flight: u64,
     timeline: Option<Timeline>,
 }
 
-/// Percentiles in microseconds.
+/// Latency statistics in microseconds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Latency {
-    /// Sum over count.
     pub mean: f64,
-    /// Half take longer.
     pub p50: f64,
-    /// One in ten takes longer.
     pub p90: f64,
-    /// One in a hundred takes longer.
     pub p99: f64,
-    /// One in a thousand takes longer.
     pub p999: f64,
-    /// The longest.
     pub max: f64,
 }
 
@@ -80,42 +73,42 @@ pub struct Series {
     pub count: u64,
     /// Successful operations per second.
     pub per_second: f64,
-    /// How long they took.
+    /// Latency of the successful operations.
     pub latency_us: Latency,
 }
 
 /// The results of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// From the first start to the last answer.
+    /// Time from the start of the run to the last response.
     pub elapsed_seconds: f64,
     /// Successful operations.
     pub operations: u64,
     /// Successful operations per second.
     pub per_second: f64,
-    /// Reads; none if there were none.
+    /// `None` if no read succeeded.
     pub gets: Option<Series>,
-    /// Writes; none if there were none.
+    /// `None` if no write succeeded.
     pub puts: Option<Series>,
-    /// Reads that found nothing.
+    /// Reads whose key was not found.
     pub misses: u64,
-    /// Requests that were sent on to the leader that a refusal named.
+    /// Number of redirects (421 responses).
     pub redirects: u64,
-    /// Operations refused as not applied.
+    /// Operations rejected without being applied.
     pub retryable: u64,
-    /// All other failures by kind.
+    /// All failures by kind, including the retryable ones.
     pub errors: BTreeMap<String, u64>,
-    /// The course of latency, if it was kept.
+    /// Latency over time, if it was recorded.
     #[serde(skip)]
     pub timeline: Option<Timeline>,
 }
 
 impl Tally {
-    /// An empty tally. It keeps the course of latency if it is told the start of the run and how fine.
+    /// Creates empty statistics. Pass the run's start time and a slot width to also record a timeline.
     pub fn new(timeline: Option<(Instant, Duration)>) -> Self {
         let histogram = || {
             Histogram::new_with_bounds(LATENCY_MIN_NANOS, LATENCY_MAX_NANOS, 3)
-                .expect("the bounds are legal")
+                .expect("the bounds are valid")
         };
         Self {
             gets: histogram(),
@@ -129,23 +122,23 @@ impl Tally {
         }
     }
 
-    /// Counts an operation that starts.
+    /// Records the start of an operation.
     pub fn begin(&mut self) {
         self.in_flight += 1;
     }
 
-    /// Counts what is still under way as unfinished: the run is over.
+    /// Counts all in-flight operations as unfinished. Called when the run ends.
     pub fn note_unfinished(&mut self) {
         let unfinished = std::mem::take(&mut self.in_flight);
         self.count_errors(UNFINISHED, unfinished);
     }
 
-    /// Counts operations whose time came without a free connection.
+    /// Counts operations that were due but never started because no connection was free.
     pub fn note_unstarted(&mut self, count: u64) {
         self.count_errors("not-started", count);
     }
 
-    /// Counts an operation that ended.
+    /// Records a completed operation.
     pub fn record(&mut self, kind: Kind, end: End, latency: Duration, redirects: u64) {
         self.in_flight = self.in_flight.saturating_sub(1);
         self.redirects += redirects;
@@ -191,7 +184,7 @@ impl Tally {
         }
     }
 
-    /// The results as numbers.
+    /// Summarizes the statistics of a run that took `elapsed`.
     pub fn report(&self, elapsed: Duration) -> Report {
         let seconds = elapsed.as_secs_f64().max(1e-9);
         let operations = self.gets.len() + self.puts.len();

@@ -8,16 +8,15 @@ use tokio::time::Instant;
 
 use super::plan::Kind;
 
-/// Latencies are kept from a microsecond to a minute, with two significant digits: there is a histogram
-/// for every slot.
+/// Latencies are recorded from one microsecond to one minute. Each slot has its own histogram, so only two significant digits are kept.
 const LATENCY_MAX_MICROS: u64 = 60_000_000;
 
-/// Latencies of a run by the time at which operations were due.
+/// The latencies of a run, grouped by each operation's scheduled start time.
 #[derive(Clone, Debug)]
 pub struct Timeline {
     started: Instant,
     width: Duration,
-    /// For each slot of time, the gets and the puts.
+    /// Indexed by time slot, then by `Kind`.
     slots: Vec<[Slot; 2]>,
 }
 
@@ -27,7 +26,7 @@ struct Slot {
     failures: u64,
 }
 
-/// What was due within one slot of time.
+/// Statistics of the operations scheduled in one time slot, or in a range of slots.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Moment {
     /// Start of the slot, in seconds since the start of the run.
@@ -38,19 +37,18 @@ pub struct Moment {
     pub failures: u64,
     /// Median latency in microseconds.
     pub p50: f64,
-    /// The latency that one operation in a hundred exceeds, in microseconds.
+    /// 99th percentile latency in microseconds.
     pub p99: f64,
-    /// The longest latency, in microseconds.
+    /// Maximum latency in microseconds.
     pub max: f64,
 }
 
 impl Timeline {
-    /// An empty one, cut into slots of this width.
     pub(super) fn new(started: Instant, width: Duration) -> Self {
         Self { started, width, slots: Vec::new() }
     }
 
-    /// Counts an operation that ends now and was due that long ago.
+    /// Records an operation that has just completed, in the slot of its scheduled start (`latency` ago).
     pub(super) fn record(&mut self, kind: Kind, latency: Duration, succeeded: bool) {
         self.record_at(kind, self.started.elapsed().saturating_sub(latency), latency, succeeded);
     }
@@ -72,14 +70,14 @@ impl Timeline {
         pairs.for_each(|(mine, theirs)| mine.merge(theirs));
     }
 
-    /// The slots in order.
+    /// Returns a summary of each slot in time order, with gets and puts combined.
     pub fn moments(&self) -> Vec<Moment> {
         let moment =
             |(number, slots): (usize, &[Slot; 2])| Slot::sum(slots).moment(number, self.width);
         self.slots.iter().enumerate().map(moment).collect()
     }
 
-    /// Operations of one kind in the slots that lie between two times.
+    /// Summarizes the operations of one kind in the slots that lie entirely between `from` and `to`.
     pub fn between(&self, kind: Kind, from: Duration, to: Duration) -> Moment {
         let number = |time: Duration| time.as_secs_f64() / self.width.as_secs_f64();
         let (first, end) = (number(from).ceil() as usize, number(to).floor() as usize);
@@ -95,7 +93,7 @@ impl Timeline {
 impl Slot {
     fn new() -> Self {
         let latencies = Histogram::new_with_bounds(1, LATENCY_MAX_MICROS, 2);
-        Self { latencies: latencies.expect("the bounds are legal"), failures: 0 }
+        Self { latencies: latencies.expect("the bounds are valid"), failures: 0 }
     }
 
     fn sum<'a>(slots: impl IntoIterator<Item = &'a Self>) -> Self {

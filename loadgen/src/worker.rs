@@ -12,15 +12,14 @@ use tokio::time::Instant;
 use super::plan::{Kind, Operation, Plan};
 use super::tally::{End, Tally};
 
-/// Pause after a refusal or a lost node, so that an outage is not answered with a storm.
+/// Pause after a failed request, to avoid a retry storm during an outage.
 pub const COOL_DOWN: Duration = Duration::from_millis(5);
-/// Time for one key of the preload, over all attempts. A key that cannot be written ends the preload.
+/// Timeout for preloading one key, across all attempts. Exceeding it aborts the preload.
 const PRELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client of a system under load.
 pub trait Client: Send + 'static {
-    /// Performs the operation at an index of the plan; how it ended, and how often it was sent on to
-    /// another node.
+    /// Performs the operation at `index` of the plan. Returns the outcome and the number of redirects.
     fn perform(
         &mut self,
         index: u64,
@@ -31,37 +30,34 @@ pub trait Client: Send + 'static {
 /// When operations start.
 #[derive(Debug)]
 pub enum Pace {
-    /// The next one when a worker is free, until this time.
+    /// Closed loop until this deadline: an operation starts whenever a worker is free.
     Closed(Instant),
-    /// Each at its time, whether or not the ones before have ended.
+    /// Open loop: operations start on schedule, whether or not earlier operations have completed.
     Open {
-        /// Holds a permit for each operation whose time has come; closed at the end.
+        /// Holds one permit per operation that is due. Closed when the run ends.
         due: Semaphore,
-        /// Time of the first operation.
+        /// Scheduled start of the first operation.
         started: Instant,
-        /// Time between two operations.
         interval_nanos: f64,
     },
     /// Each key is written once.
     Preload,
 }
 
-/// What all workers of a run share.
+/// The state shared by all workers of a run.
 #[derive(Debug)]
 pub struct Load {
-    /// The operations.
     pub plan: Arc<Plan>,
-    /// When they start.
     pub pace: Pace,
-    /// Index of the next one.
+    /// Index of the next operation.
     pub next: AtomicU64,
-    /// No more operations are to start.
+    /// Set to stop starting operations.
     pub is_ended: Arc<AtomicBool>,
-    /// A key of the preload could not be written.
+    /// Set when the preload fails to write a key.
     pub is_aborted: AtomicBool,
 }
 
-/// One worker.
+/// Performs one operation at a time through its own client.
 pub struct Worker<C> {
     load: Arc<Load>,
     tally: Arc<Mutex<Tally>>,
@@ -69,12 +65,12 @@ pub struct Worker<C> {
 }
 
 impl Load {
-    /// The next operation and the time from which its latency counts.
+    /// Returns the next operation's index and the instant from which its latency is measured.
     async fn next(&self) -> Option<(u64, Instant)> {
         let is_ended =
             self.is_ended.load(Ordering::Relaxed) || self.is_aborted.load(Ordering::Relaxed);
         match &self.pace {
-            // What an open loop has released is still carried out.
+            // An open loop still runs the operations that it has already released.
             Pace::Closed(_) | Pace::Preload if is_ended => None,
             Pace::Closed(end) => {
                 let now = Instant::now();
@@ -95,12 +91,11 @@ impl Load {
 }
 
 impl<C: Client> Worker<C> {
-    /// A worker with a client of its own.
     pub fn new(load: Arc<Load>, tally: Arc<Mutex<Tally>>, client: C) -> Self {
         Self { load, tally, client }
     }
 
-    /// Performs operations until there are no more.
+    /// Performs operations until the load ends.
     pub async fn run(mut self) {
         let load = Arc::clone(&self.load);
         while let Some((index, started)) = load.next().await {
@@ -113,7 +108,7 @@ impl<C: Client> Worker<C> {
             loop {
                 let (end, redirects) = self.client.perform(index, operation).await;
                 let succeeded = matches!(end, End::Done | End::Miss);
-                // A key is counted once, however many attempts it took.
+                // A preloaded key is counted once, regardless of the number of attempts.
                 let is_aborted = is_preload && !succeeded && started.elapsed() >= PRELOAD_TIMEOUT;
                 if is_aborted {
                     load.is_aborted.store(true, Ordering::Relaxed);

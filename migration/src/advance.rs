@@ -1,4 +1,4 @@
-//! What a leader's facts mean for a move: the transition to be logged, if any.
+//! Decides what to log for a move, based on the report of the partition's leader.
 
 use std::collections::BTreeSet;
 
@@ -14,78 +14,74 @@ use crate::rollback::{Reuse, is_reused_gate_refuted, reuse};
 use crate::since::Since;
 use crate::stage::{AbortReason, Obstacle, Stage, Step, Transition};
 
-/// How a copy does, as last recorded.
+/// The last recorded progress of a move's snapshot transfer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// Bytes copied.
     pub bytes_done: u64,
-    /// Bytes in all; 0 while unknown.
+    /// The total size, or 0 while it is unknown.
     pub bytes_total: u64,
-    /// Bytes per second since the last record.
+    /// The transfer rate since the previous record.
     pub bytes_per_second: u64,
-    /// Attempts that failed.
+    /// The number of failed attempts.
     pub failures: u32,
-    /// What went wrong last, in words.
     pub last_error: Option<String>,
-    /// When it is tried again, in unix milliseconds.
+    /// The time of the next retry, in Unix milliseconds.
     pub retry_at_ms: Option<u64>,
-    /// When this was recorded, in unix milliseconds.
+    /// The time of this record, in Unix milliseconds.
     pub at_ms: u64,
 }
 
-/// What is logged about a move.
+/// An update to a move, replicated through group 0's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Advance {
-    /// The stage's change.
     pub transition: Option<Transition>,
-    /// How the copy does.
     pub progress: Option<Progress>,
-    /// The watermark, when the copy is installed.
+    /// The new watermark. Set when the move enters `CatchingUp`.
     pub watermark: Option<LogIndex>,
-    /// The gate, when it is passed.
+    /// Set when the move passes the checksum gate.
     pub gate: Option<Gate>,
-    /// The agreement after the swap.
+    /// Set when the owners' digests match after the swap.
     pub after_swap: Option<Gate>,
-    /// The replica of a move that was given up is destroyed.
+    /// Whether the replica left behind by an aborted move has been destroyed.
     pub residue_gone: bool,
-    /// With `gate`: the generation in which the replica that goes has agreed.
+    /// Set with `gate`: the generation of the old replica whose digest matched.
     #[serde(with = "Since::<14>")]
     pub lose_generation: Option<u64>,
 }
 
 impl Advance {
-    /// Nothing but a transition.
+    /// Returns an update that contains only a transition.
     #[must_use]
     pub fn to(transition: Transition) -> Self {
         Self { transition: Some(transition), ..Self::default() }
     }
 
-    /// Whether nothing is to be logged.
+    /// Returns whether there is nothing to log.
     #[must_use]
     pub fn is_nothing(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// What the leader of group 0 knows beside records and facts.
+/// The cluster-wide inputs of `next_advance`, which group 0's leader supplies.
 #[derive(Clone, Debug)]
 pub struct Standing<'a> {
-    /// Owners of the move's partition in the published epoch.
+    /// The owners of the move's partition in the published epoch.
     pub owners: &'a [Member],
-    /// Those of them that stay when the plan is done.
+    /// The owners that remain when the plan is done.
     pub staying: &'a [Member],
-    /// Nodes that are down, or were given up.
+    /// The nodes that are down or evicted.
     pub down: &'a BTreeSet<NodeId>,
-    /// Whether the grace of the move's plan is over.
+    /// Whether the grace period of the move's plan is over.
     pub grace_over: bool,
-    /// Now, in unix milliseconds.
+    /// The current time, in Unix milliseconds.
     pub now_ms: u64,
 }
 
-/// Records of a copy's progress are at least this far apart, unless a stage changes.
+/// The minimum interval between progress records, unless the stage changes.
 const PROGRESS_EVERY_MS: u64 = 1000;
 
-/// What is to be logged about a move, given the facts of its group's leader.
+/// Returns the update to log for a move, given the report of its partition's leader.
 #[must_use]
 pub fn next_advance(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> Advance {
     let Some(step) = subject.stage.step() else {
@@ -123,7 +119,7 @@ fn copying(subject: &Move, observed: &Observed) -> Advance {
     }
 }
 
-/// Whether the new replica takes a snapshot again.
+/// Returns whether the new replica needs another snapshot, or has dropped out of the configuration.
 fn is_lost(subject: &Move, observed: &Observed) -> bool {
     subject.gain.is_some_and(|gain| {
         observed.follower(gain.replica).is_some_and(|it| it.copying)
@@ -172,8 +168,7 @@ fn catching_up(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> 
     }
 }
 
-/// The replicas whose digests must agree before a move is verified: the new one and every owner
-/// that stays.
+/// Returns the replicas whose digests must match before a move is verified: the new replica and every remaining owner.
 pub(crate) fn must_agree<'a>(
     subject: &'a Move,
     staying: &'a [Member],
@@ -181,8 +176,7 @@ pub(crate) fn must_agree<'a>(
     subject.gain.iter().chain(staying).map(|member| member.replica)
 }
 
-/// Whether a partition's replicas should be compared for the sake of this move: what is compared is
-/// there, and the last comparison does not tell yet.
+/// Returns whether the partition's leader should compare digests for this move. That requires that the replicas are caught up, and that the last comparison does not already settle the question.
 #[must_use]
 pub fn verification_wanted(
     subject: &Move,
@@ -225,7 +219,7 @@ fn verified(subject: &Move, observed: &Observed) -> Advance {
     if is_lost(subject, observed) {
         return Advance::to(Transition::Lost);
     }
-    // One that is silent for a moment has still been compared; publication asks whether it lives.
+    // A replica that is briefly unreachable stays verified. Liveness is checked separately before publication.
     let lags = |it: &Follower| {
         it.matched > LogIndex(0) && it.matched.get().saturating_add(LAG_MAX) < observed.last.get()
     };
@@ -245,7 +239,7 @@ fn swapping(observed: &Observed, standing: &Standing<'_>) -> Advance {
     }
 }
 
-/// Whether the voters are the owners, no more and no fewer.
+/// Returns whether the voters are exactly the owners.
 fn votes_as_owned(observed: &Observed, owners: &[Member]) -> bool {
     !observed.is_joint()
         && observed.voters.len() == owners.len()
@@ -282,7 +276,7 @@ fn serving(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> Adva
 fn retiring(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> Advance {
     let Some(lose) = subject.lose else { return Advance::to(Transition::Retired) };
     let left = !observed.contains(lose.replica);
-    // One that was given up may have come back, since a partition needed it.
+    // An evicted node may have returned because a partition without a majority needed it.
     let is_dead = subject.lose_is_dead && standing.down.contains(&lose.node);
     match is_gone(lose, observed) || (left && is_dead) {
         true => Advance::to(Transition::Retired),
@@ -290,12 +284,12 @@ fn retiring(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> Adv
     }
 }
 
-/// Whether a replica is in no configuration and its data is destroyed.
+/// Returns whether a replica has left the configuration and its data is destroyed.
 fn is_gone(member: Member, observed: &Observed) -> bool {
     !observed.contains(member.replica) && observed.gone.contains(&member.replica)
 }
 
-/// Notes what holds a move up, or that nothing does any more.
+/// Returns the `Block` or `Unblock` transition, if the move's obstacle has changed.
 fn block(
     subject: &Move,
     step: Step,
@@ -310,7 +304,7 @@ fn block(
     }
 }
 
-/// What the last comparison found wrong, unless the voters have changed since.
+/// Returns the mismatch found by the last comparison, unless the configuration has changed since.
 pub(crate) fn mismatch(observed: &Observed) -> Option<Obstacle> {
     match &observed.verification {
         Some(Verification::Differs { index, member, range }) if *index >= observed.changed_at => {
@@ -332,7 +326,7 @@ fn obstacle(
     let is_down = |node: &NodeId| standing.down.contains(node);
     let needs_target = |gain: &Member| match step {
         Step::Copying | Step::CatchingUp | Step::Verified => true,
-        // A later plan may have replaced it before it voted.
+        // A later plan may have replaced the target before it became a voter.
         Step::Swapping => standing.owners.contains(gain),
         Step::Pending | Step::Serving | Step::Retiring => false,
     };
@@ -345,7 +339,7 @@ fn obstacle(
             return Some(reason);
         }
     }
-    // Comparisons, the swap and retirement all wait for every owner that stays.
+    // Verification, the swap and retirement all wait for every remaining owner.
     let needs_voters = step >= Step::CatchingUp;
     let mut staying = standing.staying.iter().map(|it| it.node);
     if let Some(owner) = staying.find(is_down).filter(|_| needs_voters) {
@@ -371,7 +365,7 @@ fn copy_trouble(gain: Member, observed: &Observed) -> Option<Obstacle> {
     }
 }
 
-/// Failures in a row after which a copy counts as held up.
+/// The number of consecutive transfer failures after which a move is blocked.
 const FAILURES_TOLD: u32 = 3;
 
 fn progress(
@@ -387,8 +381,7 @@ fn progress(
         return None;
     }
     let moved = copy.bytes_done.saturating_sub(known.bytes_done);
-    // The total is an estimate until the transfer ends, and a transfer may start over. A new leader knows of none.
-    // The source's estimate omits unflushed writes, so it does not lower the plan's.
+    // The total is an estimate until the transfer ends, and a transfer may restart. A new leader reports a total of 0. The source's estimate omits unflushed writes, so it never lowers the recorded total.
     let is_installed = advance.transition == Some(Transition::Installed);
     let (bytes_done, bytes_total) = match (copy.bytes_total, is_installed) {
         (0, false) => (known.bytes_done, known.bytes_total),

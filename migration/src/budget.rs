@@ -1,8 +1,6 @@
-//! Budgets: how many moves may copy at a time.
+//! Admission of moves: limits the number of concurrent snapshot transfers.
 //!
-//! A move that is catching up does not count: it has its copy, and waits for messages and for the comparison of
-//! digests, which has a limit of its own. Small copies would otherwise wait for round trips most of the time.
-//! For the same reason, several small partitions count as one move.
+//! A move that is catching up does not count against the budget. It already has its snapshot, and waits only for log messages and for the digest comparison, which has its own limit. Otherwise small transfers would spend most of their time waiting for round trips. For the same reason, several small partitions count as one move.
 
 use std::collections::BTreeMap;
 
@@ -12,20 +10,19 @@ use crate::moves::{Move, MoveId};
 use crate::plan::Plan;
 use crate::stage::{Stage, Step, Transition};
 
-/// How many moves may copy at a time.
+/// The limit on concurrent transfers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// Per node that takes copies, and per node that gives them.
+    /// Applies separately to a node's incoming and outgoing transfers.
     pub moves_per_node: u32,
 }
 
-/// Small partitions share a place in the budget, up to this size and number.
+/// Small partitions share a slot in the budget, up to this total size and count.
 const SHARED_BYTES_MAX: u64 = 64 << 20;
 const SHARED_MOVES_MAX: u32 = 8;
 
 impl Budget {
-    /// The budget in which small partitions share a place. Partitions are of about one size, so the plan's transfers so
-    /// far show it.
+    /// Returns the budget scaled up so that small partitions share a slot. Partitions have similar sizes, so the plan's completed transfers serve as the estimate.
     #[must_use]
     pub fn shared(self, plan: &Plan) -> Self {
         let copied = plan.moves.iter().filter(|moved| moved.watermark.is_some());
@@ -33,7 +30,7 @@ impl Budget {
         largest.map_or(self, |bytes| self.for_size(bytes))
     }
 
-    /// The budget for partitions of up to this size.
+    /// Returns the budget for partitions of at most `bytes` each.
     #[must_use]
     pub fn for_size(self, bytes: u64) -> Self {
         let fit = SHARED_BYTES_MAX / bytes.max(1);
@@ -42,8 +39,9 @@ impl Budget {
     }
 }
 
-/// The pending moves of a plan that may start now, each with its transition: first those whose partition has the
-/// fewest live copies. `holders` tells which nodes have one, the first of them being who gives it.
+/// Returns the pending moves that may start now, each with its transition. Partitions with the fewest live replicas go first.
+///
+/// `holders` returns the nodes that have a live replica of a move's partition. The first node is the snapshot source.
 pub fn admit(
     plan: &Plan,
     budget: Budget,

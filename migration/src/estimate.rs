@@ -1,41 +1,36 @@
-//! The rate of a plan and the time left, measured from its records over time.
+//! Estimates a plan's rate and remaining time from successive states of its record.
 //!
-//! A plan is a pipeline: each move is transferred, then verified, and each stage has its own rate. The stages share a
-//! node's pacer, so verification can fall behind the transfers, and gets their share when they end. After the cut-over,
-//! all moves are verified once more. The results are only shown to people.
+//! A plan is a pipeline: each move is transferred, then verified, and each stage has its own rate. The stages share a node's pacer, so verification can fall behind the transfers, and gets their share when they end. After the cut-over, all moves are verified again. The estimates are for display only; no decision depends on them.
 
 use crate::ids::PlanId;
 use crate::moves::Move;
 use crate::plan::Plan;
 use crate::stage::{Stage, Step};
 
-/// The round trips of a move take about as long as this many bytes.
+/// The cost of a move's round trips, expressed as bytes transferred.
 const MOVE_OVERHEAD_BYTES: f64 = 256.0 * 1024.0;
-/// A rate follows the last third of the time that it was measured, within these bounds.
+/// Bounds on a rate's averaging window, which is a third of the time measured so far.
 const MEMORY_MS: (f64, f64) = (8_000.0, 600_000.0);
-/// After transfers that were held back, verification runs about as fast as they did under heavy load, and three or four
-/// times as fast under light load. This factor is within two of both.
+/// The assumed ratio of the verification rate to the rate of paced transfers, after the transfers end. The real ratio is about 1 under heavy load and 3 to 4 under light load. This value is within a factor of two of both.
 const VERIFY_SPEEDUP: f64 = 1.8;
-/// Transfers below this rate, in bytes per millisecond, count as held back. It is twice the pacer's floor.
+/// Transfers below this rate, in bytes per millisecond, count as slowed by the pacer. It is twice the pacer's floor.
 const HELD_BACK_RATE: f64 = 64.0 * 1024.0 * 1024.0 / 1000.0;
-/// A throttle does not slow verification. This rate, in bytes per millisecond, is assumed until it is measured.
+/// The verification rate to assume under a throttle until it is measured, in bytes per millisecond. A throttle does not slow verification.
 const VERIFY_RATE_BESIDE_THROTTLE: f64 = 100.0 * 1024.0;
-/// Verifications finish in bursts, so a rate needs this long to settle.
+/// The time that a measured rate needs to settle, because verifications finish in bursts.
 const GUESS_MS: f64 = 4_000.0;
-/// Verification speeds up after it begins: the pacer raises its rate, and nodes read partitions in different orders. So
-/// early measurements are raised by this share, which falls to zero within this time.
+/// Verification speeds up after it begins: the pacer raises its rate, and nodes read partitions in different orders. Early measurements are therefore raised by this fraction, which decays to zero over `RAMP_MS`.
 const RAMP_SPEEDUP: f64 = 0.7;
 const RAMP_MS: f64 = 30_000.0;
-/// From the last verification until the ring is published.
+/// The time from the last verification until the ring is published.
 const PUBLICATION_MS: f64 = 400.0;
 
-/// The speed of a plan.
+/// A plan's transfer rate and remaining time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Estimate {
     /// Bytes transferred per second; 0 while nothing is being transferred.
     pub bytes_per_second: u64,
-    /// Milliseconds until the ring is published, and after that until the new owners are verified. None while the plan
-    /// is paused or blocked, and until a rate is known.
+    /// Milliseconds until the ring is published or, after that, until the new owners are verified. `None` while the plan is paused or blocked, and until a rate is known.
     pub left_ms: Option<u64>,
 }
 
@@ -57,7 +52,7 @@ struct Work {
     is_stopped: bool,
     transfer: Amount,
     verify: Amount,
-    /// The size of the moves that are being transferred. At least half as much is verified after the last transfer.
+    /// The total size of the transfers in progress. At least half of it is verified after the last transfer ends.
     in_flight: f64,
     /// The mean size of a move.
     move_size: f64,
@@ -70,7 +65,7 @@ struct Amount {
     is_busy: bool,
 }
 
-/// Work per busy time, in which older samples weigh less. Progress is recorded in steps.
+/// A decaying average of work per busy time. Progress is recorded in discrete steps.
 #[derive(Clone, Copy, Debug, Default)]
 struct Rate {
     bytes: f64,
@@ -78,16 +73,16 @@ struct Rate {
     total_ms: f64,
     /// Busy time since the last step.
     pending_ms: f64,
-    /// The usual time between two steps.
+    /// The typical time between two steps.
     gap_ms: f64,
-    /// Measurements replace it during their first [`GUESS_MS`].
+    /// An initial estimate, which measurements phase out during their first [`GUESS_MS`].
     guess: Option<f64>,
-    /// Many verifications run side by side, so the time until the first one ends says nothing about the rate.
+    /// Whether to discard the next sample. Many verifications run concurrently, so the time until the first one ends does not reflect the rate.
     is_filling: bool,
 }
 
 impl Meter {
-    /// Starts to measure. If the plan has made progress already, its average is the first sample.
+    /// Starts measuring a plan. If the plan has already made progress, its average rate is the first sample.
     #[must_use]
     pub fn new(plan: &Plan, throttle: u64, now_ms: u64) -> Self {
         let (work, mut transfer) = (Work::of(plan, throttle), Rate::default());
@@ -97,13 +92,12 @@ impl Meter {
         Self { plan: plan.id, throttle, at_ms: now_ms, work, transfer, verify: Rate::default() }
     }
 
-    /// The plan that it measures.
     #[must_use]
     pub fn plan(&self) -> PlanId {
         self.plan
     }
 
-    /// Takes the plan's next state.
+    /// Records the plan's latest state.
     #[must_use]
     pub fn observe(mut self, plan: &Plan, throttle: u64, now_ms: u64) -> Self {
         let work = Work::of(plan, throttle);
@@ -114,7 +108,7 @@ impl Meter {
         self
     }
 
-    /// The estimate for the last state, at a later time.
+    /// Returns the estimate at `now_ms`, extrapolated from the last observed state.
     #[must_use]
     pub fn estimate(mut self, now_ms: u64) -> Estimate {
         self.advance(self.work, now_ms);
@@ -131,8 +125,7 @@ impl Meter {
         let before = std::mem::replace(&mut self.work, work);
         self.at_ms = now_ms;
         if before.is_published != work.is_published {
-            // Verification has the nodes to itself now. Its earlier rate counts only until there is a new one.
-            // A rollback has no sizes, and may have compared nothing so far.
+            // After publication, verification does not compete with transfers, so its earlier rate is only an initial estimate. A rollback has no sizes, and may not have compared anything yet.
             let has_sizes = work.move_size > MOVE_OVERHEAD_BYTES;
             self.verify = Rate::guess(self.verify.per_ms().filter(|_| has_sizes));
             return;
@@ -167,18 +160,18 @@ impl Meter {
         Some(transfer_ms + backlog / self.verify_rate_alone()? + publication_ms)
     }
 
-    /// The rate of verification beside the transfers.
+    /// Returns the verification rate while transfers are running.
     fn verify_rate_now(&self) -> Option<f64> {
         let transfer = self.transfer.per_ms()?;
         let is_throttled = transfer * 1000.0 > self.throttle as f64 / 2.0;
         let assumed =
             if is_throttled { transfer.max(VERIFY_RATE_BESIDE_THROTTLE) } else { transfer };
-        // No move has been verified in the time so far.
+        // No move has been verified yet, which bounds the rate.
         let at_most = self.work.move_size / self.verify.pending_ms.max(1.0);
         Some(self.verify.per_ms().unwrap_or(assumed.min(at_most)))
     }
 
-    /// The rate of verification once the transfers have ended.
+    /// Returns the expected verification rate after the transfers end.
     fn verify_rate_alone(&self) -> Option<f64> {
         let (transfer, verify) = (self.transfer.per_ms()?, self.verify_rate_now()?);
         let is_starved = verify < transfer / 4.0;
@@ -205,12 +198,12 @@ impl Rate {
         self.gap_ms = step_ms.max(self.gap_ms * kept);
     }
 
-    /// A rate that counts until it has been measured.
+    /// Returns a rate that uses `per_ms` until it has measurements.
     fn guess(per_ms: Option<f64>) -> Self {
         Self { guess: per_ms, is_filling: per_ms.is_some(), ..Self::default() }
     }
 
-    /// The rate falls while the next step is overdue.
+    /// Returns the rate in bytes per millisecond. The rate falls while the next step is overdue.
     fn per_ms(&self) -> Option<f64> {
         let overdue_ms = (self.pending_ms - 2.0 * self.gap_ms).max(0.0);
         let measured =
@@ -225,7 +218,7 @@ impl Rate {
         }
     }
 
-    /// The time for this much work, part of which has been done since the last step.
+    /// Returns the time needed for `left` bytes, allowing for the unrecorded work since the last step.
     fn time_ms(&self, left: f64, per_ms: f64) -> f64 {
         let whole_ms = left / per_ms;
         (whole_ms - self.pending_ms).max(whole_ms / 4.0).max(self.pending_ms / 2.0)
@@ -279,7 +272,7 @@ impl Amount {
     }
 }
 
-/// The bytes that a plan has transferred, and those that it transfers in all.
+/// Returns the bytes that a plan has transferred, and its total bytes to transfer.
 #[must_use]
 pub fn transferred_bytes(plan: &Plan) -> (u64, u64) {
     let assumed = mean_bytes(plan);

@@ -1,4 +1,4 @@
-//! The gates: what must hold before an epoch is published and before a replica is retired.
+//! The gates: the preconditions for publishing an epoch and for retiring a replica.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -10,33 +10,26 @@ use crate::plan::{Phase, Plan};
 use crate::reconcile::LAG_MAX;
 use crate::stage::{Stage, Step};
 
-/// Agreement of digests at one index.
+/// A passed checksum gate: the compared replicas had the same digest at one log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gate {
-    /// The index at which all replicas asked were compared.
     pub index: LogIndex,
-    /// The digest that they have in common.
     pub digest: u128,
 }
 
-/// Why an epoch cannot be published yet.
+/// The reason why an epoch cannot be published yet.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum PublishObstacle {
-    /// The plan is not waiting for publication.
+    /// The plan is not in the `Moving` phase.
     #[error("the plan is {0}")]
     Phase(&'static str),
-    /// The plan is paused.
     #[error("the plan is paused")]
     Paused,
-    /// Moves are not verified.
     #[error("{0} moves are not verified")]
     Unverified(usize),
 }
 
-/// Whether a plan's epoch may be published, by its records alone. Partitions without a majority hold nobody up.
-///
-/// # Errors
-/// [`PublishObstacle`] says what is missing.
+/// Checks whether a plan's epoch may be published, based only on the plan's record. Partitions without a majority do not delay publication.
 pub fn may_publish(plan: &Plan) -> Result<(), PublishObstacle> {
     match plan.phase {
         Phase::Moving => {}
@@ -54,28 +47,24 @@ pub fn may_publish(plan: &Plan) -> Result<(), PublishObstacle> {
     }
 }
 
-/// Why a replica cannot be retired yet.
+/// The reason why a replica cannot be retired yet.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RetireObstacle {
-    /// The old owners still follow, for a rollback.
+    /// The old owners keep replicating, to allow a rollback.
     #[error("the grace period has not ended")]
     Grace,
-    /// The owners have not been compared since the voters changed.
     #[error("the owners are not verified after the swap")]
     Unverified,
-    /// An owner does not vote yet, or somebody else still does.
+    /// An owner is not a voter yet, or a non-owner still is.
     #[error("the voters are not the owners")]
     NotOwners,
-    /// An owner is down or behind.
     #[error("the owner on {0} is down or behind")]
     OwnerDown(placement::NodeId),
 }
 
-/// Whether the old replica of a move may be retired: the grace is over, and all owners of the
-/// published epoch vote, live, are caught up and agreed after the swap.
+/// Checks whether a move's old replica may be retired.
 ///
-/// # Errors
-/// [`RetireObstacle`] says what is missing.
+/// The grace period must be over, unless the old replica's node is lost. The owners in the published epoch must be the only voters, must be live and caught up, and must have had matching digests after the swap.
 pub fn may_retire(
     step: &Move,
     owners: &[Member],

@@ -1,11 +1,11 @@
-//! Newtypes for what plans and moves are about.
+//! Identifiers used by plans and moves.
 
 use std::fmt;
 
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Makes a newtype of an identifier or counter. `fmt`, `Serialize` and `Deserialize` must be in scope.
+/// Defines a newtype for an identifier or counter. `fmt`, `Serialize` and `Deserialize` must be in scope.
 #[macro_export]
 macro_rules! counter {
     ($(#[$doc:meta])* $name:ident($raw:ty)) => {
@@ -17,7 +17,6 @@ macro_rules! counter {
         pub struct $name(pub $raw);
 
         impl $name {
-            /// The counter's raw value.
             #[must_use]
             pub const fn get(self) -> $raw {
                 self.0
@@ -33,21 +32,19 @@ macro_rules! counter {
 }
 
 counter! {
-    /// Identifies one replica for all time. Allocated by group 0 and never reused, so that a
-    /// replica that was removed or lost its disk cannot vote again under its old Raft id.
+    /// A replica's Raft ID. Group 0 allocates these IDs and never reuses them, so a replica that was removed or lost its disk cannot vote again under its old ID.
     ReplicaId(u64)
 }
 counter! {
-    /// Index of an entry in a group's log; 0 means "before the first entry".
+    /// The index of an entry in a group's log; 0 means "before the first entry".
     LogIndex(u64)
 }
 counter! {
-    /// Identifies a plan for all time; given out when the plan is applied.
+    /// A plan's unique ID, assigned when the plan is applied.
     PlanId(u64)
 }
 
 impl LogIndex {
-    /// The index after this one.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
@@ -57,8 +54,6 @@ impl LogIndex {
 /// A member of a group: a replica and the node that holds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Member {
-    /// The replica.
     pub replica: ReplicaId,
-    /// The node that holds it.
     pub node: NodeId,
 }

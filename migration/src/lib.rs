@@ -1,14 +1,16 @@
-//! The protocol that moves partitions between nodes: plans and their moves, one total transition
-//! function, the gates, and the reconciliation of a group's configuration with what is desired.
+//! The protocol that moves replicas between nodes: plans, their moves, the stage transitions, the gates, and the reconciliation of a Raft group's configuration.
 //!
-//! Pure: no I/O, no clock. Group 0 keeps the records and applies every transition as a logged
-//! command; the leader of a partition compares what its group has with what is desired and takes the
-//! next step. Neither remembers what ran: everything follows from records and configurations.
+//! The crate is pure: it uses no I/O and no clock. Two leaders drive it:
 //!
-//! Invariants, whatever messages are lost and whoever dies:
-//! - an epoch is published only when every move of its plan is verified;
-//! - a move leaves a stage only by [`Stage::after`], which names every legal transition;
-//! - a replica that is owner, or part of a move that has not ended, is never retired.
+//! - Group 0's leader compares each [`Move`] with the partition leader's report ([`Observed`]), and proposes the resulting [`Advance`] to group 0's log.
+//! - A partition's leader compares its group's configuration with the [`Desired`] configuration, and takes the next step toward it.
+//!
+//! Neither leader keeps workflow state. Every step is derived from replicated records and configurations, so a plan resumes after any crash.
+//!
+//! These invariants hold despite lost messages and failed nodes:
+//! - An epoch is published only when every move of its plan is verified, except for partitions without a majority.
+//! - Every transition goes through [`Stage::after`], which defines the legal transitions.
+//! - A replica is never retired while it is an owner, or while an unfinished move needs it.
 
 mod advance;
 mod budget;

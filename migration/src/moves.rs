@@ -10,51 +10,46 @@ use crate::rollback::EarlierGate;
 use crate::since::Since;
 use crate::stage::{Obstacle, OutOfOrder, Stage, Step, Transition};
 
-/// Names a move for all time.
+/// A move's unique ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MoveId {
-    /// Its plan.
     pub plan: PlanId,
-    /// Its place in the plan.
+    /// The move's index in `Plan::moves`.
     pub number: u32,
 }
 
-/// One partition gaining a replica on a node, losing one on another, or both.
+/// A change to one partition: it gains a replica on one node, loses a replica on another, or both.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Move {
-    /// The partition.
     pub partition: PartitionId,
-    /// The replica that comes.
+    /// The new replica, also called the target.
     pub gain: Option<Member>,
-    /// The replica that goes.
+    /// The old replica.
     pub lose: Option<Member>,
-    /// The replica that goes is on a node that will not come back: there is no grace for it, and
-    /// nobody waits for its word that its data is gone.
+    /// Whether the old replica's node is permanently lost. If so, the move skips the grace period, and does not wait for confirmation that the data is destroyed.
     pub lose_is_dead: bool,
-    /// Where the move is.
     pub stage: Stage,
-    /// When it came there, in unix milliseconds.
+    /// When the move entered its stage, in Unix milliseconds.
     pub since_ms: u64,
-    /// How the copy does.
     pub progress: Progress,
-    /// The log index that the copy must have applied before it may count.
+    /// The log index that the new replica must apply before it can be verified.
     pub watermark: Option<LogIndex>,
-    /// The gate passed before publication.
+    /// The checksum gate that the move passed before publication.
     pub gate: Option<Gate>,
-    /// Agreement of all owners after the group's voters changed.
+    /// The checksum gate that all owners passed after the swap.
     pub after_swap: Option<Gate>,
-    /// The replica of a move that was given up, until its data is destroyed.
+    /// The new replica of an aborted move, until its data is destroyed.
     pub residue: Option<Member>,
-    /// The generation in which the replica that goes agreed at `gate`, if it was compared.
+    /// The generation of the old replica whose digest matched at `gate`, if it was compared.
     #[serde(with = "Since::<14>")]
     pub lose_generation: Option<u64>,
-    /// Only in a rollback: the gate at which the replica that comes back agreed before it left.
+    /// Only in a rollback: the gate that the returning replica passed in the plan being undone.
     #[serde(with = "Since::<14>")]
     pub earlier_gate: Option<EarlierGate>,
 }
 
 impl Move {
-    /// A move that waits for its turn.
+    /// Returns a pending move.
     #[must_use]
     pub fn new(
         partition: PartitionId,
@@ -79,8 +74,7 @@ impl Move {
         }
     }
 
-    /// A move to a replica that still follows: it waits for no turn, since nothing is copied, and it
-    /// is never without its place in the group.
+    /// Returns a move back to a replica that is still replicating. The move skips `Pending`, because it needs no transfer and the replica must stay in the group throughout.
     #[must_use]
     pub fn back_to(
         partition: PartitionId,
@@ -92,25 +86,25 @@ impl Move {
         Self { stage, ..Self::new(partition, Some(gain), lose, now_ms) }
     }
 
-    /// The gate at which the replica that goes agreed, for a rollback that returns to it.
+    /// Returns the gate that the old replica passed, for a rollback to reuse.
     #[must_use]
     pub fn gate_of_old_replica(&self) -> Option<EarlierGate> {
         Some(EarlierGate { gate: self.gate?, generation: self.lose_generation? })
     }
 
-    /// Whether its copy is made only now that the ring is published: before, the partition had no majority.
+    /// Returns whether the transfer runs after publication, because the partition had no majority before.
     #[must_use]
     pub fn is_copied_late(&self) -> bool {
         self.stage.step() == Some(Step::Swapping) && self.gain.is_some() && self.gate.is_none()
     }
 
-    /// Whether nothing of the move is left: it has ended and no replica of it waits to be destroyed.
+    /// Returns whether the move has ended and has no replica left to destroy.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.stage.is_ended() && self.residue.is_none()
     }
 
-    /// Whether the move has, or had and has not destroyed, a replica on a node.
+    /// Returns whether the move involves a replica on `node`. After the move ends, only its residue counts.
     #[must_use]
     pub fn is_on(&self, node: NodeId) -> bool {
         let here = |member: &Option<Member>| member.is_some_and(|it| it.node == node);
@@ -120,8 +114,7 @@ impl Move {
         }
     }
 
-    /// The replicas that must receive the log unless they vote: the one that comes from its copy on,
-    /// the one that goes until it is retired.
+    /// Returns the replicas that must be learners unless they are owners: the new replica from `Copying` until publication, and the old replica until it is retired.
     pub fn followers(&self) -> impl Iterator<Item = Member> + use<> {
         let (gain, lose) = match self.stage.step() {
             Some(Step::Copying | Step::CatchingUp | Step::Verified) => (self.gain, self.lose),
@@ -131,7 +124,7 @@ impl Move {
         gain.into_iter().chain(lose)
     }
 
-    /// The replica that is to be destroyed.
+    /// Returns the replica that is due to be destroyed, if any.
     #[must_use]
     pub fn condemned(&self) -> Option<Member> {
         match self.stage.step() {
@@ -141,10 +134,10 @@ impl Move {
         }
     }
 
-    /// Takes the move on.
+    /// Applies an update to the move.
     ///
     /// # Errors
-    /// [`OutOfOrder`] when the stage does not allow it; nothing is changed then.
+    /// Returns [`OutOfOrder`] and leaves the move unchanged if the stage does not allow the transition.
     pub fn advance(&mut self, advance: &Advance, now_ms: u64) -> Result<(), OutOfOrder> {
         if let Some(transition) = &advance.transition {
             let was = self.stage.step();
@@ -162,7 +155,7 @@ impl Move {
         if advance.gate.is_some() {
             (self.gate, self.lose_generation) = (advance.gate, advance.lose_generation);
         }
-        // The leader forgets a mismatch once the voters agree, which says nothing about the old replica.
+        // The leader clears a mismatch once the voters agree, but that does not prove that the old replica is correct.
         if matches!(advance.transition, Some(Transition::Block(Obstacle::Mismatch { .. }))) {
             self.lose_generation = None;
         }
@@ -173,7 +166,7 @@ impl Move {
         Ok(())
     }
 
-    /// All replicas of the partition begin anew from the one that is left: a copy is made and compared again.
+    /// Restarts the move after its partition was recovered from one surviving replica. An unpublished new replica is transferred and verified again.
     pub fn begin_anew(&mut self, now_ms: u64) {
         let Some(step) = self.stage.step() else { return };
         // The survivor may lack entries that were compared.
@@ -184,7 +177,7 @@ impl Move {
         self.left(Some(step));
     }
 
-    /// What no longer holds once a step was left.
+    /// Resets the fields that a stage change invalidates, and records the residue of an aborted move.
     fn left(&mut self, was: Option<Step>) {
         match (&self.stage, was) {
             (Stage::Running(Step::Copying), Some(_)) => {

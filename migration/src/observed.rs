@@ -1,90 +1,84 @@
-//! What the leader of a partition knows of its group: the facts that records are held against.
+//! A partition leader's report on its Raft group: the observed state that moves are checked against.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{LogIndex, Member, ReplicaId};
 use crate::since::Since;
 
-/// A group as its leader sees it.
+/// A Raft group's state, as observed by its leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Observed {
-    /// The leader.
     pub leader: ReplicaId,
-    /// Its last log index.
+    /// The leader's last log index.
     pub last: LogIndex,
-    /// The last index that it knows to be committed: what lies beyond may be lost yet.
+    /// The leader's commit index. Later entries may still be lost.
     pub committed: LogIndex,
-    /// Voters; while the configuration is joint, those of its incoming half.
+    /// The voters. In a joint configuration, the incoming voters.
     pub voters: Vec<ReplicaId>,
-    /// Voters of the outgoing half; empty unless the configuration is joint.
+    /// The outgoing voters. Empty unless the configuration is joint.
     pub outgoing: Vec<ReplicaId>,
-    /// Learners, those on their way to being learners included.
+    /// The learners, including voters that become learners when the group leaves the joint configuration.
     pub learners: Vec<ReplicaId>,
-    /// The index at which the configuration was changed last.
+    /// The index of the last configuration change.
     pub changed_at: LogIndex,
-    /// All members but the leader.
+    /// All members except the leader.
     pub followers: Vec<Follower>,
-    /// The last comparison of digests that this leader has finished.
+    /// The result of this leader's last completed digest comparison.
     pub verification: Option<Verification>,
-    /// Replicas outside the configuration whose data is destroyed.
+    /// Replicas that have left the configuration and whose data is destroyed.
     pub gone: Vec<ReplicaId>,
-    /// What the replicas that a rollback returns to have reported to this leader.
+    /// The state that the returning replicas of a rollback have reported to this leader.
     #[serde(with = "Since::<14>")]
     pub installations: Vec<Installation>,
-    /// Whether a comparison or a scrub, under any leader, has found a difference that is not repaired.
+    /// Whether a comparison or a scrub, under any leader, has found a mismatch that is not repaired yet.
     #[serde(with = "Since::<14>")]
     pub is_mismatch_known: bool,
 }
 
-/// The data that a replica has installed, and how far it has applied the log to it.
+/// A replica's installed generation and applied index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Installation {
-    /// The replica.
     pub replica: ReplicaId,
-    /// Its generation, which changes whenever it installs a snapshot.
+    /// Changes whenever the replica installs a snapshot.
     pub generation: u64,
-    /// The last entry that it has applied.
     pub applied: LogIndex,
 }
 
-/// A follower as its leader sees it.
+/// A follower's state, as observed by its leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Follower {
-    /// The replica and its node.
     pub member: Member,
-    /// The last index that it is known to have; 0 while a new leader has not heard of it.
+    /// The follower's match index; 0 until it has responded to a new leader.
     pub matched: LogIndex,
-    /// Whether it was heard lately, its disk is well, and it lacks few bytes of the log.
+    /// Whether the follower responded recently, has a healthy disk, and lags by few bytes of log.
     pub active: bool,
-    /// Whether it needs or takes a snapshot.
+    /// Whether the follower needs a snapshot or is receiving one.
     pub copying: bool,
-    /// How its copy does, if there is one.
     pub copy: Copy,
 }
 
-/// A copy on its way.
+/// The state of a snapshot transfer to a follower.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copy {
-    /// Bytes taken.
     pub bytes_done: u64,
-    /// Bytes in all; 0 while unknown.
+    /// The total size, or 0 while it is unknown.
     pub bytes_total: u64,
-    /// Attempts that failed.
+    /// The number of failed attempts.
     pub failures: u32,
-    /// What went wrong last.
+    /// The cause of the last failure.
     pub trouble: Option<CopyTrouble>,
-    /// Milliseconds until it is tried again, if it waits for that.
+    /// Milliseconds until the next retry, if one is scheduled.
     pub retry_in_ms: Option<u64>,
 }
 
-/// Why a copy failed.
+/// The cause of a failed snapshot transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyTrouble {
-    /// No room on the target's disk.
+    /// The target's disk is full.
     DiskFull,
-    /// The log it needs next was truncated, and its bound cannot grow any more.
+    /// The log entries that the target needs next were truncated, and log retention cannot grow any further.
     FellOff,
-    /// Something else, in words.
+    /// Any other failure, with its message.
     Other(String),
 }
 
@@ -98,24 +92,23 @@ impl std::fmt::Display for CopyTrouble {
     }
 }
 
-/// What a comparison of digests found.
+/// The result of a digest comparison.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verification {
-    /// All asked replicas agree.
+    /// All compared replicas have the same digest.
     Agreed {
-        /// The index at which they were computed.
+        /// The log index at which the digests were computed.
         index: LogIndex,
-        /// The digest.
         digest: u128,
-        /// Who was asked.
+        /// The replicas that were compared.
         replicas: Vec<ReplicaId>,
         /// The generations that were compared.
         #[serde(with = "Since::<14>")]
         generations: Vec<(ReplicaId, u64)>,
     },
-    /// One differs from the leader.
+    /// A replica's digest differs from the leader's.
     Differs {
-        /// The index at which they were computed.
+        /// The log index at which the digests were computed.
         index: LogIndex,
         /// The replica that differs.
         member: Member,
@@ -125,7 +118,7 @@ pub enum Verification {
 }
 
 impl Verification {
-    /// Whether the result depends on this replica's data, and so ends when that is replaced.
+    /// Returns whether the result depends on this replica's data, so that replacing the data invalidates it.
     #[must_use]
     pub fn is_about(&self, replica: ReplicaId) -> bool {
         match self {
@@ -136,25 +129,23 @@ impl Verification {
 }
 
 impl Observed {
-    /// Whether the configuration is joint.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Whether a replica is part of the configuration in any role.
+    /// Returns whether a replica is in the configuration, in any role.
     #[must_use]
     pub fn contains(&self, replica: ReplicaId) -> bool {
         [&self.voters, &self.outgoing, &self.learners].iter().any(|ids| ids.contains(&replica))
     }
 
-    /// What the leader knows of a follower.
     #[must_use]
     pub fn follower(&self, replica: ReplicaId) -> Option<&Follower> {
         self.followers.iter().find(|follower| follower.member.replica == replica)
     }
 
-    /// Whether a replica, be it the leader itself, is alive and at most `lag` entries behind.
+    /// Returns whether a replica is live and at most `lag` entries behind. The leader always is.
     #[must_use]
     pub fn is_close(&self, replica: ReplicaId, lag: u64) -> bool {
         replica == self.leader

@@ -7,47 +7,44 @@ use crate::ids::PlanId;
 use crate::moves::{Move, MoveId};
 use crate::stage::{AbortReason, Stage, Step};
 
-/// What a plan is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PlanKind {
     /// Changes that an operator staged.
     Changes,
-    /// Back to the ring before another plan.
+    /// A return to the ring that preceded the given plan.
     Rollback(PlanId),
-    /// A member that has been down for long is given up, by the cluster itself.
+    /// The automatic eviction of a member that has been down for too long.
     Repair,
 }
 
-/// How far a plan is.
+/// A plan's lifecycle phase.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// Copies are made and verified; the ring is the old one.
+    /// New replicas are being transferred and verified. The old ring is still current.
     Moving,
-    /// The new ring is in force.
+    /// The new ring is current.
     Published {
-        /// Its epoch.
         epoch: Epoch,
-        /// When it was published, in unix milliseconds.
+        /// In Unix milliseconds.
         at_ms: u64,
     },
     /// All moves have ended and all signals have passed.
     Finished {
-        /// The epoch that it published.
+        /// The epoch that the plan published.
         epoch: Epoch,
-        /// When it was found finished, in unix milliseconds.
+        /// In Unix milliseconds.
         at_ms: u64,
     },
-    /// Given up before the ring was published.
+    /// The plan was aborted before its ring was published.
     Aborted {
-        /// Why.
         reason: AbortReason,
-        /// When, in unix milliseconds.
+        /// In Unix milliseconds.
         at_ms: u64,
     },
 }
 
 impl Phase {
-    /// Stable name, as shown to operators.
+    /// Returns the stable name that operators see.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
@@ -59,31 +56,30 @@ impl Phase {
     }
 }
 
-/// What must be true of the cluster before a plan counts as finished.
+/// Cluster health measurements that must all pass before a plan is finished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signals {
     /// Nodes that are up and have not adopted the plan's epoch.
     pub nodes_behind: u32,
     /// Partitions with fewer healthy voters than owners.
     pub under_replicated: u32,
-    /// Log entries that followers lack, over all partitions.
+    /// Log entries that followers lack, summed over all partitions.
     pub backlog: u64,
-    /// Share of requests that nodes forward to each other because of an outdated route, per mille.
+    /// The share of requests that nodes forward because of a stale route, per mille.
     pub misrouted_per_mille: u32,
     /// Moves whose owners have not been compared after the swap.
     pub unverified: u32,
-    /// Old copies that are not destroyed.
+    /// Old replicas that are not destroyed yet.
     pub copies_left: u32,
 }
 
 impl Signals {
-    /// Share of misrouted requests that counts as normal, per mille: hints go stale by ordinary
-    /// changes of leadership as well.
+    /// The highest share of misrouted requests that counts as normal, per mille. Ordinary leader changes also make routing hints stale.
     pub const MISROUTED_MAX: u32 = 20;
-    /// Entries that followers may lack while writes arrive: what is on its way.
+    /// The backlog allowed per partition, to account for entries in flight under write load.
     pub const BACKLOG_PER_PARTITION_MAX: u64 = 64;
 
-    /// Whether all signals pass for a cluster of this many partitions.
+    /// Returns whether all signals pass for a cluster with this many partitions.
     #[must_use]
     pub fn pass(&self, partitions: u32) -> bool {
         self.nodes_behind == 0
@@ -95,43 +91,40 @@ impl Signals {
     }
 }
 
-/// A plan from its application to its end, and after it.
+/// An applied membership change and its moves. The record is kept for a while after the plan ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// Its id.
     pub id: PlanId,
-    /// What it is for.
     pub kind: PlanKind,
-    /// The changes that were staged; none for a rollback.
+    /// The staged changes. Empty for a rollback.
     pub changes: Vec<Change>,
-    /// The epoch that it starts from.
+    /// The epoch that the plan starts from.
     pub base_epoch: Epoch,
-    /// Names base, changes and target together.
+    /// A checksum over the base ring, the changes and the target ring.
     pub digest: Checksum,
-    /// The nodes of the ring that it leads to.
+    /// The nodes of the target ring.
     pub topology: Topology,
-    /// The tokens of the ring that it leads to.
+    /// The tokens of the target ring.
     pub tokens: Vec<Token>,
-    /// The ring that it starts from, as long as a rollback may need it.
+    /// The previous ring, kept while a rollback may need it.
     pub base: Option<RingSnapshot>,
-    /// The fewest copies that any way to the new balance moves.
+    /// The lower bound on the number of replicas that must move to reach the new balance.
     pub copies_min: u64,
-    /// When it was applied, in unix milliseconds.
+    /// In Unix milliseconds.
     pub applied_at_ms: u64,
-    /// How far it is.
     pub phase: Phase,
-    /// Nothing starts while it is paused: no copy, no publication.
+    /// While the plan is paused, no transfer starts and the ring is not published.
     pub paused: bool,
-    /// The grace was ended before its time.
+    /// Whether the grace period was ended early.
     pub grace_ended: bool,
-    /// The moves, by partition.
+    /// The moves, ordered by partition.
     pub moves: Vec<Move>,
-    /// The signals when they were last recorded.
+    /// The last recorded signals.
     pub signals: Option<Signals>,
 }
 
 impl Plan {
-    /// Whether nothing of the plan is left to do.
+    /// Returns whether the plan has ended and has nothing left to clean up.
     #[must_use]
     pub fn is_over(&self) -> bool {
         match self.phase {
@@ -141,13 +134,13 @@ impl Plan {
         }
     }
 
-    /// Whether the ring is still the old one and the plan may be cancelled.
+    /// Returns whether the plan is still unpublished, and can therefore be canceled.
     #[must_use]
     pub fn is_moving(&self) -> bool {
         matches!(self.phase, Phase::Moving)
     }
 
-    /// Whether every group that has a majority has its new voters.
+    /// Returns whether the plan is published, and every group with a majority has its new voters.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         let swapped = |stage: &Stage| stage.step().is_none_or(|step| step >= Step::Serving);
@@ -155,15 +148,14 @@ impl Plan {
             && self.moves.iter().all(|moved| swapped(&moved.stage) || moved.stage.lacks_majority())
     }
 
-    /// Whether the new voters are on their way, and nothing but time is needed.
+    /// Returns whether the plan is still installing its new voters: it is unpublished, or has a swap that is not blocked.
     #[must_use]
     pub fn is_under_way(&self) -> bool {
         let swaps = |moved: &Move| moved.stage == Stage::Running(Step::Swapping);
         self.is_moving() || self.moves.iter().any(swaps)
     }
 
-    /// Whether the new ring is in force and old owners may follow for a rollback, for as long as the
-    /// cluster's settings say. There is no way back to a ring with nodes that were given up.
+    /// Returns whether the plan is published and keeps its old replicas for a rollback, for as long as the cluster's settings allow. A plan that evicts nodes has no grace period, because it cannot be rolled back.
     #[must_use]
     pub fn has_grace(&self) -> bool {
         matches!(self.phase, Phase::Published { .. })
@@ -171,7 +163,7 @@ impl Plan {
             && self.lost().next().is_none()
     }
 
-    /// Whether old owners no longer follow for a rollback.
+    /// Returns whether the old replicas are no longer kept for a rollback.
     #[must_use]
     pub fn is_grace_over(&self, grace_ms: u64, now_ms: u64) -> bool {
         match self.phase {
@@ -183,18 +175,17 @@ impl Plan {
         }
     }
 
-    /// The moves with their ids.
+    /// Returns the moves with their IDs.
     pub fn numbered(&self) -> impl Iterator<Item = (MoveId, &Move)> {
         let plan = self.id;
         (0..).zip(&self.moves).map(move |(number, it)| (MoveId { plan, number }, it))
     }
 
-    /// A move by its number.
     pub fn move_mut(&mut self, number: u32) -> Option<&mut Move> {
         self.moves.get_mut(number as usize)
     }
 
-    /// Nodes that leave the ring by this plan.
+    /// Returns the nodes that this plan removes from the ring.
     pub fn leaving(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.changes.iter().filter_map(|change| match change {
             Change::Drain(node) | Change::Remove(node) => Some(*node),
@@ -203,12 +194,12 @@ impl Plan {
         })
     }
 
-    /// Nodes that leave the ring and will not come back.
+    /// Returns the nodes that this plan evicts as permanently lost.
     pub fn lost(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.changes.iter().filter_map(Change::lost)
     }
 
-    /// Gives the plan up; legal while it is moving.
+    /// Aborts the plan and its moves. Only valid in the `Moving` phase.
     pub fn abort(&mut self, reason: &AbortReason, now_ms: u64) {
         for it in &mut self.moves {
             let reason = match reason {
@@ -219,7 +210,7 @@ impl Plan {
                 | AbortReason::Returned(_) => reason.clone(),
             };
             let given_up = crate::advance::Advance::to(crate::stage::Transition::Abort(reason));
-            // One that has aborted on its own stays as it is.
+            // A move that has already aborted keeps its own reason.
             let _ = it.advance(&given_up, now_ms);
         }
         self.phase = Phase::Aborted { reason: reason.clone(), at_ms: now_ms };

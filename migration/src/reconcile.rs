@@ -1,4 +1,4 @@
-//! Reconciliation: the next step from the configuration that a group has to the one it should have.
+//! Reconciliation: computes the next step from a group's observed configuration toward its desired configuration.
 
 use placement::NodeId;
 use thiserror::Error;
@@ -7,21 +7,19 @@ use crate::ids::{Member, ReplicaId};
 use crate::moves::Move;
 use crate::observed::Observed;
 
-/// Entries that a replica may be behind and still count as caught up: the log of about a heartbeat
-/// under load. It bounds the work between a swap and the new voter's first acknowledgement.
+/// The maximum lag, in entries, at which a replica counts as caught up: about one heartbeat interval of log under load. It bounds the work between a swap and the new voter's first acknowledgment.
 pub const LAG_MAX: u64 = 256;
 
 /// The configuration that a group should have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Desired {
-    /// Who votes, in the order of the owners: the first should lead.
+    /// The voters, in owner order. The first voter is the preferred leader.
     pub voters: Vec<Member>,
-    /// Who follows without a vote.
     pub learners: Vec<Member>,
 }
 
 impl Desired {
-    /// What the published owners of a partition and its moves ask for.
+    /// Derives a partition's desired configuration from its published owners and its moves.
     pub fn of<'a>(owners: &[Member], moves: impl Iterator<Item = &'a Move>) -> Self {
         let mut learners: Vec<Member> = Vec::new();
         for learner in moves.flat_map(Move::followers) {
@@ -32,8 +30,7 @@ impl Desired {
         Self { voters: owners.to_vec(), learners }
     }
 
-    /// The same without the learners that must wait, since their node holds another member of the group. A recovered
-    /// partition may be led by a replica that is to go, and a repair may want a new one on that node.
+    /// Drops the learners that must wait because their node still holds another member of the group. For example, a recovered partition may be led by a replica that is due for removal, while a repair places a new replica on the same node.
     #[must_use]
     pub fn beside(mut self, members: &[Member]) -> Self {
         self.learners.retain(|learner| {
@@ -51,56 +48,55 @@ impl Desired {
     }
 }
 
-/// One change of a group.
+/// One configuration change or leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupStep {
-    /// Add a replica that follows without a vote.
     AddLearner(Member),
-    /// Enter the joint configuration: all moves of the partition at once.
+    /// Enters the joint configuration, for all moves of the partition together.
     Swap {
         /// Learners that become voters.
         promote: Vec<ReplicaId>,
         /// Voters that become learners.
         demote: Vec<ReplicaId>,
     },
-    /// Give the leadership to this voter of the incoming half, since the leader is on its way out.
+    /// Transfers leadership to this incoming voter, because the leader is being demoted.
     HandOver(ReplicaId),
-    /// Leave the joint configuration.
     LeaveJoint,
-    /// Remove a learner.
+    /// Removes a learner.
     Remove(ReplicaId),
 }
 
-/// What keeps a group from its next step.
+/// The reason why a group cannot take its next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ChangeObstacle {
-    /// A replica that is to vote is down, is not copied or is behind.
+    /// A desired voter is down, has no snapshot yet, or is behind.
     #[error("the replica on {0} is down or behind")]
     Behind(NodeId),
-    /// No voter of the incoming half can take the leadership.
+    /// No incoming voter can take over leadership.
     #[error("no new voter can lead")]
     NoSuccessor,
 }
 
-/// What a group does next.
+/// The result of reconciliation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// It has the configuration that is desired.
+    /// The group has its desired configuration.
     Steady,
-    /// A step can be taken.
+    /// The group can take this step.
     Step(GroupStep),
-    /// A step is desired and cannot be taken yet.
+    /// A step is needed, but cannot be taken yet.
     Wait(ChangeObstacle),
 }
 
-/// Compares what a group has with what is desired. Repeating the steps that this names, each once it
-/// is applied, ends in [`Next::Steady`] from every configuration, as long as the desired voters live.
+/// Returns the next step toward the desired configuration.
+///
+/// Applying the returned steps one at a time reaches [`Next::Steady`] from any configuration, as long as the desired voters are live.
 #[must_use]
 pub fn reconcile(desired: &Desired, observed: &Observed) -> Next {
     if observed.is_joint() {
         return leave_joint(desired, observed);
     }
-    // What has no place goes first: its node may hold no other replica of the group until it has.
+    // Remove unwanted learners first, because a node can hold only one replica of a group.
     let extra = observed.learners.iter().find(|id| !desired.members().any(|it| it.replica == **id));
     if let Some(extra) = extra {
         return Next::Step(GroupStep::Remove(*extra));
@@ -115,8 +111,7 @@ pub fn reconcile(desired: &Desired, observed: &Observed) -> Next {
     if promote.is_empty() && demote.is_empty() {
         return Next::Steady;
     }
-    // All moves of a partition change hands together; a voter that is not ready would make the new
-    // quorum weaker than the old one is.
+    // All moves of a partition swap together. A voter that is not ready would make the new quorum weaker than the old quorum.
     if let Some(behind) = desired.voters.iter().find(|it| !observed.is_close(it.replica, LAG_MAX)) {
         return Next::Wait(ChangeObstacle::Behind(behind.node));
     }
@@ -124,8 +119,7 @@ pub fn reconcile(desired: &Desired, observed: &Observed) -> Next {
     Next::Step(GroupStep::Swap { promote, demote })
 }
 
-/// A leader that stays leaves the joint configuration; one on its way out first hands over, so that
-/// the group is led without a gap.
+/// Returns the next step out of a joint configuration. A leader that is being demoted transfers leadership first, so that the group is never leaderless.
 fn leave_joint(desired: &Desired, observed: &Observed) -> Next {
     if observed.voters.contains(&observed.leader) {
         return Next::Step(GroupStep::LeaveJoint);

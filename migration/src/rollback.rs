@@ -1,8 +1,6 @@
-//! When a rollback may reuse the checksum gate of the plan that it undoes.
+//! Decides when a rollback may reuse the checksum gate of the plan that it undoes.
 //!
-//! An old replica that agreed at that gate has only applied the same log since, like every voter that stays. That is
-//! no longer true once its data has been replaced, so the record names the generation. The owners are still verified
-//! after the swap, before anything is deleted.
+//! An old replica that passed that gate has since applied the same log as the remaining voters, so its data still matches. Installing a snapshot voids that argument, so the record includes the replica's generation. The owners are still verified after the swap, before anything is deleted.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,16 +11,15 @@ use crate::moves::Move;
 use crate::observed::Observed;
 use crate::stage::Step;
 
-/// A gate at which a replica agreed with the others.
+/// A gate that a replica passed in an earlier plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EarlierGate {
-    /// The gate.
     pub gate: Gate,
     /// The generation of the replica's data that was compared.
     pub generation: u64,
 }
 
-/// Whether a move can pass with its earlier gate.
+/// Whether a move can reuse its earlier gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reuse {
     /// The replica has the same generation, and has applied the watermark.
@@ -49,7 +46,7 @@ pub(crate) fn reuse(subject: &Move, observed: &Observed) -> Reuse {
     }
 }
 
-/// Whether a move has passed with its earlier gate, and a mismatch has been found since.
+/// Returns whether a move was verified with its earlier gate, and a mismatch has been found since.
 pub(crate) fn is_reused_gate_refuted(subject: &Move, observed: &Observed) -> bool {
     subject.earlier_gate.is_some_and(|it| subject.gate == Some(it.gate)) && has_mismatch(observed)
 }
@@ -58,7 +55,7 @@ fn has_mismatch(observed: &Observed) -> bool {
     observed.is_mismatch_known || mismatch(observed).is_some()
 }
 
-/// The replica whose generation and applied index a move is waiting for.
+/// Returns the replica whose generation and applied index the move is waiting for.
 #[must_use]
 pub fn installation_wanted(subject: &Move, observed: &Observed) -> Option<Member> {
     match reuse(subject, observed) {

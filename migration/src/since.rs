@@ -1,28 +1,25 @@
-//! Fields that were added at a feature level. `kvcore`'s codec sets the level; this is here because plans grow too.
+//! Serialization of fields that were added at a feature level.
+//!
+//! `kvcore`'s codec sets the level. The module is in this crate because plans have such fields too.
 
 use std::cell::Cell;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The first feature level.
 const FIRST: u8 = 1;
 
-/// A field that a type has since a level: `#[serde(with = "Since::<2>")]`.
+/// Marks a field that was added at feature level `LEVEL`: `#[serde(with = "Since::<2>")]`.
 ///
-/// Values of earlier levels lack it and have its default. As long as a value has the default, it is written
-/// without the field.
+/// Encodings at earlier levels omit the field, which then decodes to its default. A value does not require `LEVEL` as long as the field has its default.
 pub struct Since<const LEVEL: u8>;
 
 thread_local! {
-    /// The level of the value that is being written or read, and the highest that one of its fields wants.
+    /// The level of the value being encoded or decoded, and the highest level that any of its fields requires.
     static LEVELS: Cell<(u8, u8)> = const { Cell::new((FIRST, FIRST)) };
 }
 
 impl<const LEVEL: u8> Since<LEVEL> {
-    /// Writes the field, or nothing.
-    ///
-    /// # Errors
-    /// The serializer's.
+    /// Serializes the field, or omits it below `LEVEL`. Omitting a field that does not have its default raises the required level.
     pub fn serialize<T, S>(field: &T, serializer: S) -> Result<S::Ok, S::Error>
     where
         T: Serialize + Default + PartialEq,
@@ -38,10 +35,7 @@ impl<const LEVEL: u8> Since<LEVEL> {
         serializer.serialize_unit()
     }
 
-    /// Reads the field, if the value has it.
-    ///
-    /// # Errors
-    /// The deserializer's.
+    /// Deserializes the field, or returns its default below `LEVEL`.
     pub fn deserialize<'de, T, D>(deserializer: D) -> Result<T, D::Error>
     where
         T: Deserialize<'de> + Default,
@@ -54,7 +48,7 @@ impl<const LEVEL: u8> Since<LEVEL> {
     }
 }
 
-/// Runs `work` on a value of this level. Returns the highest level that a field wanted, too.
+/// Runs `work` at a feature level. Returns its result, and the highest level that any field required.
 pub fn at_level<T>(level: u8, work: impl FnOnce() -> T) -> (T, u8) {
     let outer = LEVELS.replace((level, level));
     let done = work();

@@ -1,4 +1,4 @@
-//! Stages of a move, and the one function that says which may follow which.
+//! The stages of a move, and the transition function between them.
 //!
 //! ```text
 //! pending -> copying -> catching_up -> verified -> [published] -> swapping -> serving -> retiring -> done
@@ -14,20 +14,20 @@ use thiserror::Error;
 
 use crate::ids::PlanId;
 
-/// A step on a move's way that is not its end.
+/// A non-terminal step of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Step {
-    /// Waits for a free place among the moves at a time.
+    /// The move waits for a free slot in the transfer budget.
     Pending,
-    /// The new replica is created and takes a snapshot.
+    /// The new replica is created and receives a snapshot.
     Copying,
-    /// The new replica takes the log up to the watermark.
+    /// The new replica replays the log up to the watermark.
     CatchingUp,
-    /// The new replica's digest agreed with every staying voter's at one index.
+    /// The new replica's digest matched that of every remaining voter at one index.
     Verified,
-    /// The epoch is published; the group changes its voters.
+    /// The epoch is published, and the group is changing its voters.
     Swapping,
-    /// The new owner votes; the old one follows without a vote until the grace ends.
+    /// The new owner votes. The old owner is a learner until the grace period ends.
     Serving,
     /// The old replica leaves the group and its data is destroyed.
     Retiring,
@@ -45,7 +45,7 @@ impl Step {
         Self::Retiring,
     ];
 
-    /// Stable name, as shown to operators.
+    /// Returns the stable name that operators see.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -59,7 +59,6 @@ impl Step {
         }
     }
 
-    /// Whether the plan's epoch is not published yet in this step.
     #[must_use]
     pub fn is_before_publication(self) -> bool {
         self < Self::Swapping
@@ -72,128 +71,116 @@ impl fmt::Display for Step {
     }
 }
 
-/// What keeps a move from its next step. It goes by itself when the cause does.
+/// The reason why a move is blocked. It clears automatically when the cause does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
 pub enum Obstacle {
-    /// The node that is to hold the new replica does not answer.
+    /// The new replica's node is not responding.
     #[error("the target {0} is down")]
     TargetDown(NodeId),
-    /// A voter that stays in the group does not answer or is far behind.
+    /// A remaining voter is not responding, or is far behind.
     #[error("the remaining voter on {0} is down or far behind")]
     VoterDown(NodeId),
-    /// The node of a replica that is to be destroyed does not answer.
+    /// The node of a replica that must be destroyed is not responding.
     #[error("the old owner {0} is down and still holds its replica")]
     OldOwnerDown(NodeId),
-    /// The target's disk has no room for the copy.
     #[error("the disk of the target {0} is full")]
     TargetDiskFull(NodeId),
-    /// The copy was left behind by the log again and again.
+    /// The log was repeatedly truncated past the snapshot being transferred.
     #[error("the transfer to {0} fell behind new writes {1} times")]
     CopyTooSlow(NodeId, u32),
-    /// A copy cannot be made for another reason.
+    /// The transfer keeps failing for another reason.
     #[error("the transfer to {0} is failing: {1}")]
     CopyFails(NodeId, String),
-    /// Digests differed after the cut-over.
+    /// Digests differed after the epoch was published.
     #[error("the replica on {node} differs in {range} after the cut-over")]
     Mismatch {
-        /// Where the differing replica is.
+        /// The node of the differing replica.
         node: NodeId,
         /// The first sub-range that differs.
         range: String,
     },
-    /// The partition cannot decide anything: most of its replicas are down.
     #[error("a majority of the partition's replicas is down")]
     NoMajority,
 }
 
-/// Why a move was given up; nothing of it was published.
+/// The reason why a move was aborted. Only unpublished moves can abort.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
 pub enum AbortReason {
-    /// An operator cancelled the plan.
+    /// An operator canceled the plan.
     #[error("cancelled")]
     Cancelled,
-    /// The copy differed from the replicas it was made from.
+    /// A digest comparison before publication found a mismatch.
     #[error("the replica on {node} differs in {range}")]
     Mismatch {
-        /// Where the differing replica is.
+        /// The node of the differing replica.
         node: NodeId,
         /// The first sub-range that differs.
         range: String,
     },
-    /// Another move of the plan was aborted.
     #[error("another move of the plan was aborted")]
     PlanAborted,
-    /// A later plan took over.
     #[error("superseded by plan {0}")]
     Superseded(PlanId),
-    /// A member that was to be replaced as lost came back.
+    /// A member that the plan was evicting is up again.
     #[error("{0} is back")]
     Returned(NodeId),
 }
 
-/// Where a move is.
+/// The state of a move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// On its way.
     Running(Step),
-    /// Held up.
     Blocked {
-        /// The step it goes on from.
+        /// The step that the move resumes from.
         at: Step,
-        /// What holds it up.
         reason: Obstacle,
     },
-    /// Ended; the ring's difference is carried out.
+    /// The move completed.
     Done,
-    /// Ended before the epoch was published.
+    /// The move was aborted before the epoch was published.
     Aborted(AbortReason),
 }
 
-/// Something that takes a move from one stage to another.
+/// An event that takes a move from one stage to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Transition {
-    /// There is room for the move: its copy begins.
+    /// The budget has a free slot, so the transfer starts.
     Admit,
-    /// The move brings nothing new, or its copy is there already.
+    /// The move adds no replica, so it needs no transfer.
     Skip,
-    /// The copy is installed.
+    /// The snapshot is installed.
     Installed,
-    /// The copy fell so far behind that it starts again from a snapshot.
+    /// The new replica fell so far behind that it needs another snapshot.
     Lost,
-    /// The copy is behind the log again.
+    /// The new replica is lagging again, or a mismatch has refuted its reused gate.
     FellBehind,
-    /// The gate is passed.
+    /// The checksum gate is passed.
     Verified,
     /// The epoch is published.
     Published,
     /// The group's voters are the owners of the published epoch.
     Swapped,
-    /// The old replica is to go.
+    /// The old replica may be removed.
     Retire,
-    /// The old replica is gone.
+    /// The old replica is destroyed.
     Retired,
-    /// Nothing is left to retire: a later plan has taken the old replica over, or there is none.
+    /// Nothing is left to retire: a later plan has taken over the old replica, or the move has no old replica.
     Ended,
-    /// Something holds the move up.
     Block(Obstacle),
-    /// Nothing holds it up any more.
     Unblock,
-    /// The move is given up.
     Abort(AbortReason),
 }
 
-/// A transition that does not fit the stage.
+/// A transition that the current stage does not allow.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{transition:?} does not follow {stage:?}")]
 pub struct OutOfOrder {
-    /// The stage.
     pub stage: Stage,
-    /// What was asked of it.
     pub transition: Transition,
 }
 
 impl Stage {
-    /// The step that the move is in or held up at; `None` when it has ended.
+    /// Returns the step that the move is running or blocked at, or `None` if it has ended.
     #[must_use]
     pub fn step(&self) -> Option<Step> {
         match self {
@@ -202,19 +189,18 @@ impl Stage {
         }
     }
 
-    /// Whether the move has ended.
     #[must_use]
     pub fn is_ended(&self) -> bool {
         self.step().is_none()
     }
 
-    /// Whether the partition is without a majority: its move keeps no other from going on.
+    /// Returns whether the move is blocked because its partition has no majority. Such a move does not delay other moves.
     #[must_use]
     pub fn lacks_majority(&self) -> bool {
         matches!(self, Self::Blocked { reason: Obstacle::NoMajority, at: _ })
     }
 
-    /// Stable name, as shown to operators.
+    /// Returns the stable name that operators see.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -225,16 +211,16 @@ impl Stage {
         }
     }
 
-    /// The stage after a transition: the whole relation. A blocked move goes on from its step.
+    /// Returns the stage after a transition. This is the complete transition relation. A blocked move continues from its step.
     ///
     /// # Errors
-    /// [`OutOfOrder`] for every pair that the relation does not name.
+    /// Returns [`OutOfOrder`] if the transition is not legal in this stage.
     pub fn after(&self, transition: &Transition) -> Result<Self, OutOfOrder> {
         use Step::{CatchingUp, Copying, Pending, Retiring, Serving, Swapping, Verified};
         let out_of_order = || OutOfOrder { stage: self.clone(), transition: transition.clone() };
         let step = self.step().ok_or_else(out_of_order)?;
         if self.lacks_majority() && step.is_before_publication() {
-            // Its copy is made under the new ring, once somebody leads the partition again.
+            // The transfer runs under the new ring, once the partition has a leader again.
             if let Transition::Published = transition {
                 return Ok(Self::Blocked { at: Swapping, reason: Obstacle::NoMajority });
             }

@@ -1,4 +1,4 @@
-//! Why a move is where it is, in words, with the command that takes it on.
+//! Explains a move's stage to an operator, and suggests the command that unblocks it.
 
 use placement::NodeId;
 
@@ -6,7 +6,7 @@ use crate::moves::Move;
 use crate::plan::Plan;
 use crate::stage::{AbortReason, Obstacle, Stage, Step};
 
-/// What an operator can do with a plan whose old replicas are kept.
+/// Returns the commands available to an operator during a plan's grace period.
 #[must_use]
 pub fn during_grace(can_roll_back: bool) -> &'static str {
     match can_roll_back {
@@ -23,25 +23,22 @@ pub fn during_grace(can_roll_back: bool) -> &'static str {
 pub struct Explanation {
     /// What the move waits for.
     pub reason: String,
-    /// The command that unblocks it, if one does.
+    /// The command that unblocks the move, if any.
     pub command: Option<String>,
 }
 
-/// A way out of a plan that the cluster may or may not accept at the moment.
+/// A command that an explanation can suggest, if the cluster would currently accept it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WayOut {
-    /// Cancel the plan.
     Cancel,
-    /// Roll it back.
     Rollback,
-    /// Evict a node.
+    /// Evicts a node.
     Remove(NodeId),
 }
 
-/// Explains what a move waits for.
+/// Explains what a move is waiting for.
 ///
-/// `bytes_per_second` is the copy rate in force, and `name` gives nodes the names that operators
-/// know them by. A way out is suggested only if it `is_open`.
+/// `bytes_per_second` is the current transfer rate limit, and `name` returns a node's display name. A remedy is suggested only if `is_allowed` accepts it.
 pub fn why(
     plan: &Plan,
     subject: &Move,
@@ -77,12 +74,12 @@ pub fn why(
     }
 }
 
-/// A number of bytes for people, such as `1.5 MiB`.
+/// Formats a byte count for display, such as `1.5 MiB`.
 #[must_use]
 pub fn readable_bytes(count: u64) -> String {
     const UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
     match UNITS.into_iter().find(|(_, bits)| count >> bits > 0) {
-        // Tenths, rounded down: the crate has no floating point.
+        // Rounded down to tenths.
         Some((unit, bits)) => {
             let tenths = (u128::from(count) * 10) >> bits;
             format!("{}.{} {unit}", tenths / 10, tenths % 10)
@@ -166,7 +163,7 @@ fn running(
         return ("the plan is paused".to_owned(), Some("kvctl migrate resume".to_owned()));
     }
     let target = subject.gain.map(|gain| name(gain.node)).unwrap_or_default();
-    // Copies that restore what was lost have a budget of their own.
+    // Transfers that restore lost replicas have a separate budget.
     let throttled = bytes_per_second == 0 && plan.lost().next().is_none();
     let raise = || Some("kvctl migrate throttle --bytes-per-second N".to_owned());
     let step = if subject.is_copied_late() { Step::Copying } else { step };

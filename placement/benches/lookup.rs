@@ -1,8 +1,6 @@
-//! What a lookup costs at the largest size planned for: 120 nodes in three zones, 4096 partitions; and
-//! what it costs with other schemes.
+//! Benchmarks lookups at the largest planned size (120 nodes in three zones, 4096 partitions), with the ring and with other schemes.
 //!
-//! `owners` is what a router does per request; `locate` also builds the answer for people. Keys are
-//! visited in an order that the table cannot have in cache line by line.
+//! `owners` is the work that a router does per request; `locate` also builds the human-readable result. Keys are visited in hash-random order, so the table is not read sequentially.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -24,8 +22,8 @@ const VNODES: u32 = 100;
 fn nodes() -> Vec<NodeSpec> {
     let node = |number: u32| NodeSpec {
         id: NodeId::from_u128(u128::from(number) + 1),
-        name: NodeName::parse(&format!("n{number}")).expect("a legal name"),
-        zone: Zone::parse(&format!("zone-{}", number % 3)).expect("a legal zone"),
+        name: NodeName::parse(&format!("n{number}")).expect("a valid name"),
+        zone: Zone::parse(&format!("zone-{}", number % 3)).expect("a valid zone"),
         weight: Weight::ONE,
         state: NodeState::Active,
     };
@@ -46,7 +44,7 @@ fn ring(policy: TokenPolicy) -> Ring {
     rules(policy).ring(nodes, None).expect("there are nodes")
 }
 
-/// Loads every owner, so that a lookup is not only the computation of an address.
+/// Loads every owner, so that a lookup measures more than an address computation.
 fn read(owners: &[NodeIndex]) {
     for owner in owners {
         black_box(*owner);
@@ -88,7 +86,7 @@ fn lookups(criterion: &mut Criterion) {
     }
 }
 
-/// One owner each, the hash given.
+/// Measures each strategy's lookup of a single owner, excluding the hash.
 fn strategies(criterion: &mut Criterion) {
     let hashes: Vec<u64> = (0..1024_u64).map(|number| key_hash(&number.to_be_bytes())).collect();
     let mut group = criterion.benchmark_group("strategies");
@@ -112,7 +110,7 @@ fn rings(criterion: &mut Criterion) {
         let bytes = ring(TokenPolicy::Balanced).snapshot().canonical_bytes();
         bencher.iter(|| {
             let snapshot = RingSnapshot::from_canonical_bytes(black_box(&bytes));
-            black_box(Ring::new(Arc::new(snapshot.expect("these bytes are sound"))))
+            black_box(Ring::new(Arc::new(snapshot.expect("the bytes are valid"))))
         });
     });
 }

@@ -1,9 +1,10 @@
-//! Other ways to place keys, for comparison with the ring. The store does not use them.
+//! Other key placement schemes, for comparison with the ring. The store does not use them.
 //!
-//! Each takes the hash of a key and answers with the place of a node in a list. What they lack
-//! beside the ring: modulo moves nearly everything on a change of size; jump can only grow and
-//! shrink at the end of the list and knows no weights; rendezvous asks every node for every key;
-//! a fixed table is what the ring's partition table becomes when nothing derives it from tokens.
+//! Each scheme maps a key's hash to an index into a list of nodes. Compared with the ring:
+//! - Modulo moves nearly every key when the number of nodes changes.
+//! - Jump can only grow and shrink at the end of the list, and does not support weights.
+//! - Rendezvous computes a score for every node on every lookup.
+//! - A fixed table is the ring's partition table without the tokens that it is derived from.
 
 use std::cmp::Ordering;
 use std::num::NonZeroU32;
@@ -15,14 +16,13 @@ use crate::ids::NodeId;
 use crate::tokens::quota::{Claim, divide};
 use crate::topology::Weight;
 
-/// The hash modulo the number of buckets. From n to n + 1 buckets n / (n + 1) of the keys move.
+/// Returns the hash modulo the number of buckets. Growing from n to n + 1 buckets moves n / (n + 1) of the keys.
 pub fn modulo(hash: u64, buckets: NonZeroU32) -> u32 {
     let bucket = hash % u64::from(buckets.get());
     u32::try_from(bucket).expect("less than the number of buckets")
 }
 
-/// Jump consistent hash (Lamping and Veach, arXiv 1406.2294). From n to n + 1 buckets a key stays
-/// or goes to the new one.
+/// Jump consistent hash (Lamping and Veach, arXiv 1406.2294). When growing from n to n + 1 buckets, a key either stays or moves to the new bucket.
 pub fn jump(hash: u64, buckets: NonZeroU32) -> u32 {
     let mut state = hash;
     let mut bucket = 0_u64;
@@ -30,21 +30,19 @@ pub fn jump(hash: u64, buckets: NonZeroU32) -> u32 {
     while next < u64::from(buckets.get()) {
         bucket = next;
         state = state.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);
-        // Two exact powers of two and one division: IEEE 754 defines every bit of it.
+        // Deterministic: both operands are exact integers, and IEEE 754 defines every bit of the quotient.
         let stretch = (1_u64 << 31) as f64 / ((state >> 33) + 1) as f64;
         next = ((bucket + 1) as f64 * stretch) as u64;
     }
     u32::try_from(bucket).expect("less than the number of buckets")
 }
 
-/// Rendezvous hashing (Thaler and Ravishankar): the node with the highest hash of key and node.
-/// Only keys of a node that leaves move, and a node that comes takes keys from all alike.
+/// Rendezvous hashing (Thaler and Ravishankar): returns the index of the node with the highest hash of key and node. When a node leaves, only its keys move. A new node takes keys evenly from all other nodes.
 pub fn rendezvous(hash: u64, nodes: &[NodeId]) -> Option<usize> {
     (0..nodes.len()).max_by_key(|&place| (pair_hash(hash, nodes[place]), nodes[place]))
 }
 
-/// Weighted rendezvous hashing with the score `-w / ln(u)`, where `u` is the hash of key and node
-/// as a number between 0 and 1. A node that becomes heavier only takes keys.
+/// Weighted rendezvous hashing with the score `-w / ln(u)`, where `u` is the hash of key and node as a number between 0 and 1. Raising a node's weight only moves keys to that node.
 pub fn weighted_rendezvous(hash: u64, nodes: &[(NodeId, Weight)]) -> Option<usize> {
     let score = |place: usize| {
         let (node, weight) = nodes[place];
@@ -61,13 +59,12 @@ fn pair_hash(hash: u64, node: NodeId) -> u64 {
     xxh3_64(&bytes)
 }
 
-/// The upper 53 bits, each at the middle of its interval, so that neither 0 nor 1 comes out.
+/// Maps the upper 53 bits of a hash to the midpoint of their interval within (0, 1), to avoid 0 and 1.
 fn unit_interval(hash: u64) -> f64 {
     ((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64
 }
 
-/// A fixed number of partitions and a table that says which bucket has which (Dynamo's third
-/// strategy, the slots of Redis Cluster). Even within one partition, and moves the fewest.
+/// A fixed number of partitions with a table that maps each partition to a bucket (Dynamo's third strategy, or the slots of Redis Cluster). It is balanced to within one partition and moves the minimum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FixedTable {
     bits: PartitionBits,
@@ -75,27 +72,27 @@ pub struct FixedTable {
 }
 
 impl FixedTable {
-    /// Deals the partitions out in turn.
+    /// Assigns the partitions round-robin.
     pub fn new(bits: PartitionBits, buckets: NonZeroU32) -> Self {
         Self { bits, bucket_of: (0..bits.count()).map(|p| p % buckets.get()).collect() }
     }
 
-    /// Gives each bucket as many partitions as its weight asks for.
+    /// Assigns partitions to buckets in proportion to their weights.
     pub fn weighted(bits: PartitionBits, weights: &[Weight]) -> Self {
         Self { bits, bucket_of: vec![u32::MAX; bits.count() as usize] }.dealt_anew(weights)
     }
 
-    /// The bucket of a hash.
+    /// Returns the bucket of a hash.
     pub fn bucket(&self, hash: u64) -> u32 {
         self.bucket_of[self.bits.partition_of(hash).as_usize()]
     }
 
-    /// The bucket of each partition.
+    /// Returns the bucket of each partition.
     pub fn buckets(&self) -> &[u32] {
         &self.bucket_of
     }
 
-    /// The table for buckets of these weights, moving no more than the new shares ask for.
+    /// Returns the table for buckets with these weights, moving only the partitions that the new shares require.
     #[must_use]
     pub fn dealt_anew(&self, weights: &[Weight]) -> Self {
         let mut held = vec![0; weights.len()];
@@ -124,13 +121,12 @@ impl FixedTable {
         Self { bits: self.bits, bucket_of }
     }
 
-    /// The table after a bucket went: its partitions go to the others, whose weights are given in
-    /// their order, and those after it are numbered one lower.
+    /// Returns the table with `bucket` removed. Its partitions move to the remaining buckets, whose weights are given in order. Later buckets are renumbered down by one.
     #[must_use]
     pub fn without(&self, bucket: u32, weights: &[Weight]) -> Self {
         let number = |old: &u32| match old.cmp(&bucket) {
             Ordering::Less => *old,
-            // Beyond all that are left, so that it gives everything.
+            // Out of range, so that all its partitions are reassigned.
             Ordering::Equal => u32::MAX,
             Ordering::Greater => old - 1,
         };

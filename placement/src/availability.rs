@@ -1,53 +1,52 @@
-//! What can be served with the nodes that live, and what the loss of one more node or zone would stop.
+//! Computes which Raft groups the live nodes can serve, and which groups the loss of one more node or zone would stop.
 //!
-//! It counts majorities of voters and knows no ring: who votes is the caller's word, by the groups'
-//! configurations where they are known, else by the ring's owners.
+//! This module counts voter majorities and does not use the ring. The caller supplies the voters, from the groups' configurations if they are known, and otherwise from the ring's owners.
 
 use std::collections::BTreeMap;
 
 use crate::ids::{NodeId, Zone};
 
-/// How a voter does.
+/// The health of a voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VoterState {
-    /// It lives and has what the others have.
+    /// Alive and caught up.
     Current,
-    /// It lives and has yet to receive much of the log: it counts once it has caught up.
+    /// Alive, but far behind on the log. It protects against a loss only after it has caught up.
     Behind,
-    /// It lives, and its disk has no room for new values.
+    /// Alive, but its disk has no free space for new values.
     Full,
-    /// It does not answer.
+    /// Not responding.
     Down,
 }
 
 /// A voter of a Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Voter {
-    /// The node that holds it.
+    /// The node that hosts the voter.
     pub node: NodeId,
-    /// How it does.
+    /// The voter's health.
     pub state: VoterState,
 }
 
-/// A Raft group as it is now.
+/// The current state of a Raft group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Group {
-    /// The voters; while they change, those that stay or come.
+    /// The voters. In a joint configuration, the incoming voters.
     pub voters: Vec<Voter>,
-    /// While the voters change, those of before, of which a majority is needed as well.
+    /// The outgoing voters of a joint configuration, which also need a majority.
     pub voters_outgoing: Vec<Voter>,
-    /// Whether some node leads it.
+    /// Whether the group has a leader.
     pub has_leader: bool,
 }
 
 impl Group {
-    /// A group with a leader whenever a majority of its voters lives.
+    /// Creates a group that has a leader if a majority of its voters is alive.
     pub fn of_voters(voters: Vec<Voter>) -> Self {
         let group = Self { voters, voters_outgoing: Vec::new(), has_leader: false };
         Self { has_leader: group.has_majority(), ..group }
     }
 
-    /// Whether a majority lives, those included that have yet to catch up.
+    /// Returns whether a majority of the voters is alive, including voters that are behind.
     pub fn has_majority(&self) -> bool {
         self.is_majority(|voter| voter.state != VoterState::Down)
     }
@@ -58,12 +57,12 @@ impl Group {
         holds(&self.voters) && (self.voters_outgoing.is_empty() || holds(&self.voters_outgoing))
     }
 
-    /// Whether it serves reads alone, for want of disk space.
+    /// Returns whether the group can serve only reads, for lack of disk space.
     fn is_read_only(&self) -> bool {
         !self.is_majority(|voter| !matches!(voter.state, VoterState::Down | VoterState::Full))
     }
 
-    /// Whether it has a majority that can go on at once when some voters are lost, with all that it serves now.
+    /// Returns whether the group immediately has a working majority after losing the voters in `is_lost`, so that it can keep serving what it serves now.
     fn survives(&self, is_lost: impl Fn(NodeId) -> bool) -> bool {
         let is_read_only = self.is_read_only();
         self.is_majority(|voter| {
@@ -79,29 +78,29 @@ impl Group {
     }
 }
 
-/// What some groups can do now, and what they could not after one more loss.
+/// The current availability of a set of groups, and the impact of one more loss.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Availability {
     /// Number of groups.
     pub groups: u32,
-    /// Groups that serve nothing: without a majority, or without a leader.
+    /// Groups that are unavailable because they have no majority or no leader.
     pub without_leader: u32,
-    /// Those of them that have a majority, and hence will elect a leader by themselves.
+    /// Groups without a leader that have a majority, and so will elect a leader automatically.
     pub electing: u32,
-    /// Groups that have a leader and take no new values, since the disks of too many voters are full.
+    /// Groups that have a leader but reject new values, because too many voters have full disks.
     pub read_only: u32,
-    /// Groups with fewer voters that live and are current than there should be copies.
+    /// Groups with fewer live, caught-up voters than the replication factor.
     pub under_replicated: u32,
-    /// Groups in which a node that lives is behind, by node; those that are current are left out.
+    /// For each live node, the number of groups in which it is behind. Zero counts are omitted.
     pub behind_by_node: BTreeMap<NodeId, u32>,
-    /// Groups that the loss of a node would stop, by node; those that stop nothing are left out.
+    /// For each node, the number of groups that its loss would stop. Zero counts are omitted.
     pub stopped_by_node: BTreeMap<NodeId, u32>,
-    /// Groups that the loss of a zone would stop, by zone; those that stop nothing are left out.
+    /// For each zone, the number of groups that its loss would stop. Zero counts are omitted.
     pub stopped_by_zone: BTreeMap<Zone, u32>,
 }
 
 impl Availability {
-    /// Counts over groups that should have so many copies each. A node without a zone is in none.
+    /// Computes the availability of `groups`, each of which should have `replicas` voters. If `zone_of` returns `None`, the node is not affected by the loss of any zone.
     pub fn of<'a>(
         groups: impl IntoIterator<Item = Group>,
         copies: usize,
@@ -143,7 +142,7 @@ impl Availability {
         all
     }
 
-    /// Groups that have a leader: never more than there are groups.
+    /// Returns the number of groups that have a leader and a majority.
     pub fn with_leader(&self) -> u32 {
         self.groups - self.without_leader
     }

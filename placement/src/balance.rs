@@ -1,4 +1,4 @@
-//! How evenly a ring spreads its load, for people and for tests. Nothing is decided by it.
+//! Measures how evenly a ring spreads its load, for reports and tests. Placement does not depend on it.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,35 +6,35 @@ use crate::ids::{NodeId, NodeName, Zone};
 use crate::ring::Ring;
 use crate::topology::Weight;
 
-/// The load of every node that has tokens, and how far the busiest is above the mean.
+/// The load of every node that has tokens, and how far the busiest node is above the mean.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Balance {
-    /// One entry per node with tokens, in order of identity.
+    /// One entry per node with tokens, ordered by node ID.
     pub nodes: Vec<NodeLoad>,
-    /// Copies per weight of the busiest node over those of all nodes together; 1 is even.
+    /// The busiest node's replicas per unit of weight, divided by the cluster's mean; 1 is perfectly even.
     ///
-    /// Where a zone with little weight has to hold as many copies as the others, 1 is out of reach.
+    /// 1 is unreachable if a zone with a low total weight must hold as many replicas as the other zones.
     pub copies_max_over_mean: f64,
-    /// Primaries per weight of the busiest node over those of all nodes together; 1 is even.
+    /// The busiest node's primaries per unit of weight, divided by the cluster's mean; 1 is perfectly even.
     pub primaries_max_over_mean: f64,
 }
 
-/// What a ring gives to one node.
+/// The load that a ring assigns to one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeLoad {
-    /// Its identity.
+    /// The node's ID.
     pub id: NodeId,
-    /// Its name.
+    /// The node's name.
     pub name: NodeName,
-    /// Its zone.
+    /// The node's zone.
     pub zone: Zone,
-    /// Its weight.
+    /// The node's weight.
     pub weight: Weight,
-    /// Tokens on the ring.
+    /// Number of tokens on the ring.
     pub tokens: u32,
-    /// Partitions that it owns.
+    /// Number of replicas that the node owns.
     pub copies: u32,
-    /// Partitions of which it is the primary.
+    /// Number of partitions for which the node is the primary.
     pub primaries: u32,
 }
 

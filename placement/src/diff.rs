@@ -1,4 +1,4 @@
-//! What changes between two rings, partition by partition, beside the least that had to change.
+//! The per-partition difference between two rings, and the theoretical minimum movement.
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
@@ -16,54 +16,49 @@ use crate::ring::Ring;
 ///
 /// # The theoretical minimum
 ///
-/// Let a node have `old` copies before and `new` copies after. Whatever else moves, it has to
-/// receive at least `max(0, new - old)` copies, and no copy is received by two nodes. Hence no way
-/// from the old ring to *any* ring with the new loads moves fewer than the sum of `max(0, new - old)`
-/// over all nodes. The same holds for primaries. For S equal nodes of one zone that become S + 1, with
-/// Q partitions each held once in the zone, the sum is `floor(Q / (S + 1))` when the newcomer takes
-/// its share rounded down.
+/// A node with `old` replicas before and `new` replicas after must receive at least `max(0, new - old)` replicas, and no replica is received by two nodes. So any transition from the old ring to *any* ring with the new loads moves at least the sum of `max(0, new - old)` over all nodes. The same holds for primaries. If a zone grows from S to S + 1 equal nodes and holds each of Q partitions once, the sum is `floor(Q / (S + 1))` when the new node's share is rounded down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingDiff {
-    /// The older ring.
+    /// The epoch of the older ring.
     pub from: Epoch,
-    /// The newer ring.
+    /// The epoch of the newer ring.
     pub to: Epoch,
     /// The partitions whose set of owners or primary changes, in hash order.
     pub partitions: Vec<PartitionDiff>,
-    /// Copies that some node receives.
+    /// Number of replicas that nodes receive.
     pub copies_moved: u64,
-    /// The fewest copies that any way to the new loads moves.
+    /// Lower bound on the replicas that must move to reach the new loads.
     pub copies_moved_min: u64,
-    /// Partitions whose primary changes.
+    /// Number of partitions whose primary changes.
     pub primaries_moved: u64,
-    /// The fewest primaries that any way to the new loads changes.
+    /// Lower bound on the primaries that must change to reach the new loads.
     pub primaries_moved_min: u64,
 }
 
-/// What changes for one partition.
+/// The change in one partition's owners.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionDiff {
     /// The partition.
     pub partition: PartitionId,
-    /// Owners in the newer ring only, in its order.
+    /// Nodes that are owners only in the newer ring, in that ring's order.
     pub gained: Vec<NodeId>,
-    /// Owners in the older ring only, in its order.
+    /// Nodes that are owners only in the older ring, in that ring's order.
     pub lost: Vec<NodeId>,
-    /// The primary before.
+    /// The primary in the older ring.
     pub primary_before: NodeId,
-    /// The primary after.
+    /// The primary in the newer ring.
     pub primary_after: NodeId,
 }
 
 impl PartitionDiff {
-    /// Whether the primary changes.
+    /// Returns whether the primary changes.
     pub fn changes_primary(&self) -> bool {
         self.primary_before != self.primary_after
     }
 }
 
 impl RingDiff {
-    /// Compares two rings that cut the hash space alike. Nodes are matched by identity.
+    /// Compares two rings with the same number of partitions. Nodes are matched by ID.
     pub fn between(old: &Ring, new: &Ring) -> Result<Self, DiffError> {
         if old.partition_bits() != new.partition_bits() {
             return Err(DiffError::PartitionBitsDiffer {
@@ -108,13 +103,13 @@ impl RingDiff {
         Ok(diff)
     }
 
-    /// Whether no owner and no primary changes.
+    /// Returns whether all owners and primaries are unchanged.
     pub fn is_empty(&self) -> bool {
         self.partitions.is_empty()
     }
 }
 
-/// By how much each node's load grows.
+/// The net change in each node's load.
 #[derive(Default)]
 struct Growth(BTreeMap<NodeId, i64>);
 

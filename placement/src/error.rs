@@ -1,218 +1,218 @@
-//! What can be wrong with an input, one closed enum per kind of operation.
+//! Errors for invalid input, with one exhaustive enum per kind of operation.
 
 use thiserror::Error;
 
 use crate::ids::{Epoch, NodeId, NodeName};
 use crate::snapshot::Checksum;
 
-/// A name, a number, a set of nodes or a request for tokens that makes no sense.
+/// An invalid name, number, set of nodes or token allocation request.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PlacementError {
-    /// A zone or node name with an illegal length or character.
+    /// A zone or node name has an invalid length or character.
     #[error("invalid {what} {text:?}: expected 1 to 64 characters from A-Z a-z 0-9 . _ -")]
     InvalidLabel {
-        /// Which kind of label was read.
+        /// The kind of label.
         what: &'static str,
-        /// The text, cut to 64 characters.
+        /// The input, truncated to 64 characters.
         text: String,
     },
-    /// Text that is not a UUID.
+    /// A node ID is not a UUID.
     #[error("{text:?} is not a node id (a UUID)")]
     InvalidNodeId {
-        /// The text, cut to 64 characters.
+        /// The input, truncated to 64 characters.
         text: String,
     },
-    /// More partition bits than the limit.
+    /// The number of partition bits exceeds the limit.
     #[error("too many partition bits: {bits}, the limit is {}", crate::hash::PartitionBits::MAX)]
     InvalidPartitionBits {
-        /// The number asked for.
+        /// The requested number of bits.
         bits: u8,
     },
-    /// A partition count that is no power of two, or too large.
+    /// The partition count is not a power of two, or is too large.
     #[error("{count} partitions: the count must be a power of two from 1 to 65536")]
     InvalidPartitionCount {
-        /// The number asked for.
+        /// The requested count.
         count: u32,
     },
-    /// A replication factor out of range.
+    /// The replication factor is out of range.
     #[error(
         "replication factor {factor} is out of range: expected 1 to {}",
         crate::topology::ReplicationFactor::MAX
     )]
     InvalidReplicationFactor {
-        /// The number asked for.
+        /// The requested factor.
         factor: u8,
     },
-    /// A weight of nothing.
+    /// A weight is zero.
     #[error("a weight must be at least 1")]
     ZeroWeight,
-    /// Two nodes with one identity.
+    /// Two nodes have the same ID.
     #[error("node id {id} appears twice")]
     DuplicateNodeId {
-        /// The identity that appears twice.
+        /// The duplicate ID.
         id: NodeId,
     },
-    /// Two nodes with one name.
+    /// Two nodes have the same name.
     #[error("node name {name} appears twice")]
     DuplicateNodeName {
-        /// The name that appears twice.
+        /// The duplicate name.
         name: NodeName,
     },
-    /// More nodes than a ring can hold.
+    /// There are more nodes than a ring can hold.
     #[error("too many nodes: {count}, the limit is {}", crate::topology::NODES_MAX)]
     TooManyNodes {
         /// The number of nodes given.
         count: usize,
     },
-    /// No node of the topology is in a state in which it may own data.
+    /// No node in the topology is in a state that allows it to own data.
     #[error("no node is eligible to own data")]
     NoNodes,
-    /// Zero virtual nodes asked for.
+    /// The number of virtual nodes is zero.
     #[error("the number of vnodes per node must be at least 1")]
     NoVnodes,
-    /// More tokens than a ring can hold; with random tokens their number grows with the weights.
+    /// There are more tokens than a ring can hold. The number of random tokens grows with the weights.
     #[error("too many tokens: {count}, the limit is {}", crate::tokens::TOKENS_MAX)]
     TooManyTokens {
-        /// The number of tokens asked for.
+        /// The requested number of tokens.
         count: u64,
     },
-    /// The ring to start from has another number of partitions.
+    /// The previous ring has a different number of partitions.
     #[error("the previous ring has {previous} partition bits, not {asked}")]
     PartitionBitsChanged {
-        /// Bits of the ring to start from.
+        /// The partition bits of the previous ring.
         previous: u8,
-        /// Bits asked for.
+        /// The requested partition bits.
         asked: u8,
     },
 }
 
-/// A ring snapshot that cannot be made, read, or follow another.
+/// An error in building or decoding a ring snapshot, or in checking it against its predecessor.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SnapshotError {
-    /// The bytes do not start like a ring snapshot.
+    /// The bytes do not start with the magic of a ring snapshot.
     #[error("not a ring snapshot")]
     NotASnapshot,
-    /// A byte layout that this program does not know.
+    /// This binary does not support the snapshot's byte layout.
     #[error("ring snapshot layout {found} is not supported (supported: {supported})")]
     UnsupportedLayout {
-        /// Layout of the bytes.
+        /// The layout version in the snapshot.
         found: u16,
-        /// Layout that this program reads.
+        /// The layout version that this binary reads.
         supported: u16,
     },
-    /// A hash that this program does not implement.
+    /// This binary does not implement the snapshot's hash.
     #[error("the ring uses hash {found}, but this version implements {supported}")]
     UnsupportedHash {
         /// The spec in the snapshot.
         found: String,
-        /// The spec implemented here.
+        /// The spec that this binary implements.
         supported: String,
     },
     /// The bytes end before the document does.
     #[error("the ring snapshot is truncated")]
     Truncated,
-    /// Bytes follow the document.
+    /// Extra bytes follow the document.
     #[error("{count} trailing bytes after the ring snapshot")]
     TrailingBytes {
-        /// How many.
+        /// The number of extra bytes.
         count: usize,
     },
-    /// The document does not have the checksum that it carries.
+    /// The document's content does not match its checksum.
     #[error("ring snapshot checksum mismatch: stored {stated}, computed {computed}")]
     ChecksumMismatch {
-        /// Checksum carried by the document.
+        /// The checksum stored in the document.
         stated: Checksum,
-        /// Checksum of its content.
+        /// The checksum computed from the content.
         computed: Checksum,
     },
-    /// A field holds a value outside its bounds, or entries are not in their one legal order.
+    /// A field is out of bounds, or entries are not in canonical order.
     #[error("malformed ring snapshot: {reason}")]
     Malformed {
-        /// Which rule is broken.
+        /// The violated rule.
         reason: &'static str,
     },
-    /// A name, number or set of nodes in the document is not legal.
+    /// A name, number or set of nodes in the document is invalid.
     #[error("illegal value in the ring snapshot")]
     Illegal(#[from] PlacementError),
-    /// A token names a node that is not in the snapshot.
+    /// A token refers to a node that is not in the snapshot.
     #[error("a token belongs to {node}, which is not among the nodes")]
     UnknownTokenNode {
         /// The missing node.
         node: NodeId,
     },
-    /// A token lies inside a partition instead of on its end.
+    /// A token is inside a partition instead of on its last hash.
     #[error("token position {position:#018x} is not the last hash of a partition")]
     TokenInsidePartition {
-        /// The position.
+        /// The token's position.
         position: u64,
     },
-    /// A node that may not own data has a token.
+    /// A token belongs to a node whose state does not allow it to own data.
     #[error("node {node} has a token although its state allows none")]
     TokenOfIdleNode {
         /// The node.
         node: NodeId,
     },
-    /// Two tokens of a node carry one vnode index.
+    /// Two tokens of a node have the same vnode index.
     #[error("node {node} has two tokens with index {index}")]
     DuplicateToken {
         /// The node.
         node: NodeId,
-        /// The index that appears twice.
+        /// The duplicate index.
         index: u32,
     },
-    /// A ring without tokens owns nothing.
+    /// The ring has no tokens.
     #[error("a ring needs at least one token")]
     NoTokens,
-    /// The other snapshot is older than the one at hand.
+    /// The offered snapshot is older than the current snapshot.
     #[error("epoch {offered} is older than the current epoch {current}")]
     OlderEpoch {
-        /// Epoch at hand.
+        /// The current epoch.
         current: Epoch,
-        /// Epoch offered.
+        /// The offered epoch.
         offered: Epoch,
     },
-    /// At least one epoch lies between the two.
+    /// The offered snapshot skips at least one epoch.
     #[error("epoch {offered} does not follow epoch {current} directly")]
     EpochGap {
-        /// Epoch at hand.
+        /// The current epoch.
         current: Epoch,
-        /// Epoch offered.
+        /// The offered epoch.
         offered: Epoch,
     },
-    /// Two different rings claim one epoch. This must raise an alarm.
+    /// Two different rings have the same epoch. This must raise an alarm.
     #[error("conflicting rings for epoch {epoch}: have {current}, received {offered}")]
     EpochConflict {
-        /// The epoch that both claim.
+        /// The epoch of both rings.
         epoch: Epoch,
-        /// Checksum at hand.
+        /// The checksum of the current ring.
         current: Checksum,
-        /// Checksum offered.
+        /// The checksum of the offered ring.
         offered: Checksum,
     },
-    /// The next epoch was made from another snapshot than the one at hand.
+    /// The offered snapshot has the next epoch, but its predecessor is not the current snapshot.
     #[error("epoch {epoch} follows {named}, not {current}")]
     BrokenChain {
-        /// Epoch offered.
+        /// The offered epoch.
         epoch: Epoch,
-        /// Checksum that the offered snapshot names as its predecessor.
+        /// The predecessor checksum in the offered snapshot.
         named: Checksum,
-        /// Checksum at hand.
+        /// The checksum of the current snapshot.
         current: Checksum,
     },
-    /// The number of partitions or the hash is fixed for a cluster's life, and differs.
+    /// The number of partitions or the hash differs. Both are fixed for the lifetime of a cluster.
     #[error("the hash or the number of partitions differs from the previous ring's")]
     KeySpaceChanged,
 }
 
-/// Two rings that cannot be compared partition by partition.
+/// An error in comparing two rings partition by partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum DiffError {
-    /// They cut the hash space differently.
+    /// The rings have different numbers of partitions.
     #[error("rings of {old} and {new} partition bits cannot be compared")]
     PartitionBitsDiffer {
-        /// Bits of the older ring.
+        /// The partition bits of the older ring.
         old: u8,
-        /// Bits of the newer ring.
+        /// The partition bits of the newer ring.
         new: u8,
     },
 }

@@ -1,4 +1,4 @@
-//! From a key to its hash to its partition. Every party of a cluster must agree on this file.
+//! Maps a key to its hash and its partition. All nodes and clients of a cluster must agree on these rules.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,15 +8,13 @@ use serde::{Deserialize, Serialize};
 use crate::error::{PlacementError, SnapshotError};
 use crate::ids::PartitionId;
 
-/// The hash of a key: XXH3-64, with seed 0, of its tag, or of the whole key if it has none. So keys
-/// with one tag share a partition.
+/// Returns the hash of a key: XXH3-64 with seed 0 of its tag, or of the whole key if it has no tag. Keys with the same tag therefore share a partition.
 #[inline]
 pub fn key_hash(key: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(key_tag(key).unwrap_or(key))
 }
 
-/// The tag of a key: the bytes between its first `{` and the next `}`, if there are any between them.
-/// This is the rule of Redis Cluster.
+/// Returns the tag of a key: the bytes between its first `{` and the next `}`, unless they are empty. This is the hash tag rule of Redis Cluster.
 #[inline]
 pub fn key_tag(key: &[u8]) -> Option<&[u8]> {
     let start = key.iter().position(|byte| *byte == b'{')? + 1;
@@ -24,14 +22,13 @@ pub fn key_tag(key: &[u8]) -> Option<&[u8]> {
     (length > 0).then(|| &key[start..start + length])
 }
 
-/// Whether two keys are in one partition whatever the ring: they have the same tag, or are equal.
+/// Returns whether two keys share a partition in every ring, because they have the same tag or are equal.
 #[must_use]
 pub fn share_tag(one: &[u8], other: &[u8]) -> bool {
     key_tag(one).unwrap_or(one) == key_tag(other).unwrap_or(other)
 }
 
-/// Which hash a ring was made for. It is part of every snapshot, so that a program which would
-/// hash differently refuses the ring by name instead of looking in the wrong place.
+/// The hash that a ring was built for. Every snapshot includes it, so that a binary with a different hash rejects the ring with a clear error instead of routing keys to the wrong partition.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HashSpec {
@@ -39,14 +36,14 @@ pub struct HashSpec {
     pub algorithm: Cow<'static, str>,
     /// Seed of the hash function.
     pub seed: u64,
-    /// How a key becomes the bytes that are hashed.
+    /// How the bytes to hash are derived from a key.
     pub key_encoding: Cow<'static, str>,
-    /// Version of the rule from key to partition.
+    /// Version of the mapping from key to partition.
     pub version: u32,
 }
 
 impl HashSpec {
-    /// The one spec that this crate implements.
+    /// The only spec that this crate implements.
     pub const CURRENT: Self = Self {
         algorithm: Cow::Borrowed("xxh3-64"),
         seed: 0,
@@ -54,7 +51,7 @@ impl HashSpec {
         version: 2,
     };
 
-    /// Refuses, by name, any spec that this crate does not implement.
+    /// Rejects any spec that this crate does not implement. The error names both specs.
     pub fn ensure_supported(&self) -> Result<(), SnapshotError> {
         if *self == Self::CURRENT {
             return Ok(());
@@ -73,20 +70,19 @@ impl fmt::Display for HashSpec {
     }
 }
 
-/// The number of leading hash bits that name a partition: a ring has 2^bits of them.
+/// The number of leading hash bits that select a partition. A ring has 2^bits partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
 pub struct PartitionBits(u8);
 
 impl PartitionBits {
-    /// Most bits, hence 65536 partitions: a partition is a Raft group, and 65536 of them over a
-    /// hundred nodes already cost each node about two thousand groups.
+    /// Maximum number of bits, for 65536 partitions. Each partition is a Raft group, and 65536 partitions on a hundred nodes already put about two thousand groups on each node.
     pub const MAX: u8 = 16;
 
     /// A default for small clusters: 256 partitions.
     pub const DEFAULT: Self = Self(8);
 
-    /// Checks that the count is at most [`PartitionBits::MAX`].
+    /// Checks that `bits` is at most [`PartitionBits::MAX`].
     pub const fn new(bits: u8) -> Result<Self, PlacementError> {
         if bits > Self::MAX {
             return Err(PlacementError::InvalidPartitionBits { bits });
@@ -94,7 +90,7 @@ impl PartitionBits {
         Ok(Self(bits))
     }
 
-    /// The bits for this many partitions, which must be a power of two from 1 to 65536.
+    /// Returns the bits for `count` partitions, which must be a power of two from 1 to 65536.
     pub fn from_count(count: u32) -> Result<Self, PlacementError> {
         if !count.is_power_of_two() || count > 1 << Self::MAX {
             return Err(PlacementError::InvalidPartitionCount { count });
@@ -102,38 +98,38 @@ impl PartitionBits {
         Ok(Self(u8::try_from(count.trailing_zeros()).expect("a u32 has at most 32 trailing zeros")))
     }
 
-    /// The number of bits.
+    /// Returns the number of bits.
     pub const fn get(self) -> u8 {
         self.0
     }
 
-    /// The number of partitions.
+    /// Returns the number of partitions.
     pub const fn count(self) -> u32 {
         1 << self.0
     }
 
-    /// The partition of a hash: its leading bits.
+    /// Returns the partition of a hash, which is its leading bits.
     #[inline]
     pub const fn partition_of(self, hash: u64) -> PartitionId {
-        // In two steps, because a shift by all 64 bits (one partition) is not defined.
+        // Shift in two steps, because a shift by 64 bits (for a single partition) overflows.
         PartitionId::new(((hash >> 1) >> (63 - self.0)) as u32)
     }
 
-    /// The largest hash that belongs to a partition, which is where its tokens sit.
+    /// Returns the largest hash in a partition, which is the position of its tokens.
     ///
-    /// Bits of the number beyond the count are cut off, as for a partition of another ring.
+    /// If the partition number is out of range, as it can be for another ring's partition, its excess high bits are discarded.
     pub const fn last_hash(self, partition: PartitionId) -> u64 {
         let within = u64::MAX >> self.0;
         let leading = if self.0 == 0 { 0 } else { (partition.get() as u64) << (64 - self.0) };
         leading | within
     }
 
-    /// The partition with this number, if there is one.
+    /// Returns the partition with this number, or `None` if it is out of range.
     pub const fn partition(self, number: u32) -> Option<PartitionId> {
         if number < self.count() { Some(PartitionId::new(number)) } else { None }
     }
 
-    /// All partitions in hash order.
+    /// Returns all partitions in hash order.
     pub fn partitions(self) -> impl ExactSizeIterator<Item = PartitionId> + Clone {
         (0..self.count()).map(PartitionId::new)
     }

@@ -1,4 +1,4 @@
-//! The identifiers of placement. Each is a type of its own, so that none is taken for another.
+//! Identifiers used in placement. Each has its own type, so that they cannot be confused.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,24 +9,23 @@ use uuid::Uuid;
 
 use crate::error::PlacementError;
 
-/// Longest zone or node name, in bytes. Long enough for a host name's label (63 octets in RFC 1035),
-/// short enough for a table's column and a metric's label.
+/// Maximum length of a zone or node name, in bytes. It fits a host name label (63 octets in RFC 1035), and is short enough for a table column or a metric label.
 pub const LABEL_BYTES_MAX: usize = 64;
 
-/// The identity of a node: a UUID made together with its data directory, never an address.
+/// The identity of a node: a UUID generated with its data directory, never an address.
 ///
-/// The order is that of the 128-bit number, which is also the order of the hyphenated text.
+/// IDs sort by their 128-bit value, which matches the order of the hyphenated text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeId(Uuid);
 
 impl NodeId {
-    /// The identity with this 128-bit value (most significant byte first in the text form).
+    /// Creates an ID from a 128-bit value. The text form starts with the most significant byte.
     pub const fn from_u128(value: u128) -> Self {
         Self(Uuid::from_u128(value))
     }
 
-    /// The identity as a 128-bit number.
+    /// Returns the ID as a 128-bit number.
     pub const fn as_u128(self) -> u128 {
         self.0.as_u128()
     }
@@ -69,8 +68,7 @@ impl FromStr for NodeId {
 
 /// One of the equal slices of the hash space, numbered from 0 in hash order.
 ///
-/// Whether the number is below a ring's partition count is known only beside that ring;
-/// [`crate::PartitionBits::partition`] checks it.
+/// The type does not guarantee that the number is below a ring's partition count; [`crate::PartitionBits::partition`] checks that.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -78,17 +76,17 @@ impl FromStr for NodeId {
 pub struct PartitionId(u32);
 
 impl PartitionId {
-    /// The partition with this number.
+    /// Creates a partition ID from its number.
     pub const fn new(number: u32) -> Self {
         Self(number)
     }
 
-    /// The number of this partition.
+    /// Returns the partition number.
     pub const fn get(self) -> u32 {
         self.0
     }
 
-    /// The number of this partition, for indexing.
+    /// Returns the partition number as an index.
     pub const fn as_usize(self) -> usize {
         self.0 as usize
     }
@@ -100,7 +98,7 @@ impl fmt::Display for PartitionId {
     }
 }
 
-/// The number of a published ring snapshot. The first is 1; [`Epoch::ZERO`] means that there is none yet.
+/// The version of a published ring snapshot. The first epoch is 1; [`Epoch::ZERO`] means that no ring has been published.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -108,20 +106,20 @@ impl fmt::Display for PartitionId {
 pub struct Epoch(u64);
 
 impl Epoch {
-    /// Before the first snapshot.
+    /// The epoch before the first snapshot.
     pub const ZERO: Self = Self(0);
 
-    /// The epoch with this number.
+    /// Creates an epoch from its number.
     pub const fn new(number: u64) -> Self {
         Self(number)
     }
 
-    /// The number of this epoch.
+    /// Returns the epoch number.
     pub const fn get(self) -> u64 {
         self.0
     }
 
-    /// The epoch after this one. Saturates, which a counter that only humans advance never reaches.
+    /// Returns the next epoch. Saturates at `u64::MAX`, which membership changes never reach in practice.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
@@ -134,7 +132,7 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// A short name that is safe in a path, a metric label and a table: 1..=64 of `[A-Za-z0-9._-]`.
+/// Parses a name that is safe in paths, metric labels and tables: 1 to 64 characters from `[A-Za-z0-9._-]`.
 fn parse_label(what: &'static str, text: &str) -> Result<Arc<str>, PlacementError> {
     let legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     if text.is_empty() || text.len() > LABEL_BYTES_MAX || !text.bytes().all(legal) {
@@ -152,12 +150,12 @@ macro_rules! label {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// Reads a label of 1..=64 characters out of `[A-Za-z0-9._-]`.
+            /// Parses a label of 1 to 64 characters from `[A-Za-z0-9._-]`.
             pub fn parse(text: &str) -> Result<Self, PlacementError> {
                 parse_label($what, text).map(Self)
             }
 
-            /// The label as text.
+            /// Returns the label as a string.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -205,7 +203,7 @@ label!(
     "zone"
 );
 label!(
-    /// What people call a node. Unique among the members of a cluster. Cheap to clone.
+    /// The human-readable name of a node, unique among the members of a cluster. Cheap to clone.
     NodeName,
     "node name"
 );

@@ -1,16 +1,13 @@
-//! From staged changes of membership to the ring that they lead to, with what it costs and risks.
+//! Computes the ring that staged membership changes produce, with its cost and its risks.
 //!
-//! A plan is a pure function of the ring in force, the changes and the rules. The order in which the
-//! changes were staged does not matter. Equal arguments give an equal plan on every machine, hence
-//! its [`RingPlan::digest`] names it: of two operators who apply different plans to one ring, one
-//! wins by compare-and-set on the base epoch and the digest.
+//! A plan is a pure function of the current ring, the changes and the rules. The order in which the changes were staged does not matter. Equal arguments give an equal plan on every machine, so [`RingPlan::digest`] identifies the plan. If two operators apply different plans to the same ring, one wins by compare-and-swap on the base epoch and the digest.
 //!
-//! 1. The changes are checked against the members and become the next topology (`staging`).
-//! 2. Tokens are handed out, starting from those in force (`target`).
-//! 3. What would lower the redundancy or the zone cover achieved now is refused (`protection`).
-//! 4. The movement is counted (`movement`), and what deserves attention is said (`warning`).
+//! 1. Validate the changes against the members and build the next topology (`staging`).
+//! 2. Allocate tokens, starting from the current tokens (`target`).
+//! 3. Reject the plan if it would lower the current redundancy or zone coverage (`protection`).
+//! 4. Count the data movement (`movement`) and collect warnings (`warning`).
 //!
-//! Not here: how much fits on a disk, how long a copy takes, and how it is made.
+//! Disk capacity, transfer times and the transfers themselves are out of scope.
 
 mod digest;
 mod movement;
@@ -41,56 +38,53 @@ pub use protection::check_protection;
 pub use refusal::{AffectedPartitions, PlanRefusal};
 pub use warning::PlanWarning;
 
-/// Most changes of one plan: all nodes of the largest cluster planned for (120) may be replaced, and
-/// a draft in the log stays below 64 KiB.
+/// Maximum number of changes in one plan. It allows replacing all nodes of the largest planned cluster (120), and keeps a draft in the log below 64 KiB.
 pub const CHANGES_MAX: usize = 256;
 
-/// A staged change of membership.
+/// A staged membership change.
 ///
-/// It is stored in the log: the order of the variants and of their fields is part of the format.
+/// Changes are stored in the log, so the order of the variants and of their fields is part of the format.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Change {
-    /// A node that is no member yet becomes one. The state in the spec is not looked at.
+    /// Adds a new member. The state in the spec is ignored.
     Join(NodeSpec),
-    /// A live member leaves. Its copies can be read while they move.
+    /// Removes a live member. Its replicas can be read while they move.
     Drain(NodeId),
-    /// A dead member leaves. Its copies are lost already and count for nothing.
+    /// Removes a dead member. Its replicas are already lost and do not count toward redundancy.
     Remove(NodeId),
-    /// A new node takes exactly the tokens of a member, which leaves. With another weight or zone, the
-    /// ring is then rebalanced.
+    /// Replaces a member with a new node, which takes exactly its tokens. If the weight or zone differs, the ring is then rebalanced.
     Replace {
-        /// The member that leaves. It may be dead: it is copied from only where no other copy stays.
+        /// The member that leaves. It may be dead: it is a transfer source only if no other replica remains.
         old: NodeId,
-        /// The node that takes its place. The state in the spec is not looked at.
+        /// The replacement. The state in the spec is ignored.
         new: NodeSpec,
     },
-    /// A member's share relative to the others' becomes another.
+    /// Changes a member's weight.
     Reweight {
         /// The member.
         node: NodeId,
-        /// Its share from now on.
+        /// The new weight.
         weight: Weight,
     },
-    /// A member is dead, and a new node takes exactly its tokens: a removal and a replacement in one.
-    /// The copies of the old member are lost already and count for nothing.
+    /// Replaces a dead member with a new node, which takes exactly its tokens. This combines a removal and a replacement: the old member's replicas are already lost and do not count toward redundancy.
     ReplaceLost {
         /// The dead member.
         old: NodeId,
-        /// The node that takes its place. The state in the spec is not looked at.
+        /// The replacement. The state in the spec is ignored.
         new: NodeSpec,
     },
-    /// A member has moved to another zone with its data. Since feature level 9.
+    /// Records that a member has moved to another zone with its data. Requires feature level 9.
     Rezone {
         /// The member.
         node: NodeId,
-        /// Where it is now.
+        /// The new zone.
         zone: Zone,
     },
 }
 
 impl Change {
-    /// The nodes that the change names: one, or for a replacement the old and the new one.
+    /// Returns the nodes that the change refers to: one node, or the old and the new node of a replacement.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
         let (first, second) = match self {
             Self::Join(spec) => (spec.id, None),
@@ -103,7 +97,7 @@ impl Change {
         std::iter::once(first).chain(second)
     }
 
-    /// The member that the change gives up as dead, if it does.
+    /// Returns the member that the change removes as dead, if any.
     pub fn lost(&self) -> Option<NodeId> {
         match self {
             Self::Remove(node) | Self::ReplaceLost { old: node, new: _ } => Some(*node),
@@ -116,47 +110,46 @@ impl Change {
     }
 }
 
-/// How the tokens of a cluster are handed out; the same for all its plans.
+/// How a cluster allocates tokens. The rules are the same for all its plans.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanRules {
-    /// The policy.
+    /// The token allocation policy.
     pub policy: TokenPolicy,
-    /// Tokens of a node of weight 1 under [`TokenPolicy::Random`]; not looked at under `Balanced`.
+    /// Tokens per unit of weight under [`TokenPolicy::Random`]; ignored under `Balanced`.
     pub vnodes_per_node: u32,
 }
 
-/// The ring that changes lead to, beside the one in force.
+/// The ring that a set of changes produces, compared with the current ring.
 #[derive(Debug, Clone)]
 pub struct RingPlan {
-    /// The ring that the plan starts from.
+    /// The epoch of the ring that the plan starts from.
     pub base_epoch: Epoch,
-    /// The changes, in order of the node that each names first.
+    /// The changes, ordered by the ID of their first node.
     pub changes: Vec<Change>,
-    /// A preview of the next ring. What is published differs in the time of activation and hence in
-    /// the checksum, and in nothing else: see [`RingPlan::parts`].
+    /// A preview of the next ring. The published ring differs only in its activation time, and therefore its checksum; see [`RingPlan::parts`].
     pub target: Arc<Ring>,
-    /// What changes hands, partition by partition and in total, beside the theoretical minimum.
+    /// The ownership changes, per partition and in total, with the theoretical minimum.
     pub diff: RingDiff,
-    /// How even the ring in force is.
+    /// The balance of the current ring.
     pub balance_before: Balance,
-    /// How even the next ring is.
+    /// The balance of the next ring.
     pub balance_after: Balance,
-    /// What the ring in force protects from, all its nodes taken as live.
+    /// The redundancy of the current ring, assuming that all its nodes are alive.
     pub redundancy_before: Redundancy,
-    /// What the next ring protects from.
+    /// The redundancy of the next ring.
     pub redundancy_after: Redundancy,
-    /// What each node gains and loses, in order of identity; nodes without a change are left out.
+    /// Each node's gains and losses, ordered by node ID. Unaffected nodes are omitted.
     pub nodes: Vec<NodeMovement>,
-    /// The copies by source and target, in order of source, then target.
+    /// The replica transfers, grouped and ordered by source, then target.
     pub flows: Vec<CopyFlow>,
-    /// What deserves attention, and does not forbid the plan.
+    /// Risks that an operator should review. They do not block the plan.
     pub warnings: Vec<PlanWarning>,
-    /// Names the plan: XXH3-128 over the base, the changes and the next ring.
+    /// Identifies the plan: XXH3-128 of the base ring, the changes and the next ring.
     pub digest: Checksum,
 }
 
 impl RingPlan {
-    /// What the next ring is published from. [`RingSnapshot::publish`] on the base makes it.
+    /// Returns the parts of the next ring. Pass them to [`RingSnapshot::publish`] with the base ring as the predecessor.
     pub fn parts(&self, activated_at_ms: u64) -> SnapshotParts {
         let snapshot = self.target.snapshot();
         SnapshotParts {
@@ -169,10 +162,10 @@ impl RingPlan {
     }
 }
 
-/// Makes the plan for some changes of the ring in force.
+/// Computes the plan that applies `changes` to the current ring.
 ///
 /// # Errors
-/// [`PlanRefusal`] names the rule that the changes violate. Nothing has changed then.
+/// Returns a [`PlanRejection`] that names the rule that the changes violate.
 pub fn plan(
     base: &RingSnapshot,
     changes: &[Change],
@@ -184,7 +177,7 @@ pub fn plan(
     check_protection(&base_ring, &target, &staged.removed)?;
 
     let diff = RingDiff::between(&base_ring, &target)
-        .expect("a ring is published only with the partitions of the one before");
+        .expect("a published ring has the same partitions as its predecessor");
     let balance_before = Balance::of(&base_ring);
     let balance_after = Balance::of(&target);
     let redundancy_after = target.redundancy();

@@ -1,12 +1,8 @@
-//! A snapshot made ready for lookups: for each partition, its owners.
+//! A snapshot prepared for lookups, with a table of each partition's owners.
 //!
-//! The ring rule defines the owners: from the key's hash walk clockwise over the tokens, past the
-//! end to the beginning, and take each node once. In the first round a zone gives one owner, in the
-//! second round two, and so on until there are enough; the owners are listed in clockwise order.
-//! So copies spread over as many zones as there are, and then as evenly as the nodes allow.
+//! The ring rule defines the owners. Starting at the key's hash, walk clockwise over the tokens, wrapping around at the end, and take each node at most once. A zone may have one owner after the first round, two after the second, and so on until there are enough owners. The owners are listed in clockwise order. Replicas therefore spread over as many zones as possible, and then as evenly as the nodes allow.
 //!
-//! Tokens sit on partition ends, hence all keys of a partition have the same owners and the rule is
-//! evaluated once per partition. [`Ring::walk_owners`] evaluates it for one hash, as a check.
+//! Tokens are on partition ends, so all keys of a partition have the same owners, and the rule is evaluated once per partition. [`Ring::walk_owners`] evaluates it for a single hash, as a cross-check.
 
 mod redundancy;
 mod walk;
@@ -28,7 +24,7 @@ use crate::topology::NodeSpec;
 pub use redundancy::Redundancy;
 pub(crate) use walk::partition_table;
 
-/// The place of a node in its ring's [`Ring::nodes`]. Means nothing in another ring.
+/// The index of a node in [`Ring::nodes`]. It is valid only for the ring that it came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeIndex(u16);
 
@@ -37,12 +33,12 @@ impl NodeIndex {
         Self(u16::try_from(index).expect("a topology holds at most NODES_MAX nodes"))
     }
 
-    /// The index as a number.
+    /// Returns the index as a `u16`.
     pub const fn get(self) -> u16 {
         self.0
     }
 
-    /// The index, for indexing.
+    /// Returns the index as a `usize`.
     pub const fn as_usize(self) -> usize {
         self.0 as usize
     }
@@ -64,72 +60,71 @@ impl Ring {
         Self { snapshot, owners, owners_per_partition }
     }
 
-    /// The snapshot that this ring was made from.
+    /// Returns the snapshot that this ring was built from.
     pub fn snapshot(&self) -> &Arc<RingSnapshot> {
         &self.snapshot
     }
 
-    /// The number of the ring.
+    /// Returns the ring's epoch.
     pub fn epoch(&self) -> Epoch {
         self.snapshot.epoch()
     }
 
-    /// How finely the hash space is cut.
+    /// Returns the number of hash bits that select a partition.
     pub fn partition_bits(&self) -> PartitionBits {
         self.snapshot.partition_bits()
     }
 
-    /// The members in order of their identity.
+    /// Returns the members, ordered by node ID.
     pub fn nodes(&self) -> &[NodeSpec] {
         self.snapshot.nodes()
     }
 
-    /// The member at an index. The index must come from this ring.
+    /// Returns the member at `index`, which must come from this ring.
     pub fn node(&self, index: NodeIndex) -> &NodeSpec {
         &self.nodes()[index.as_usize()]
     }
 
-    /// The index of a member.
+    /// Returns the index of a member.
     pub fn node_index(&self, id: NodeId) -> Option<NodeIndex> {
         self.snapshot.topology().position(id).map(NodeIndex::from_usize)
     }
 
-    /// The partition of a key.
+    /// Returns the partition of a key.
     #[inline]
     pub fn partition_of(&self, key: &[u8]) -> PartitionId {
         self.partition_bits().partition_of(key_hash(key))
     }
 
-    /// How many owners each partition has: the replication factor, or the number of nodes with
-    /// tokens where there are fewer.
+    /// Returns the number of owners per partition: the replication factor, or the number of nodes with tokens if that is lower.
     pub fn owners_per_partition(&self) -> usize {
         self.owners_per_partition
     }
 
-    /// The owners of a partition, the primary first. Empty for a partition that the ring does not have.
+    /// Returns the owners of a partition, primary first. The slice is empty if the partition is out of range.
     #[inline]
     pub fn owners(&self, partition: PartitionId) -> &[NodeIndex] {
         let start = partition.as_usize().saturating_mul(self.owners_per_partition);
         self.owners.get(start..start.saturating_add(self.owners_per_partition)).unwrap_or(&[])
     }
 
-    /// The identities of the owners of a partition, the primary first.
+    /// Returns the node IDs of a partition's owners, primary first.
     pub fn owner_ids(&self, partition: PartitionId) -> impl ExactSizeIterator<Item = NodeId> + '_ {
         self.owners(partition).iter().map(|index| self.node(*index).id)
     }
 
-    /// The first owner of a partition; none for a partition that the ring does not have.
+    /// Returns the first owner of a partition, or `None` if the partition is out of range.
     #[inline]
     pub fn primary(&self, partition: PartitionId) -> Option<NodeId> {
         self.owners(partition).first().map(|index| self.node(*index).id)
     }
 
-    /// The role of a node in a partition, if it is an owner.
+    /// Returns the role of a node in a partition, if it is an owner.
     pub fn role(&self, partition: PartitionId, node: NodeId) -> Option<OwnerRole> {
         self.owner_ids(partition).position(|id| id == node).map(OwnerRole::of_rank)
     }
 
-    /// The partitions that a node owns, with its role in each, in hash order.
+    /// Returns the partitions that a node owns, with its role in each, in hash order.
     pub fn partitions_of(
         &self,
         node: NodeId,
@@ -138,12 +133,12 @@ impl Ring {
         partitions.filter_map(move |partition| Some((partition, self.role(partition, node)?)))
     }
 
-    /// Where a key lives, in full. A hot path takes [`Ring::partition_of`] and [`Ring::owners`].
+    /// Returns the full placement of a key. On a hot path, use [`Ring::partition_of`] and [`Ring::owners`] instead.
     pub fn locate(&self, key: &[u8]) -> Placement {
         self.locate_hash(key_hash(key))
     }
 
-    /// Where the key with this hash lives.
+    /// Returns the full placement of the key with this hash.
     pub fn locate_hash(&self, key_hash: u64) -> Placement {
         let partition = self.partition_bits().partition_of(key_hash);
         let owners = self.owners(partition).iter().enumerate().map(|(rank, index)| {
@@ -153,17 +148,17 @@ impl Ring {
         Placement { key_hash, partition, epoch: self.epoch(), owners: owners.collect() }
     }
 
-    /// The owners of a hash by a walk over the tokens: slow, and independent of the partition table.
+    /// Finds the owners of a hash by walking the tokens. It is slow, but independent of the partition table.
     pub fn walk_owners(&self, hash: u64) -> Vec<NodeId> {
         walk::owners_of_hash(&self.snapshot, hash)
     }
 
-    /// What the owners' zones protect from.
+    /// Returns the failures that the ring's placement tolerates.
     pub fn redundancy(&self) -> Redundancy {
         Redundancy::of(self)
     }
 
-    /// In how many zones a partition's owners stand.
+    /// Returns the number of zones that a partition's owners span.
     pub fn zones_covered(&self, partition: PartitionId) -> usize {
         let owners = self.owners(partition);
         let zone_at = |rank: usize| &self.node(owners[rank]).zone;
@@ -172,20 +167,20 @@ impl Ring {
             .count()
     }
 
-    /// Memory held by the snapshot and the partition table, in bytes.
+    /// Returns the memory used by the snapshot and the partition table, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.snapshot.memory_bytes() + size_of_val(&*self.owners) + size_of::<Self>()
     }
 }
 
-/// Where a key lives, according to one ring.
+/// The placement of a key in one ring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// Hash of the key. A 64-bit number: readers of JSON need exact integers.
+    /// Hash of the key. JSON readers must parse it as an exact 64-bit integer.
     pub key_hash: u64,
     /// Partition of the hash.
     pub partition: PartitionId,
-    /// The ring that was asked.
+    /// The epoch of the ring used for the lookup.
     pub epoch: Epoch,
     /// The owners, the primary first.
     pub owners: Vec<Owner>,
@@ -196,13 +191,13 @@ pub struct Placement {
 pub struct Owner {
     /// The node.
     pub node: NodeId,
-    /// Where it stands.
+    /// The node's zone.
     pub zone: Zone,
-    /// Its role.
+    /// The node's role.
     pub role: OwnerRole,
 }
 
-/// What the ring appoints an owner to. Who leads now is Raft's decision.
+/// The role that the ring assigns to an owner. Raft decides the actual leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OwnerRole {
@@ -213,7 +208,7 @@ pub enum OwnerRole {
 }
 
 impl OwnerRole {
-    /// The role of the owner at a place in the list of owners.
+    /// Returns the role of the owner at position `rank` in the owner list.
     pub const fn of_rank(rank: usize) -> Self {
         if rank == 0 { Self::Primary } else { Self::Replica }
     }

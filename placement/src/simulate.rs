@@ -1,19 +1,12 @@
-//! What a placement does to a load: how even it is, what a change of membership moves, and how the
-//! ring compares with other schemes.
+//! Simulates a load on a placement: its balance, the data that a membership change moves, and how the ring compares with other schemes.
 //!
-//! Pure like the rest of the crate. Keys arrive as [`Sample`]s, one at a time, and are folded into
-//! a [`Tally`]; whoever draws them, reads files, uses threads or looks at a clock stands outside.
-//! Every sum is of whole numbers, so the result does not depend on the order in which samples come
-//! or tallies are merged.
+//! This module is pure, like the rest of the crate. Keys arrive one at a time as [`Sample`]s and are folded into a [`Tally`]. Key generation, files, threads and clocks belong to the caller. All sums are integers, so the result does not depend on the order in which samples arrive or tallies are merged.
 //!
-//! A ring treats all keys of a partition alike, hence [`PartitionLoads`] is all that has to be kept
-//! of any number of keys. [`proof`] checks that claim key by key against the plain ring rule.
+//! A ring treats all keys of a partition alike, so [`PartitionLoads`] is sufficient to summarize any number of keys. [`proof`] checks this key by key against the plain ring rule.
 //!
-//! What is measured here is one outcome; what [`theory`] gives is an expectation over all outcomes.
-//! Neither is a bound.
+//! A simulation measures one outcome, and [`theory`] gives the expectation over all outcomes. Neither is a bound.
 //!
-//! Reading order: [`fleet`], [`spread`], [`theory`], [`sweep`], [`change`], [`proof`],
-//! [`strategy`], [`hot_key`], [`cache`].
+//! Reading order: [`fleet`], [`spread`], [`theory`], [`sweep`], [`change`], [`proof`], [`strategy`], [`hot_key`], [`cache`].
 
 pub mod fleet;
 
@@ -46,33 +39,33 @@ use crate::ids::PartitionId;
 pub use fleet::{FleetSpec, RingRules, SimulateError};
 pub use spread::{Spread, loads_of};
 
-/// How much there is of something: of a key, of a partition, or on a node.
+/// The load of a key, a partition or a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Load {
     /// Number of keys.
     pub keys: u64,
-    /// Bytes of their values.
+    /// Total size of the values, in bytes.
     pub bytes: u64,
-    /// Requests, in thousandths: whole numbers add up to the same sum in any order.
+    /// Requests, in thousandths. Integers give the same sum in any order.
     pub millirequests: u64,
 }
 
-/// One of the three ways to look at a [`Load`].
+/// One of the three dimensions of a [`Load`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Measure {
-    /// By number of keys.
+    /// The number of keys.
     Keys,
-    /// By bytes.
+    /// The size of the values.
     Bytes,
-    /// By requests.
+    /// The number of requests.
     Requests,
 }
 
 impl Measure {
-    /// All three.
+    /// All measures.
     pub const ALL: [Self; 3] = [Self::Keys, Self::Bytes, Self::Requests];
 
-    /// Its name.
+    /// Returns the measure's name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Keys => "keys",
@@ -83,7 +76,7 @@ impl Measure {
 }
 
 impl Load {
-    /// The part of it that a measure looks at.
+    /// Returns the value of one measure.
     pub const fn get(self, measure: Measure) -> u64 {
         match measure {
             Measure::Keys => self.keys,
@@ -116,21 +109,21 @@ impl Sum for Load {
     }
 }
 
-/// A key, or some requests for one.
+/// A key, or a number of requests for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sample {
     /// Hash of the key.
     pub hash: u64,
-    /// What it adds.
+    /// The load that the sample adds.
     pub load: Load,
 }
 
-/// Something that samples are folded into, in parts that are merged at the end.
+/// An accumulator of samples. Partial tallies are merged at the end.
 pub trait Tally: Sized {
-    /// Counts a sample in.
+    /// Adds a sample.
     fn add(&mut self, sample: &Sample);
 
-    /// Takes over what another part counted.
+    /// Adds the counts of another partial tally.
     fn merge(&mut self, other: Self);
 }
 
@@ -142,28 +135,28 @@ pub struct PartitionLoads {
 }
 
 impl PartitionLoads {
-    /// Partitions without any load.
+    /// Creates a table with zero load for every partition.
     pub fn new(bits: PartitionBits) -> Self {
         Self { bits, loads: vec![Load::default(); bits.count() as usize].into_boxed_slice() }
     }
 
-    /// How finely the hash space is cut.
+    /// Returns the number of hash bits that select a partition.
     pub fn partition_bits(&self) -> PartitionBits {
         self.bits
     }
 
-    /// The load of a partition; nothing for one beyond the last.
+    /// Returns the load of a partition, or zero if the partition is out of range.
     pub fn get(&self, partition: PartitionId) -> Load {
         self.loads.get(partition.as_usize()).copied().unwrap_or_default()
     }
 
-    /// Adds to a partition. One beyond the last is left alone, and the answer is false.
+    /// Adds `load` to a partition. Returns false and changes nothing if the partition is out of range.
     pub fn add_to(&mut self, partition: PartitionId, load: Load) -> bool {
         let slot = self.loads.get_mut(partition.as_usize());
         slot.map(|slot| *slot += load).is_some()
     }
 
-    /// The load of all partitions together.
+    /// Returns the total load of all partitions.
     pub fn total(&self) -> Load {
         self.loads.iter().copied().sum()
     }
@@ -175,7 +168,7 @@ impl Tally for PartitionLoads {
     }
 
     fn merge(&mut self, other: Self) {
-        assert_eq!(self.bits, other.bits, "parts of one tally");
+        assert_eq!(self.bits, other.bits, "merged tallies have the same partitions");
         for (load, more) in self.loads.iter_mut().zip(other.loads) {
             *load += more;
         }

@@ -1,8 +1,6 @@
-//! The published ring: an immutable table of tokens with an epoch, a checksum and a predecessor.
+//! The published ring: an immutable token table with an epoch, a checksum and a predecessor.
 //!
-//! A [`RingSnapshot`] exists only in verified form. It is made by [`RingSnapshot::publish`], or read
-//! from canonical bytes or JSON, which checks every bound, the one legal order and the checksum.
-//! It holds the inputs of placement and nothing else: no addresses, no health, no progress.
+//! A [`RingSnapshot`] exists only in verified form. It is either created by [`RingSnapshot::publish`] or decoded from canonical bytes or JSON, which checks every bound, the canonical order and the checksum. It holds only the inputs of placement: no addresses, health or progress.
 
 mod codec;
 mod serial;
@@ -37,26 +35,26 @@ pub struct RingSnapshot {
     activated_at_ms: u64,
 }
 
-/// What a new ring is made from.
+/// The inputs for a new ring snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotParts {
-    /// How finely the hash space is cut. Fixed for a cluster's life.
+    /// The number of hash bits that select a partition. Fixed for the lifetime of a cluster.
     pub partition_bits: PartitionBits,
-    /// How many copies each partition should have.
+    /// The number of replicas that each partition should have.
     pub replication_factor: ReplicationFactor,
     /// The members, with their states as of this ring.
     pub topology: Topology,
-    /// Their tokens, in any order.
+    /// The members' tokens, in any order.
     pub tokens: Vec<Token>,
-    /// When the ring comes into force, in milliseconds since the Unix epoch, by the caller's clock.
+    /// When the ring takes effect, in milliseconds since the Unix epoch, by the caller's clock.
     pub activated_at_ms: u64,
 }
 
 impl RingSnapshot {
-    /// What a canonical document begins with.
+    /// The first bytes of a canonical document.
     pub const MAGIC: &[u8; 6] = b"RINGKV";
 
-    /// Makes the ring that follows `previous`, or the first one: epoch and checksum chain are set here.
+    /// Creates the successor of `previous`, or the first ring. Sets the epoch and the checksum chain.
     pub fn publish(
         parts: SnapshotParts,
         previous: Option<&RingSnapshot>,
@@ -85,26 +83,26 @@ impl RingSnapshot {
         Ok(snapshot)
     }
 
-    /// The document that the checksum covers, followed by the checksum; see `docs/ring-format.md`.
+    /// Returns the canonical document: the body, followed by its checksum. See `docs/ring-format.md`.
     pub fn canonical_bytes(&self) -> Vec<u8> {
         let mut bytes = codec::encode_body(self);
         bytes.extend_from_slice(&self.checksum.0.to_be_bytes());
         bytes
     }
 
-    /// Reads and verifies a canonical document. Any bytes are safe to pass.
+    /// Decodes and verifies a canonical document. It is safe to call with untrusted bytes.
     pub fn from_canonical_bytes(bytes: &[u8]) -> Result<Self, SnapshotError> {
         let snapshot = codec::decode(bytes)?;
         snapshot.verify_tokens()?;
         Ok(snapshot)
     }
 
-    /// The number of partitions in a canonical document, also if it was made for another hash.
+    /// Returns the partition bits of a canonical document, even if it uses an unsupported hash.
     pub fn partition_bits_of(bytes: &[u8]) -> Result<PartitionBits, SnapshotError> {
         codec::decode_partition_bits(bytes)
     }
 
-    /// Whether `next` may take the place of this ring: the same ring again, or its direct successor.
+    /// Checks that `next` may replace this ring: it must be the same ring or its direct successor.
     pub fn check_successor(&self, next: &RingSnapshot) -> Result<(), SnapshotError> {
         self.check_newer(next)?;
         if next.epoch > self.epoch.next() {
@@ -113,8 +111,7 @@ impl RingSnapshot {
         Ok(())
     }
 
-    /// As [`RingSnapshot::check_successor`], but epochs may lie between: for a client that slept and
-    /// cannot verify a chain that it has not seen.
+    /// Like [`RingSnapshot::check_successor`], but allows skipped epochs. This is for a client that missed updates and so cannot verify the chain.
     pub fn check_newer(&self, next: &RingSnapshot) -> Result<(), SnapshotError> {
         if next.epoch < self.epoch {
             return Err(SnapshotError::OlderEpoch { current: self.epoch, offered: next.epoch });
@@ -143,38 +140,38 @@ impl RingSnapshot {
         Ok(())
     }
 
-    /// The number of this ring.
+    /// Returns the ring's epoch.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// The hash that this ring was made for.
+    /// Returns the hash that this ring was built for.
     pub fn hash_spec(&self) -> &HashSpec {
         // A snapshot with another spec cannot be constructed.
         &HashSpec::CURRENT
     }
 
-    /// How finely the hash space is cut.
+    /// Returns the number of hash bits that select a partition.
     pub fn partition_bits(&self) -> PartitionBits {
         self.partition_bits
     }
 
-    /// How many copies each partition should have.
+    /// Returns the number of replicas that each partition should have.
     pub fn replication_factor(&self) -> ReplicationFactor {
         self.replication_factor
     }
 
-    /// The members.
+    /// Returns the members.
     pub fn topology(&self) -> &Topology {
         &self.topology
     }
 
-    /// The members in order of their identity; a [`NodeIndex`] counts in this order.
+    /// Returns the members, ordered by node ID. A [`NodeIndex`] indexes this slice.
     pub fn nodes(&self) -> &[NodeSpec] {
         self.topology.nodes()
     }
 
-    /// All tokens in ring order.
+    /// Returns all tokens in ring order.
     pub fn tokens(&self) -> impl ExactSizeIterator<Item = Token> + DoubleEndedIterator + Clone {
         self.tokens.iter().map(|token| Token {
             position: self.partition_bits.last_hash(token.partition),
@@ -184,34 +181,34 @@ impl RingSnapshot {
         })
     }
 
-    /// Checksum of the ring before this one; none for the first.
+    /// Returns the checksum of the previous ring, or `None` for the first ring.
     pub fn previous_checksum(&self) -> Option<Checksum> {
         self.previous_checksum
     }
 
-    /// Checksum of this ring's canonical document.
+    /// Returns the checksum of this ring's canonical document.
     pub fn checksum(&self) -> Checksum {
         self.checksum
     }
 
-    /// When this ring came into force, in milliseconds since the Unix epoch, as told by its publisher.
+    /// Returns when this ring took effect, in milliseconds since the Unix epoch, by the publisher's clock.
     pub fn activated_at_ms(&self) -> u64 {
         self.activated_at_ms
     }
 
-    /// The tokens in their compact form, in ring order.
+    /// Returns the tokens in their compact form, in ring order.
     pub(crate) fn packed_tokens(&self) -> &[PackedToken] {
         &self.tokens
     }
 
-    /// Memory held by this snapshot, in bytes.
+    /// Returns the memory used by this snapshot, in bytes.
     pub fn memory_bytes(&self) -> usize {
         let text = |node: &NodeSpec| node.name.as_str().len() + node.zone.as_str().len();
         let nodes = self.nodes().iter().map(|node| size_of::<NodeSpec>() + text(node));
         size_of::<Self>() + size_of_val(&*self.tokens) + nodes.sum::<usize>()
     }
 
-    /// The rules that hold between tokens and nodes, whatever way the snapshot came.
+    /// Checks the tokens against the nodes. Every way of constructing a snapshot calls this.
     fn verify_tokens(&self) -> Result<(), SnapshotError> {
         if self.tokens.is_empty() {
             return Err(SnapshotError::NoTokens);
@@ -235,8 +232,7 @@ impl RingSnapshot {
     }
 }
 
-/// A token in 12 bytes instead of 32. Nodes are ordered by identity, hence the derived order is the
-/// ring order.
+/// A token in 12 bytes instead of 32. Nodes are ordered by ID, so the derived order is the ring order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PackedToken {
     pub(crate) partition: PartitionId,
@@ -265,22 +261,22 @@ fn pack_tokens(parts: &SnapshotParts) -> Result<Box<[PackedToken]>, SnapshotErro
     Ok(packed.into_boxed_slice())
 }
 
-/// XXH3-128 of a canonical document. It finds damage and disagreement; it is no signature.
+/// The XXH3-128 of a canonical document. It detects corruption and divergence, but is not a signature.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Checksum(u128);
 
 impl Checksum {
-    /// The checksum of these bytes.
+    /// Computes the checksum of these bytes.
     pub fn of(bytes: &[u8]) -> Self {
         Self(xxh3_128(bytes))
     }
 
-    /// The checksum with this value.
+    /// Creates a checksum from its 128-bit value.
     pub const fn from_u128(value: u128) -> Self {
         Self(value)
     }
 
-    /// The checksum as a 128-bit number.
+    /// Returns the checksum as a 128-bit number.
     pub const fn as_u128(self) -> u128 {
         self.0
     }
@@ -301,7 +297,7 @@ impl fmt::Debug for Checksum {
 impl FromStr for Checksum {
     type Err = SnapshotError;
 
-    /// Reads exactly 32 hexadecimal digits.
+    /// Parses exactly 32 hexadecimal digits.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let digits = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         match u128::from_str_radix(text, 16) {

@@ -1,4 +1,4 @@
-//! Tests of the crate as a whole, and what the tests of its modules share.
+//! Crate-level tests, and helpers shared by the module tests.
 
 mod allocation;
 mod alternatives;

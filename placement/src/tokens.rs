@@ -1,10 +1,8 @@
-//! Tokens, and the policies that hand them out.
+//! Tokens, and the policies that allocate them.
 //!
-//! A token is a claim of a node on the ring. It sits on the last hash of a partition, so that a new
-//! token never cuts a partition in two. Equal positions are legal: the rank, then the node's
-//! identity, then the vnode index decide who comes first.
+//! A token is a node's claim on the ring. It is on the last hash of a partition, so a new token never splits a partition. Tokens may share a position: ties are broken by rank, then node ID, then vnode index.
 //!
-//! The data plane reads tokens and knows nothing of policies; only the planner calls [`allocate`].
+//! The data plane reads tokens and is independent of the policy; only the planner calls [`allocate`].
 
 mod balanced;
 pub(crate) mod quota;
@@ -18,44 +16,39 @@ use crate::ids::NodeId;
 use crate::snapshot::RingSnapshot;
 use crate::topology::{NodeSpec, ReplicationFactor, Topology};
 
-/// Most tokens of one ring: enough for 7 copies of 65536 partitions, and for 8738 random vnodes on
-/// each of 120 nodes. Bounds what a program allocates for a document that it has not verified yet.
+/// Maximum number of tokens in a ring: enough for 7 replicas of 65536 partitions, or for 8738 random vnodes on each of 120 nodes. It bounds the memory allocated for an unverified document.
 pub const TOKENS_MAX: usize = 1 << 20;
 
-/// A claim of a node on the ring.
+/// A node's claim on the ring.
 ///
 /// The derived order is the ring order: `(position, rank, node, index)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Token {
-    /// The last hash of some partition. A 64-bit number: readers of JSON need exact integers.
+    /// The last hash of a partition. JSON readers must parse it as an exact 64-bit integer.
     pub position: u64,
-    /// Order among tokens of one position, lowest first.
+    /// The order among tokens at the same position, lowest first.
     pub rank: u16,
     /// The node that owns the token.
     pub node: NodeId,
-    /// The number of this token among its node's.
+    /// The vnode index, unique among the node's tokens.
     pub index: u32,
 }
 
-/// How tokens are handed out.
+/// How tokens are allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TokenPolicy {
-    /// From a hash of the node's identity and the vnode index: `vnodes_per_node` x weight tokens.
-    /// A node's tokens depend on nothing but itself. Kept for comparison and for imported rings.
+    /// Each node gets `vnodes_per_node` x weight tokens, positioned by a hash of its ID and the vnode index. A node's tokens do not depend on other nodes. This policy is for comparison and for imported rings.
     Random,
-    /// One token per owner at each partition's end, chosen so that first the copies per weight, then
-    /// the primaries per weight are even, moving the fewest copies. Ignores `vnodes_per_node`.
+    /// Each partition gets one token per owner at its end. The owners are chosen to balance first replicas and then primaries by weight, while moving the fewest replicas. Ignores `vnodes_per_node`.
     #[default]
     Balanced,
 }
 
-/// Hands out the tokens of a ring over the nodes that may receive any (see
-/// [`crate::NodeState::receives_tokens`]), in ring order.
+/// Allocates a ring's tokens to the nodes that may receive them (see [`crate::NodeState::receives_tokens`]), and returns them in ring order.
 ///
-/// `previous` is the ring that is in force. `Balanced` changes as little of it as it can, whatever
-/// policy made it; `Random` does not need it. Equal arguments give equal tokens, on every machine.
+/// `previous` is the current ring. `Balanced` changes it as little as possible, whichever policy built it; `Random` does not need it. Equal arguments give equal tokens on every machine.
 pub fn allocate(
     topology: &Topology,
     partition_bits: PartitionBits,

@@ -1,4 +1,4 @@
-//! The nodes of a ring as placement sees them: identity, zone, weight and state.
+//! The node attributes that placement uses: ID, zone, weight and state.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,19 +9,19 @@ use serde::{Deserialize, Serialize};
 use crate::error::PlacementError;
 use crate::ids::{NodeId, NodeName, Zone};
 
-/// Most nodes of one ring. Node indices are 16 bits wide; the largest size planned for is 120.
+/// Maximum number of nodes in a ring. Node indices are 16 bits wide; the largest planned size is 120.
 pub const NODES_MAX: usize = 4096;
 
-/// How many copies a partition should have, from 1 to [`ReplicationFactor::MAX`].
+/// The number of replicas that a partition should have, from 1 to [`ReplicationFactor::MAX`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
 pub struct ReplicationFactor(u8);
 
 impl ReplicationFactor {
-    /// Most copies: a Raft group of seven survives three losses, and nobody asks for more.
+    /// Maximum number of replicas. A Raft group of seven survives three failures, which is enough in practice.
     pub const MAX: u8 = 7;
 
-    /// Three copies, one for each of three zones.
+    /// Three replicas, one in each of three zones.
     pub const DEFAULT: Self = Self(3);
 
     /// Checks that the factor is in range.
@@ -32,12 +32,12 @@ impl ReplicationFactor {
         Ok(Self(factor))
     }
 
-    /// The number of copies.
+    /// Returns the number of replicas.
     pub const fn get(self) -> u8 {
         self.0
     }
 
-    /// The number of copies, for counting.
+    /// Returns the number of replicas as a `usize`.
     pub const fn as_usize(self) -> usize {
         self.0 as usize
     }
@@ -63,16 +63,16 @@ impl fmt::Display for ReplicationFactor {
     }
 }
 
-/// A node's share relative to the others'. Only ratios count: 1, 2, 4 and 10, 20, 40 are alike.
+/// A node's share relative to the other nodes. Only ratios matter: 1, 2, 4 is equivalent to 10, 20, 40.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Weight(NonZeroU32);
 
 impl Weight {
-    /// The weight of a node for which nobody asked for another.
+    /// The default weight.
     pub const ONE: Self = Self(NonZeroU32::MIN);
 
-    /// Checks that the weight is not zero; a node without a share is a spare, not a light node.
+    /// Checks that the weight is not zero. A node without a share has the `Spare` state instead.
     pub const fn new(weight: u32) -> Result<Self, PlacementError> {
         match NonZeroU32::new(weight) {
             Some(weight) => Ok(Self(weight)),
@@ -80,7 +80,7 @@ impl Weight {
         }
     }
 
-    /// The weight as a number.
+    /// Returns the weight as a number.
     pub const fn get(self) -> u32 {
         self.0.get()
     }
@@ -98,7 +98,7 @@ impl fmt::Display for Weight {
     }
 }
 
-/// A node's state at the moment a ring was published.
+/// A node's state at the time a ring was published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
@@ -106,20 +106,20 @@ pub enum NodeState {
     Spare,
     /// About to receive its first partitions.
     Joining,
-    /// Receiving copies.
+    /// Receiving snapshots.
     Copying,
-    /// Applying the log behind its copies.
+    /// Applying the log entries that follow its snapshots.
     CatchingUp,
     /// Owns partitions and serves them.
     Active,
-    /// Giving its partitions away.
+    /// Moving its partitions to other nodes.
     Draining,
-    /// Gave all its partitions away.
+    /// Has moved all its partitions to other nodes.
     Removed,
 }
 
 impl NodeState {
-    /// All states, in the order of a node's life.
+    /// All states, in lifecycle order.
     pub const ALL: [Self; 7] = [
         Self::Spare,
         Self::Joining,
@@ -130,7 +130,7 @@ impl NodeState {
         Self::Removed,
     ];
 
-    /// Whether the allocator gives tokens to a node in this state.
+    /// Returns whether the allocator gives tokens to a node in this state.
     pub const fn receives_tokens(self) -> bool {
         match self {
             Self::Joining | Self::Copying | Self::CatchingUp | Self::Active => true,
@@ -138,7 +138,7 @@ impl NodeState {
         }
     }
 
-    /// Whether a snapshot may hold tokens of a node in this state: all but those that own nothing.
+    /// Returns whether a snapshot may contain tokens of a node in this state. Only the states that own nothing are excluded.
     pub const fn may_hold_tokens(self) -> bool {
         match self {
             Self::Joining | Self::Copying | Self::CatchingUp | Self::Active | Self::Draining => {
@@ -163,23 +163,23 @@ impl fmt::Display for NodeState {
     }
 }
 
-/// All that placement knows of one node.
+/// The attributes of one node that placement uses.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeSpec {
-    /// Its identity.
+    /// The node's ID.
     pub id: NodeId,
-    /// Its name, unique among the members.
+    /// The node's name, unique among the members.
     pub name: NodeName,
-    /// The failure domain that it stands in.
+    /// The node's failure domain.
     pub zone: Zone,
-    /// Its share relative to the others'.
+    /// The node's share relative to the other nodes.
     pub weight: Weight,
-    /// Its state when the ring was published.
+    /// The node's state when the ring was published.
     pub state: NodeState,
 }
 
-/// A set of nodes with distinct identities and distinct names, ordered by identity.
+/// A set of nodes with distinct IDs and distinct names, ordered by ID.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "Vec<NodeSpec>", into = "Vec<NodeSpec>")]
 pub struct Topology {
@@ -187,7 +187,7 @@ pub struct Topology {
 }
 
 impl Topology {
-    /// Checks that identities and names are unique and the count is within [`NODES_MAX`].
+    /// Checks that IDs and names are unique, and that there are at most [`NODES_MAX`] nodes.
     pub fn new(mut nodes: Vec<NodeSpec>) -> Result<Self, PlacementError> {
         if nodes.len() > NODES_MAX {
             return Err(PlacementError::TooManyNodes { count: nodes.len() });
@@ -205,27 +205,27 @@ impl Topology {
         Ok(Self { nodes })
     }
 
-    /// The nodes in order of their identity.
+    /// Returns the nodes, ordered by ID.
     pub fn nodes(&self) -> &[NodeSpec] {
         &self.nodes
     }
 
-    /// The node with this identity.
+    /// Returns the node with this ID.
     pub fn get(&self, id: NodeId) -> Option<&NodeSpec> {
         self.position(id).map(|index| &self.nodes[index])
     }
 
-    /// Where in [`Topology::nodes`] the node with this identity stands.
+    /// Returns the index in [`Topology::nodes`] of the node with this ID.
     pub fn position(&self, id: NodeId) -> Option<usize> {
         self.nodes.binary_search_by_key(&id, |node| node.id).ok()
     }
 
-    /// The number of nodes.
+    /// Returns the number of nodes.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Whether there is no node.
+    /// Returns whether there are no nodes.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }

@@ -1,7 +1,6 @@
-//! Blob files, which hold large values from feature level 7 on: their sizes, and a check of their contents.
+//! Blob files, which hold large values from feature level 7 on: size accounting and integrity checks.
 //!
-//! Only garbage collection rewrites a blob file. RocksDB takes no write after a compaction that met damage, so the
-//! files are checked first.
+//! Only garbage collection rewrites a blob file. RocksDB rejects all writes after a compaction hits corruption, so the files are checked first.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
@@ -25,7 +24,7 @@ const FILE_FOOTER_BYTES: usize = 32;
 const RECORD_HEADER_BYTES: usize = 32;
 const MAGIC: [u8; 4] = 2_395_959_u32.to_le_bytes();
 
-/// What the store knows of its blob files.
+/// Whether blob files are enabled, and their cached sizes.
 #[derive(Debug)]
 pub(super) struct Blobs {
     are_enabled: AtomicBool,
@@ -37,11 +36,11 @@ pub(super) struct Blobs {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct BlobBytes {
     pub total: u64,
-    /// Of values that compactions have found to be deleted or overwritten.
+    /// Bytes of values that compactions have found to be deleted or overwritten.
     pub garbage: u64,
 }
 
-/// One blob file. Numbers grow with time.
+/// A blob file. Newer files have higher numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BlobFile {
     pub number: u64,
@@ -50,7 +49,7 @@ pub(super) struct BlobFile {
 }
 
 impl Blobs {
-    /// Of a store that was opened at this feature level.
+    /// Creates the state for a store opened at feature level `level`.
     pub fn new(level: Level) -> Self {
         let are_enabled = AtomicBool::new(level >= Level::BLOB_FILES);
         Self { are_enabled, total: AtomicU64::new(0), garbage: AtomicU64::new(0) }
@@ -64,7 +63,7 @@ impl BlobBytes {
 }
 
 impl Database {
-    /// Starts to write blob files once the data directory has the feature level for them. Waits for the disk.
+    /// Enables blob files once the data directory's feature level allows them. Blocks on disk I/O.
     pub(super) fn follow_level(&self) {
         let blobs = &self.inner.blobs;
         if blobs.are_enabled.load(Ordering::Relaxed)
@@ -83,14 +82,13 @@ impl Database {
         self.property(Family::Data, "rocksdb.num-blob-files") > 0
     }
 
-    /// The sizes as of the last [`Database::measure_blobs`].
+    /// Returns the sizes as of the last [`Database::measure_blobs`].
     pub(super) fn blob_bytes(&self) -> BlobBytes {
         let Blobs { total, garbage, .. } = &self.inner.blobs;
         BlobBytes { total: total.load(Ordering::Relaxed), garbage: garbage.load(Ordering::Relaxed) }
     }
 
-    /// Asks RocksDB for the sizes. It adds two numbers for each blob file under its mutex, as it does itself after
-    /// each flush and compaction: call this no more often than those happen.
+    /// Refreshes the cached sizes. RocksDB sums two numbers per blob file under its mutex, as it also does after each flush and compaction, so do not call this more often than those happen.
     pub(super) fn measure_blobs(&self) {
         let Blobs { total, garbage, .. } = &self.inner.blobs;
         let bytes = |name| self.property(Family::Data, name);
@@ -98,14 +96,14 @@ impl Database {
         garbage.store(bytes("rocksdb.live-blob-file-garbage-size"), Ordering::Relaxed);
     }
 
-    /// The blob files in the store's directory, the oldest first.
+    /// Lists the blob files in the store's directory, oldest first.
     pub(super) fn blob_files(&self) -> io::Result<Vec<BlobFile>> {
         let mut files = Vec::new();
         for entry in fs::read_dir(self.inner.directory.store())? {
             let entry = entry?;
             let name = entry.file_name();
             let number = name.to_str().and_then(|name| name.strip_suffix(".blob")?.parse().ok());
-            // One without metadata was deleted a moment ago.
+            // A file without metadata was just deleted.
             if let Some(number) = number
                 && let Ok(found) = entry.metadata()
             {
@@ -116,10 +114,9 @@ impl Database {
         Ok(files)
     }
 
-    /// Deletes blob files that are incomplete and not in use. RocksDB keeps every file without a footer, such as one
-    /// that was truncated, or begun by a flush that a crash or a full disk cut short.
+    /// Deletes blob files that are incomplete and not in use. RocksDB never deletes a file without a footer, such as a truncated file or the output of a flush interrupted by a crash or a full disk.
     pub(super) fn discard_incomplete_blob_files(&self) -> io::Result<()> {
-        // Files from this number on are still being written. It is asked for after the listing, and before the live files.
+        // Files from this number on are still being written. The number must be read after the listing and before the set of live files.
         let data = self.family(Family::Data);
         let pending = "rocksdb.min-obsolete-sst-number-to-keep";
         let mut files = self.blob_files()?;
@@ -132,7 +129,7 @@ impl Database {
         if files.is_empty() {
             return Ok(());
         }
-        // This walks over all files, so it comes last.
+        // This property iterates over all files, so it is checked last.
         let Ok(Some(live)) = self.inner.db.property_value_cf(data, "rocksdb.sstables") else {
             return Ok(());
         };
@@ -140,8 +137,7 @@ impl Database {
         files.iter().try_for_each(|file| fs::remove_file(&file.path))
     }
 
-    /// Reads all data, unless `go_on` says no. Returns `None` if all of it is readable. Otherwise it returns the
-    /// partitions whose replicas are affected, with the reasons; none if only data that waits to be swept is.
+    /// Reads all data for as long as `should_continue` returns true. Returns `None` if all of it is readable. Otherwise returns the affected partitions with their errors; the list is empty if only data waiting to be swept is affected.
     pub(super) fn unreadable_replicas(
         &self,
         go_on: &dyn Fn() -> bool,
@@ -171,7 +167,7 @@ fn read_through(
     point.check_end(&iterator, "checking large values")
 }
 
-/// Whether a blob file is complete and all its records match their checksums. A file that is gone does no harm.
+/// Returns whether a blob file is complete and all its records match their checksums. A deleted file counts as intact.
 pub(super) fn is_intact(path: &Path) -> bool {
     check(path).unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound)
 }

@@ -1,4 +1,4 @@
-//! What the node finds on its disk, and what it clears away, when it starts.
+//! Startup: loads the node's state from the store, and deletes leftover data and snapshot files.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,7 +30,7 @@ struct Meta {
     election_timeout: Option<Duration>,
 }
 
-/// Reads everything first and sweeps afterwards, so that a directory with a bad value stays as it is.
+/// Loads the boot state. Reads everything before sweeping, so that a directory with an invalid value is left unchanged.
 pub(super) fn collect(database: &Database) -> Result<Boot, StorageError> {
     let mut meta = read_meta(database)?;
     let current = meta
@@ -89,7 +89,7 @@ pub(super) fn collect(database: &Database) -> Result<Boot, StorageError> {
     Ok(boot)
 }
 
-/// Finds the files of incoming snapshots that can resume, and deletes all others.
+/// Finds the files of incoming snapshots that can be resumed, and deletes all others.
 pub(super) fn collect_copies(database: &Database, boot: &mut Boot) -> io::Result<()> {
     boot.partial_copies = collect_partial(database, &boot.replicas)?;
     Ok(())
@@ -99,7 +99,7 @@ fn replica_of(replicas: &[BootReplica], group: GroupId) -> Option<&BootReplica> 
     replicas.iter().find(|replica| replica.group == group)
 }
 
-/// The latest copy that each replica here had begun to take.
+/// Returns the latest partially received snapshot of each local replica.
 fn collect_partial(database: &Database, replicas: &[BootReplica]) -> io::Result<Vec<PartialCopy>> {
     let mut partial: BTreeMap<GroupId, (PathBuf, PartialCopy)> = BTreeMap::new();
     let mut useless = Vec::new();
@@ -109,7 +109,7 @@ fn collect_partial(database: &Database, replicas: &[BootReplica]) -> io::Result<
             continue;
         };
         let group = GroupId::of_partition(partition);
-        // A generation of which there was data is complete: it was swept, or it is current.
+        // A generation that had data in the store was fully received: it is either current or was swept.
         let goes_on =
             replica_of(replicas, group).is_some_and(|replica| generation > replica.generation_max);
         let earlier = partial.get(&group).is_some_and(|(_, it)| it.generation > generation);
@@ -165,7 +165,7 @@ fn read_meta(database: &Database) -> Result<Meta, StorageError> {
     Ok(meta)
 }
 
-/// The entries after the applied one. The log has no hole: raft-rs would panic on one, or worse.
+/// Reads the entries after the applied index. Checks that the log has no gap, which would make raft-rs panic or misbehave.
 fn read_tail(
     database: &Database,
     group: GroupId,
@@ -216,17 +216,16 @@ pub(super) fn parse_index(key: &[u8]) -> Result<LogIndex, StorageError> {
         .ok_or_else(|| StorageError::contradiction(Family::Log, key, "not a log key".to_owned()))
 }
 
-/// What there is data of.
+/// The generations that have data in the store.
 #[derive(Default)]
 struct Generations {
-    /// In order.
+    /// In ascending order.
     found: BTreeMap<PartitionId, Vec<Generation>>,
-    /// Between two current generations, where a block is damaged.
+    /// Ranges between two current generations that contain a corrupt block.
     unreadable: Vec<KeyRange>,
 }
 
-/// The generations of which there is data, found by one seek for each. Beyond a damaged block it goes on with the
-/// next one that is current: a replica whose data is damaged takes it anew.
+/// Lists the generations that have data, with one seek each. After a corrupt block it resumes at the next current generation; a replica with corrupt data is later rebuilt from a snapshot.
 fn generations(
     database: &Database,
     current: &BTreeMap<PartitionId, Generation>,

@@ -1,8 +1,6 @@
-//! How many keys and bytes the replicas hold.
+//! Estimates the number of keys and bytes in each replica.
 //!
-//! RocksDB's own estimate counts index rows, old versions and tombstones, and an exact counter would cost each put a
-//! read. So replicas are counted by reading them, for a bounded share of the time. A replica that has changed since it
-//! was counted is estimated from the space that it takes.
+//! RocksDB's own estimate includes index rows, old versions and tombstones, and an exact counter would add a read to each put. So replicas are counted by scanning them, within a bounded share of the time. A replica that has changed since its last count is estimated from the space it uses.
 
 mod count;
 mod rows;
@@ -18,31 +16,30 @@ use self::count::{Count, Stop, Tally};
 use super::database::Database;
 use super::keys::{self, Family, KeyRange};
 
-/// Counting takes at most one part in so many of the time.
+/// Counting uses at most `1 / TIME_SHARE` of the time.
 const TIME_SHARE: u32 = 50;
-/// Time that may be saved up for counting, and that one call may use.
+/// Limits on the accumulated time budget, and on the time that one call may use.
 const SAVED_MAX: Duration = Duration::from_secs(1);
 const CALL_MAX: Duration = Duration::from_millis(100);
-/// A count of keys holds until there was one write for so many of them.
+/// A key count stays valid until there has been one write per this many keys.
 const KEYS_PER_WRITE: u64 = 20;
 
-/// A replica whose size is wanted.
+/// A replica to be measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CountedReplica {
-    /// Its partition.
     pub partition: PartitionId,
-    /// Its current generation.
+    /// The current generation.
     pub generation: Generation,
-    /// The last version given out, which counts its writes.
+    /// The last assigned version, which serves as a write counter.
     pub version: Version,
 }
 
-/// How much a replica holds.
+/// The size of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaSize {
-    /// Keys of clients.
+    /// Number of user keys.
     pub keys: u64,
-    /// Bytes of their keys and records, uncompressed.
+    /// Uncompressed bytes of the user keys and their records.
     pub bytes: u64,
     /// Bytes in table and blob files.
     pub bytes_on_disk: u64,
@@ -50,22 +47,22 @@ pub struct ReplicaSize {
     pub live_bytes: u64,
 }
 
-/// What has been counted.
+/// Completed counts, and the count in progress.
 #[derive(Debug, Default)]
 pub(super) struct Census {
     counts: HashMap<PartitionId, Counted>,
     counting: Option<(CountedReplica, Count)>,
-    /// The partition that was begun last.
+    /// The partition whose count was started last.
     last: Option<PartitionId>,
-    /// The counts that were completed lately, with the space that their replicas took; older ones weigh less.
+    /// An exponentially weighted sum of recent counts, and of the space that their replicas used.
     sample: (Tally, u64),
-    /// The time used is paid off then.
+    /// When the time spent counting will have been paid back.
     paid_at: Option<Instant>,
-    /// The version of the set of files when the blobs were last measured.
+    /// RocksDB's super version number when the blobs were last measured.
     files: u64,
 }
 
-/// A completed count, with the space that was in use then.
+/// A completed count, with the space usage at that time.
 #[derive(Clone, Copy, Debug)]
 struct Counted {
     replica: CountedReplica,
@@ -83,30 +80,30 @@ struct Shared {
     writes: u64,
 }
 
-/// The space that is in use, garbage included. The lists are in the order of the replicas.
+/// Space usage, including garbage. The vectors are in replica order.
 struct Usage {
     tables: Vec<u64>,
     /// Tables and a share of the blobs.
     on_disk: Vec<u64>,
-    /// The same, and a share of the memtables.
+    /// `on_disk` plus a share of the memtables.
     space: Vec<u64>,
     shared: Shared,
 }
 
 impl Database {
-    /// Bytes that one installation of a partition takes in table and blob files, roughly. May wait for the disk.
+    /// Estimates the bytes of one generation of a partition in table and blob files. May block on disk I/O.
     #[must_use]
     pub fn bytes_on_disk(&self, partition: PartitionId, generation: Generation) -> u64 {
         self.range_bytes_on_disk(&keys::data_range(partition, generation))
     }
 
-    /// Bytes that all installations of a partition take in table and blob files, roughly. May wait for the disk.
+    /// Estimates the bytes of all generations of a partition in table and blob files. May block on disk I/O.
     #[must_use]
     pub fn partition_bytes_on_disk(&self, partition: PartitionId) -> u64 {
         self.range_bytes_on_disk(&keys::partitions_range(partition, partition))
     }
 
-    /// Bytes of all data in table and blob files, without the garbage that is known.
+    /// Returns the bytes of all data in table and blob files, excluding known garbage.
     #[must_use]
     pub fn data_bytes_on_disk(&self) -> u64 {
         self.all_table_bytes(Family::Data) + self.blob_bytes().live()
@@ -117,19 +114,18 @@ impl Database {
         tables + scale(self.blob_bytes().live(), tables, self.all_table_bytes(Family::Data))
     }
 
-    /// Bytes of a replica's keys and records by what has been counted so far. Counts nothing.
+    /// Estimates the bytes of a replica's keys and records from existing counts, without scanning.
     pub(super) fn estimated_bytes(&self, replica: &CountedReplica) -> u64 {
         let space = self.bytes_on_disk(replica.partition, replica.generation);
         let census = self.inner.census.lock().unwrap_or_else(PoisonError::into_inner);
         census.estimate(replica, space, census.sample).1
     }
 
-    /// The sizes of the node's replicas, which are given in the order of their partitions. Reads the disk for a
-    /// tenth of a second at most, if that is not slow.
+    /// Returns the sizes of `replicas`, which must be sorted by partition. Scans for at most 100 ms, unless the disk is slow.
     #[must_use]
     pub fn replica_sizes(&self, replicas: &[CountedReplica]) -> Vec<ReplicaSize> {
         let mut census = self.inner.census.lock().unwrap_or_else(PoisonError::into_inner);
-        // The compactor measures them too, but not while a compaction keeps it busy.
+        // The compactor also measures the blobs, but not while it is blocked in a compaction.
         let files = self.property(Family::Data, "rocksdb.current-super-version-number");
         if std::mem::replace(&mut census.files, files) != files {
             self.measure_blobs();
@@ -170,7 +166,7 @@ impl Census {
         self.counts.get(&replica.partition).is_some_and(|it| it.replica == *replica)
     }
 
-    /// Counts the replicas that have changed, in turn, for as long as there is time.
+    /// Counts the changed replicas round-robin until the time budget is used up.
     fn count(&mut self, database: &Database, replicas: &[CountedReplica], usage: &Usage) {
         let began = Instant::now();
         let paid_at = self.paid_at.unwrap_or(began).max(began);
@@ -206,14 +202,14 @@ impl Census {
                     blend(&mut sample.stored, tally.stored);
                     blend(sampled, usage.space[index]);
                 }
-                // Reads and scrubs report damage.
+                // Corruption is reported by reads and scrubs.
                 Stop::Failed => {}
             }
         }
         self.paid_at = Some(paid_at + began.elapsed() * TIME_SHARE);
     }
 
-    /// What a known amount of space holds. The count in progress is used if it has come further than all others.
+    /// Returns a tally and the space it corresponds to. Uses the count in progress if it covers more space than the completed ones.
     fn sample(
         &self,
         database: &Database,
@@ -230,7 +226,7 @@ impl Census {
         partial.filter(|(_, space)| *space > self.sample.1).unwrap_or(self.sample)
     }
 
-    /// The keys of a replica, and their bytes before compression.
+    /// Estimates a replica's key count and uncompressed bytes.
     fn estimate(&self, replica: &CountedReplica, space: u64, sample: (Tally, u64)) -> (u64, u64) {
         let counted = self.counts.get(&replica.partition);
         let (version, tally) =
@@ -246,10 +242,9 @@ impl Census {
         (scale(keys, space, sampled).clamp(least, most), bytes)
     }
 
-    /// The compressed size of each replica's records.
+    /// Estimates the compressed size of each replica's records.
     ///
-    /// A replica that was counted has its count, plus its share of the growth since then. The others have their tables,
-    /// and share the memtables and the blobs that no count has found.
+    /// A counted replica gets its count plus its share of the growth since then. An uncounted replica gets its table bytes plus a share of the memtables and of the blobs that no count accounts for.
     fn live_bytes(&self, replicas: &[CountedReplica], usage: &Usage) -> Vec<u64> {
         let now = usage.shared;
         let partial = self.counting.as_ref().map(|(it, count)| (it.partition, count.tally));
@@ -297,7 +292,7 @@ fn index_of(replicas: &[CountedReplica], wanted: &CountedReplica) -> Option<usiz
     (replicas[index].generation == wanted.generation).then_some(index)
 }
 
-/// `value * part / whole`; 0 if there is no whole.
+/// Returns `value * part / whole`, or 0 if `whole` is 0.
 fn scale(value: u64, part: u64, whole: u64) -> u64 {
     let scaled = (u128::from(value) * u128::from(part)).checked_div(u128::from(whole));
     scaled.map_or(0, |scaled| u64::try_from(scaled).unwrap_or(u64::MAX))

@@ -1,9 +1,6 @@
-//! The bytes under the keys.
+//! Encoding of stored values.
 //!
-//! Values of `meta` go through [`kvcore::codec`]; records of `data` are [`kvcore::partition::Record`]s.
-//! An entry of `log` is laid out by hand, since it is written once per command and its payload is
-//! most of it: format (1 byte), entry type (1), term (8, little-endian), length of the context (4,
-//! little-endian), context, data (the rest). The index is in the key.
+//! Values in `meta` use [`kvcore::codec`], and values in `data` are [`kvcore::partition::Record`]s. Entries in `log` have a custom layout, because one is written per command and is mostly payload: format (1 byte), entry type (1), term (8, little-endian), context length (4, little-endian), context, data (the rest). The index is in the key.
 
 use bytes::Bytes;
 use kvcore::codec::DecodeError;
@@ -14,7 +11,7 @@ use serde::de::DeserializeOwned;
 use super::error::{StorageError, ValueError};
 use super::keys::{self, Family};
 
-/// Version of the layout of entries that this binary writes.
+/// The entry format version that this binary writes.
 const ENTRY_FORMAT: u8 = 1;
 const ENTRY_HEADER_BYTES: usize = 14;
 
@@ -22,15 +19,12 @@ const TYPE_NORMAL: u8 = 0;
 const TYPE_CONFIGURATION: u8 = 1;
 const TYPE_CONFIGURATION_V2: u8 = 2;
 
-/// Decodes a value of `meta`, naming the key if it does not.
-///
-/// # Errors
-/// [`StorageError::Value`].
+/// Decodes a `meta` value. The error names the key.
 pub fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, StorageError> {
     codec::decode(bytes).map_err(|source| StorageError::value(Family::Meta, key, source))
 }
 
-/// Writes an entry's bytes into `buffer`, whose memory is used again.
+/// Encodes an entry into `buffer`, replacing its contents and reusing its allocation.
 pub fn encode_entry_into(buffer: &mut Vec<u8>, entry: &Entry) {
     let kind = match entry.get_entry_type() {
         EntryType::EntryNormal => TYPE_NORMAL,
@@ -49,10 +43,10 @@ pub fn encode_entry_into(buffer: &mut Vec<u8>, entry: &Entry) {
     buffer.extend_from_slice(entry.get_data());
 }
 
-/// Reads an entry back.
+/// Decodes a log entry.
 ///
 /// # Errors
-/// [`StorageError::Value`] when the bytes are no entry that this binary knows.
+/// [`StorageError::Value`] if the bytes are malformed or in an unknown format.
 pub fn decode_entry(group: GroupId, index: LogIndex, bytes: &[u8]) -> Result<Entry, StorageError> {
     let bad =
         |source: ValueError| StorageError::value(Family::Log, &keys::log(group, index), source);

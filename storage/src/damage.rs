@@ -1,8 +1,8 @@
-//! Table files with a damaged block. RocksDB takes no write after a compaction that met one: none begins by itself
-//! until the file is gone, which it is when the data in it was taken anew. The node remembers the file when it starts
-//! again.
+//! Tracks table files with a corrupt block.
 //!
-//! Ordinary compactions do not read blob files. [`super::blobs`] checks those before they are rewritten.
+//! RocksDB rejects all writes after a compaction hits corruption, so automatic compactions are disabled until the file is gone. That happens once the replicas in it have been rebuilt from snapshots. The list of files is persisted across restarts.
+//!
+//! Ordinary compactions do not read blob files. [`super::blobs`] checks them before they are rewritten.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -14,7 +14,7 @@ use super::database::Database;
 use super::keys::Family;
 
 impl Database {
-    /// Notes which file a failed read was about, by RocksDB's own words.
+    /// Records the table file named in the RocksDB error message of a failed read.
     pub fn note_damage(&self, words: &str) {
         let Some(file) = file_in(words) else { return };
         let mut damaged = self.inner.damaged.lock().unwrap_or_else(PoisonError::into_inner);
@@ -26,16 +26,16 @@ impl Database {
         }
     }
 
-    /// Whether a damaged table file is on record, and compactions are off for that reason.
+    /// Returns whether a damaged table file is recorded, in which case compactions are disabled.
     pub(super) fn has_damage(&self) -> bool {
         !self.inner.damaged.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
 
-    /// The damaged files that are still there. Without any, compactions go on.
+    /// Returns the damaged files that still exist. Re-enables compactions once there are none.
     #[must_use]
     pub fn damaged_files(&self) -> Vec<String> {
         let mut damaged = self.inner.damaged.lock().unwrap_or_else(PoisonError::into_inner);
-        // RocksDB lists its files under its mutex, so it is asked only once a file has gone.
+        // RocksDB lists its files under its mutex, so query it only after a file has been deleted.
         let store = self.inner.directory.store();
         if damaged.iter().all(|file| store.join(file).exists()) {
             return damaged.iter().cloned().collect();
@@ -66,16 +66,16 @@ impl Database {
     }
 }
 
-/// Names of damaged files, one on each line, in the data directory.
+/// File in the data directory that lists the damaged files, one per line.
 const LIST: &str = "DAMAGED";
 
-/// What the list in a data directory holds.
+/// Reads the list of damaged files from a data directory.
 pub(super) fn known(directory: &Path) -> BTreeSet<String> {
     let list = fs::read_to_string(directory.join(LIST)).unwrap_or_default();
     list.lines().map(str::to_owned).collect()
 }
 
-/// Notes a damaged file for the next start, if these are RocksDB's words about one.
+/// Persists a damaged file for the next start, if `message` is a RocksDB corruption error that names a table file.
 pub(super) fn remember_for_next_start(words: &str) {
     let file = file_in(words).filter(|_| words.contains("Corruption"));
     if let Some((file, directory)) =
@@ -100,7 +100,7 @@ fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
-/// The table file in words like `block checksum mismatch: ... in /data/db/000008.sst offset 390220`.
+/// Extracts the table file from a message like `block checksum mismatch: ... in /data/db/000008.sst offset 390220`.
 fn file_in(words: &str) -> Option<&str> {
     let end = words.find(".sst")? + ".sst".len();
     let after = |word: &str| Some(words[..end].rfind(word)? + word.len());

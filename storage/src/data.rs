@@ -14,31 +14,28 @@ use super::error::StorageError;
 use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
 use super::read_point::ReadPoint;
 
-/// A walk over a partition tells how far it is each time it has read this much.
+/// A partition scan calls its pacing callback after each this many bytes.
 const PACE_BYTES: usize = 256 << 10;
 
-/// Answer of a read that does not touch the disk.
+/// The result of a read that does not touch the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CacheAnswer {
     /// The key's stored record, or `None` if the key is absent.
     Hit(Option<Bytes>),
-    /// Only the disk knows: ask again with [`Database::get`], off the async threads.
+    /// The read needs the disk: retry with [`Database::get`], off the async threads.
     NotInMemory,
 }
 
-/// Where a read may look.
+/// The storage tiers that a read may access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tier {
-    /// In memtables and caches; it neither reads nor opens a file.
+    /// Only memtables and caches; no file is opened or read.
     Memory,
     Disk,
 }
 
 impl Database {
-    /// A key's stored record, if memory alone can tell: takes about a microsecond, never blocks.
-    ///
-    /// # Errors
-    /// [`StorageError`] when the store is damaged.
+    /// Reads a key's stored record from memory only. Takes about a microsecond and never blocks.
     pub fn get_cached(
         &self,
         partition: PartitionId,
@@ -50,10 +47,7 @@ impl Database {
         Ok(found.map_or(CacheAnswer::NotInMemory, CacheAnswer::Hit))
     }
 
-    /// A key's stored record. May wait for the disk.
-    ///
-    /// # Errors
-    /// [`StorageError`] when the record cannot be read; never a wrong value.
+    /// Reads a key's stored record. May block on disk I/O.
     pub fn get(
         &self,
         partition: PartitionId,
@@ -63,10 +57,7 @@ impl Database {
         self.get_part(partition, generation, key, Need::Whole)
     }
 
-    /// As [`Database::get`], but returns only what is needed of the record.
-    ///
-    /// # Errors
-    /// [`StorageError`] when the record cannot be read.
+    /// Like [`Database::get`], but returns only the part of the record that `need` selects.
     pub fn get_part(
         &self,
         partition: PartitionId,
@@ -77,11 +68,7 @@ impl Database {
         Ok(self.lookup(partition, generation, key, Tier::Disk, |row| need.of(row))?.flatten())
     }
 
-    /// How many bytes a key's stored record has, 0 if the key is absent; none if only the disk knows and `may_wait` is
-    /// false.
-    ///
-    /// # Errors
-    /// [`StorageError`] when the record cannot be read.
+    /// Returns the size of a key's stored record, or 0 if the key is absent. Returns `None` if the read needs the disk and `may_wait` is false.
     pub fn record_bytes(
         &self,
         partition: PartitionId,
@@ -94,8 +81,7 @@ impl Database {
         Ok(found.map(Option::unwrap_or_default))
     }
 
-    /// Shows a row to `take`. The outer option is none if only the disk knows and the read may not look there, the inner
-    /// one if there is no such row.
+    /// Passes a row to `extract`. The outer option is `None` if the read needs the disk and `tier` forbids that. The inner option is `None` if the row does not exist.
     pub(super) fn lookup<T>(
         &self,
         partition: PartitionId,
@@ -116,11 +102,7 @@ impl Database {
         }
     }
 
-    /// What expires in one installation between two times, in unix milliseconds, both included: rows of the index, the
-    /// earliest first. Without any, when the next thing expires. May wait for the disk.
-    ///
-    /// # Errors
-    /// [`StorageError`] when the index cannot be read.
+    /// Returns a generation's expiry index rows in `from_ms..=through_ms` (Unix milliseconds), earliest first, and the expiry time of the next row (`u64::MAX` if there is none). May block on disk I/O.
     pub fn expired(
         &self,
         partition: PartitionId,
@@ -156,11 +138,7 @@ impl Database {
 }
 
 impl ReadPoint {
-    /// Shows all records of one installation of a partition, in the order of their keys, until `see` breaks off. Returns
-    /// whether it saw all.
-    ///
-    /// # Errors
-    /// [`StorageError`] when one cannot be read.
+    /// Visits the records of one generation of a partition in key order, until `visit` breaks. Returns whether all records were visited.
     pub fn records(
         &self,
         partition: PartitionId,
@@ -181,13 +159,9 @@ impl ReadPoint {
         Ok(true)
     }
 
-    /// The digest of one installation of a partition, with the sums of its sub-ranges and the state beside its
-    /// records, which the caller took at the same point. `bits` are those of the ring. Reads the whole partition
-    /// in bounded memory. `pace` hears from time to time how many bytes were read since; it may wait, and may
-    /// break off: then there is no digest.
+    /// Computes the digest of one generation of a partition, including the sums of its subranges. `state` must have been captured at this read point, and `bits` are the ring's partition bits.
     ///
-    /// # Errors
-    /// [`StorageError`] when a record cannot be read: there is no digest then.
+    /// Reads the whole partition in bounded memory. Periodically calls `pace` with the bytes read since the previous call. `pace` may block; if it breaks, the result is `None`.
     pub fn partition_digest(
         &self,
         partition: PartitionId,

@@ -1,4 +1,4 @@
-//! The open store and the handle to it.
+//! Opening the store, and the handle to it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -29,13 +29,13 @@ use super::synced;
 use super::trash::Trash;
 use super::wal;
 
-/// Handle to the node's store. Clones share one store, which closes with the last of them.
+/// Handle to the node's store. Clones share one store, which closes when the last clone is dropped.
 #[derive(Clone)]
 pub struct Database {
     pub(super) inner: Arc<Inner>,
 }
 
-/// What the handles share. Fields drop in order: the store closes before its lock is given back.
+/// State shared by the handles. Fields drop in order, so the store closes before the directory lock is released.
 pub(super) struct Inner {
     pub(super) db: DB,
     pub(super) trash: Trash,
@@ -44,15 +44,15 @@ pub(super) struct Inner {
     pub(super) write: WriteOptions,
     pub(super) read: ReadOptions,
     pub(super) read_cached: ReadOptions,
-    /// How many [`ReadPoint`]s there are.
+    /// The live [`ReadPoint`]s.
     pub(super) readers: Readers,
     pub(super) ingestions: Ingestions,
-    /// Held while a copy becomes data, or stops to be wanted, and while the mark of the manifest is moved.
+    /// Held while an incoming snapshot is ingested or discarded, and while the manifest's synced mark is advanced.
     pub(super) incoming: Mutex<()>,
-    /// Held while the mark of the write-ahead log is moved, so that it never goes back.
+    /// Held while the WAL's synced mark is advanced, so that the mark never moves backward.
     pub(super) marking: Mutex<()>,
     syncing: Mutex<()>,
-    /// Ranges that were deleted and whose space is still to be given back.
+    /// Deleted ranges whose space has not been reclaimed yet.
     pub(super) to_reclaim: Mutex<Vec<Deleted>>,
     pub(super) compactions: compaction::Shared,
     pub(super) write_rate: WriteRate,
@@ -66,16 +66,14 @@ pub(super) struct Inner {
 }
 
 impl Database {
-    /// Opens the store in a data directory, or makes one in an empty directory.
+    /// Opens the store in a data directory, or creates a store in an empty directory.
     ///
-    /// Where the disk has no room for an existing store to open, it waits until there is some.
+    /// If the disk is too full to open an existing store, waits for free space.
     ///
-    /// On return all that [`Boot`] tells is durable, files that no replica here has use for are gone,
-    /// and the data of generations that are not current is deleted;
-    /// [`Database::reclaim_deleted`] gives its space back.
+    /// On return, everything in [`Boot`] is durable, files that no local replica needs are deleted, and the data of generations that are not current is deleted; [`Database::reclaim_deleted`] reclaims its space.
     ///
     /// # Errors
-    /// [`OpenError`] says in one line why the node cannot start from this directory and what to do.
+    /// [`OpenError`] explains in one line why the node cannot start from this directory and what to do.
     pub fn open(
         path: &Path,
         settings: StorageSettings,
@@ -116,7 +114,7 @@ impl Database {
             }
             None => return Err(OpenError::Unfinished { path: path.to_owned() }),
         };
-        // Earlier releases wrote the snapshots that they offered to files.
+        // Older releases wrote outgoing snapshots to this directory.
         snapshot::discard(&path.join("snapshots")).map_err(|source| OpenError::Io {
             what: "removing unused snapshots in data directory",
             path: path.to_owned(),
@@ -152,7 +150,7 @@ impl Database {
         database.measure_blobs();
         let mut boot = boot::collect(&database).map_err(bad_value)?;
         if boot.view.is_none() {
-            // The core will be given the accepted view instead.
+            // The core will be given the accepted view instead, so check that it decodes.
             database.accepted_view().map_err(bad_value)?;
         }
         boot::collect_copies(&database, &mut boot).map_err(|source| OpenError::Io {
@@ -171,16 +169,16 @@ impl Database {
         &self.inner.directory.path
     }
 
-    /// What the store was opened with.
+    /// The settings that the store was opened with.
     #[must_use]
     pub fn settings(&self) -> &StorageSettings {
         &self.inner.settings
     }
 
-    /// Makes everything written so far durable, in the calling thread; writes go on meanwhile.
+    /// Makes everything written so far durable. Blocks the calling thread, but not concurrent writes.
     ///
     /// # Errors
-    /// [`StorageError::Engine`]: nothing is known of what is durable, the node must stop.
+    /// [`StorageError::Engine`]: it is unknown which writes are durable, so the node must stop.
     pub fn sync(&self) -> Result<(), StorageError> {
         no_room::write(self, || {
             let synced = self.inner.db.flush_wal(true);
@@ -188,8 +186,7 @@ impl Database {
         })
     }
 
-    /// As [`Database::sync`]. A failure ends the process before another thread tries again, which could report success
-    /// for lost pages.
+    /// Like [`Database::sync`], but a failure exits the process before another thread can retry. A retry could report success for lost pages.
     pub(super) fn sync_or_exit(&self) {
         let _alone = self.inner.syncing.lock();
         if let Err(error) = self.sync() {
@@ -197,8 +194,7 @@ impl Database {
         }
     }
 
-    /// Waits until this is the last handle and closes the store; gives up after `patience`, since a
-    /// handle may be held by somebody who outlives the node. Returns whether the store is closed.
+    /// Waits until this is the last handle, then closes the store. Gives up after `timeout`, since the owner of another handle may outlive the node. Returns whether the store was closed.
     #[must_use]
     pub fn close(self, patience: Duration) -> bool {
         const PAUSE: Duration = Duration::from_millis(2);
@@ -212,7 +208,7 @@ impl Database {
         true
     }
 
-    /// The store's state now, to be read later or elsewhere; cheap.
+    /// Returns a consistent view of the store's current state, to be read later or on another thread. Cheap.
     #[must_use]
     pub fn read_point(&self) -> ReadPoint {
         ReadPoint::new(self)
@@ -227,7 +223,7 @@ impl Database {
     }
 }
 
-/// Makes the manifest and the write-ahead log ready to be replayed.
+/// Prepares the manifest and the WAL for replay.
 fn prepare_logs(directory: &Directory) -> Result<(), OpenError> {
     let (path, store) = (&directory.path, directory.store());
     let refusal = |error, damage: fn(wal::WalDamage) -> Damage| match error {
@@ -244,7 +240,7 @@ fn prepare_logs(directory: &Directory) -> Result<(), OpenError> {
         .map_err(|error| refusal(error, Damage::Wal))
 }
 
-/// Opens RocksDB. `compacts` says whether compactions begin by themselves.
+/// Opens RocksDB. `auto_compactions` enables automatic compactions.
 fn open_engine(
     directory: &Directory,
     settings: &StorageSettings,
@@ -274,7 +270,7 @@ fn open_engine(
     if let Some(synced) = synced::mark(path, synced::MANIFEST).filter(|_| was_copying) {
         manifest::take_back_ingestion(&store, synced, inspect).map_err(io)?;
     }
-    // RocksDB misses a log file only if the next one names it, and the one that a start begins does not.
+    // RocksDB detects a missing WAL file only if the next file refers to it, and the file created at startup does not.
     if let Some(synced) = synced::mark(path, synced::WAL).filter(|it| it.offset > 0)
         && let file = wal::path(&store, synced.log)
         && !file.try_exists().map_err(io)?
@@ -287,7 +283,7 @@ fn open_engine(
         }
     }
     if settings.compaction_bytes_per_second > 0 && !directory.fresh {
-        // Opening flushes what the write-ahead log holds, which the limit would stretch to minutes.
+        // Opening flushes the contents of the WAL, which would take minutes under the rate limit.
         drop(open(&WriteRate::new(0), &Trash::new(), false).map_err(refusal)?);
     }
     open(write_rate, trash, compacts).map_err(refusal)

@@ -1,4 +1,4 @@
-//! Events of a partition, in the order in which they happened.
+//! Reads a partition's events in version order.
 
 use bytes::Bytes;
 use kvcore::partition::KeyEvent;
@@ -10,10 +10,7 @@ use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
 use super::read_point::ReadPoint;
 
 impl ReadPoint {
-    /// The first events after a version. May wait for the disk.
-    ///
-    /// # Errors
-    /// [`StorageError`] when they cannot be read.
+    /// Returns up to `events_max` events after version `after`. May block on disk I/O.
     pub fn events(
         &self,
         partition: PartitionId,

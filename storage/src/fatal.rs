@@ -1,4 +1,4 @@
-//! The end of the process, above all when its store has failed.
+//! Process exit, in particular after a store failure.
 
 use std::error::Error;
 use std::io::Write;
@@ -13,17 +13,17 @@ use super::error::chain;
 /// Exit code of a node whose store failed while it ran (`EX_IOERR` of BSD's sysexits).
 pub const EXIT_STORE_FAILED: i32 = 74;
 
-/// How long the end of the process waits for standard error.
+/// How long the exit waits for writes to standard error.
 const LAST_WORDS_TIMEOUT: Duration = Duration::from_secs(1);
 
 static FLUSH: Mutex<Option<Box<dyn FnOnce() + Send>>> = Mutex::new(None);
 
-/// Sets the function with which [`last_words`] writes out the log.
+/// Sets the function that [`flush_log_and_print`] uses to flush the log.
 pub fn flush_before_exit(flush: impl FnOnce() + Send + 'static) {
     *FLUSH.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(flush));
 }
 
-/// Writes out the log, and then `line` if there is one. Gives up after a second: standard error may be stuck.
+/// Flushes the log, then prints `line`, if any. Times out after a second, because standard error may be blocked.
 pub fn last_words(line: Option<String>) {
     let write = move || {
         let mut flush = FLUSH.lock().unwrap_or_else(PoisonError::into_inner);
@@ -31,7 +31,7 @@ pub fn last_words(line: Option<String>) {
             flush();
         }
         if let Some(line) = line {
-            // Nobody is left to tell if standard error is closed.
+            // If standard error is closed, there is nowhere to report the error.
             let _ = std::io::stderr().write_all(format!("kvnode: {line}\n").as_bytes());
         }
     };
@@ -47,8 +47,7 @@ pub fn last_words(line: Option<String>) {
     }
 }
 
-/// Starts the program anew in this process, with the same arguments: the disk was full and has room again, but
-/// the store takes no writes until it is opened anew.
+/// Re-executes the binary in this process, with the same arguments. Used when a full disk has free space again, because the store rejects writes until it is reopened.
 pub(super) fn start_anew() -> ! {
     let mut arguments = std::env::args_os();
     let mut program = Command::new("/proc/self/exe");
@@ -56,11 +55,11 @@ pub(super) fn start_anew() -> ! {
         program.arg0(name);
     }
     last_words(Some("the disk has free space again: restarting".to_owned()));
-    // It returns only when it fails.
+    // `exec` returns only on failure.
     store_failed(&program.args(arguments).exec())
 }
 
-/// Ends the process: the store failed, and nothing is known of what is on disk.
+/// Exits the process after a store failure, since the state on disk is unknown.
 pub fn store_failed(error: &dyn Error) -> ! {
     let words = chain(error);
     remember_for_next_start(&words);
@@ -80,10 +79,9 @@ pub fn store_failed(error: &dyn Error) -> ! {
     exit(EXIT_STORE_FAILED)
 }
 
-/// Ends the process without what the C library does at its end: RocksDB's destructors would take away what its
-/// threads still use, and the exit code would be that of a crash. Nothing that is buffered is written.
+/// Exits without running the C library's exit handlers. RocksDB's destructors would free state that its threads still use, and the process would crash instead of returning `code`. Buffered output is not flushed.
 #[expect(unsafe_code, reason = "the standard library only has the other kind of exit")]
 pub fn exit(code: i32) -> ! {
-    // SAFETY: it takes any number, and does not return.
+    // SAFETY: `_exit` accepts any code and does not return.
     unsafe { libc::_exit(code) }
 }

@@ -1,4 +1,4 @@
-//! The disk guard: the node gives way before the disk is full, since RocksDB takes no writes when it is.
+//! The disk guard: lets the node back off before the disk is full, since RocksDB rejects all writes on a full disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,16 +7,16 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use kvcore::flow::log_space::DiskHeadroom;
 use kvcore::message::DiskRoom;
 
-/// Room on a file system.
+/// The free and total space of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
     /// Bytes that this process may still use.
     pub available: u64,
-    /// Bytes of the whole file system.
+    /// Size of the file system in bytes.
     pub total: u64,
 }
 
-/// Watches the file system that holds a data directory.
+/// Monitors the free space of the file system that holds a data directory.
 #[derive(Debug)]
 pub struct DiskGuard {
     path: PathBuf,
@@ -25,8 +25,7 @@ pub struct DiskGuard {
 }
 
 impl DiskGuard {
-    /// A guard that keeps `reserve` bytes free. Half of it has to cover what goes on although nothing is taken
-    /// any more: flushes, and the largest compaction.
+    /// Creates a guard that keeps `reserve` bytes free. Half of the reserve must cover the work that continues while the node rejects writes: flushes and the largest compaction.
     #[must_use]
     pub fn new(path: &Path, reserve: u64) -> Self {
         Self { path: path.to_owned(), reserve, room: AtomicU8::new(DiskRoom::Enough as u8) }
@@ -38,7 +37,7 @@ impl DiskGuard {
         self.reserve
     }
 
-    /// The room as of the last check; costs nothing.
+    /// Returns the cached result of the last check.
     #[must_use]
     pub fn room(&self) -> DiskRoom {
         match self.room.load(Ordering::Relaxed) {
@@ -48,10 +47,7 @@ impl DiskGuard {
         }
     }
 
-    /// Asks the file system. `unflushed` are bytes in memory that are still to be written to files.
-    ///
-    /// # Errors
-    /// The file system's; the room then stays as it was.
+    /// Queries the file system and updates the cached state, which stays unchanged on error. `unflushed` is the bytes in memory that are still to be written to files.
     pub fn check(&self, unflushed: u64) -> io::Result<DiskRoom> {
         let available = self.space()?.available;
         let room = self.judge(available.saturating_sub(unflushed));
@@ -59,10 +55,7 @@ impl DiskGuard {
         Ok(room)
     }
 
-    /// The free space that would be left above the reserve after a flush of `unflushed` bytes.
-    ///
-    /// # Errors
-    /// The file system's.
+    /// Returns the free space that would be left above the reserve after a flush of `unflushed` bytes.
     pub fn headroom(&self, unflushed: u64) -> io::Result<DiskHeadroom> {
         let free = self.space()?.available.saturating_sub(unflushed);
         // A disk that is low needs all of its free space to recover.
@@ -71,8 +64,7 @@ impl DiskGuard {
         Ok(DiskHeadroom { spare_bytes, reserve_bytes: self.reserve })
     }
 
-    /// A disk has room again only with a quarter of the reserve to spare: compactions and logs that come and go must
-    /// not change the answer.
+    /// Classifies `free` bytes, with hysteresis: leaving `Low` or `Full` takes an extra quarter of the reserve, so that compactions and WAL files do not make the state flap.
     fn judge(&self, free: u64) -> DiskRoom {
         let spare = self.reserve / 4;
         let bound =
@@ -87,19 +79,13 @@ impl DiskGuard {
         }
     }
 
-    /// Whether that many bytes more leave the reserve untouched. Asks the file system.
-    ///
-    /// # Errors
-    /// The file system's.
+    /// Returns whether `bytes` more can be written without using the reserve. Queries the file system.
     pub fn has_room_for(&self, bytes: u64) -> io::Result<bool> {
         let free = self.space()?.available;
         Ok(self.room() == DiskRoom::Enough && free >= self.reserve.saturating_add(bytes))
     }
 
-    /// Room on the file system now.
-    ///
-    /// # Errors
-    /// The file system's.
+    /// Queries the file system for its current space.
     pub fn space(&self) -> io::Result<DiskSpace> {
         let status = rustix::fs::statvfs(&self.path)?;
         Ok(DiskSpace {

@@ -1,9 +1,6 @@
-//! Who a data directory belongs to: the mark and the lock around the store, and the identity in it.
+//! Ownership of a data directory: its `FORMAT` marker file, its lock, and the node identity in the store.
 //!
-//! A directory becomes a node's when it was empty: first `FORMAT.tmp` is made, then the store, then
-//! the identity in it, then `FORMAT`, each durable before the next. Until then nobody has heard of the
-//! node, so a start that did not get that far begins anew. A directory from which a part is missing
-//! later is refused; it never becomes a new node by accident.
+//! An empty directory is initialized in this order, each step durable before the next: `FORMAT.tmp`, the store, the identity in the store, `FORMAT`. No peer knows the node before the last step, so an interrupted first start begins again from scratch. A directory that loses one of these parts later is rejected; it never becomes a new node by accident.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Write};
@@ -30,16 +27,16 @@ pub(super) const STORE: &str = "db";
 /// Every data directory has this file.
 pub const FORMAT_FILE: &str = "FORMAT";
 const FORMAT_FILE_UNFINISHED: &str = "FORMAT.tmp";
-/// What a new volume with ext4 comes with.
+/// Present on a newly created ext4 volume.
 const LOST_AND_FOUND: &str = "lost+found";
 const FORMAT_TEXT: &str = "ringkv data directory, format ";
 
-/// Who this node is.
+/// The node's persistent identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The node's id, drawn at random when the directory was made.
+    /// The node ID, generated randomly when the directory was initialized.
     pub node: NodeId,
-    /// When that was, in unix milliseconds by this machine's clock.
+    /// The creation time, in Unix milliseconds by the local clock.
     pub created_at_ms: u64,
     /// The cluster that the node belongs to, once it has accepted one.
     pub cluster: Option<ClusterId>,
@@ -58,21 +55,19 @@ impl Identity {
     }
 }
 
-/// Why a cluster was not accepted; nothing has changed.
+/// Why a cluster was not accepted. The store is unchanged.
 #[derive(Debug, Error)]
 pub enum AcceptError {
-    /// The node belongs to another cluster, for ever.
+    /// The node permanently belongs to another cluster.
     #[error("this node belongs to cluster {ours} and cannot join {offered}")]
     OtherCluster {
-        /// Its cluster.
+        /// The node's cluster.
         ours: ClusterId,
-        /// The one offered.
         offered: ClusterId,
     },
-    /// The view is not of the cluster offered.
+    /// The view does not belong to the offered cluster.
     #[error("the view offered for cluster {offered} belongs to cluster {of}")]
     ForeignView {
-        /// The cluster offered.
         offered: ClusterId,
         /// The cluster of the view.
         of: ClusterId,
@@ -83,17 +78,15 @@ pub enum AcceptError {
 }
 
 impl Database {
-    /// The node's identity.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.inner.identity.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
     }
 
-    /// Accepts a cluster, once for ever, together with the view it came with; durable on return.
-    /// Accepting the same cluster again changes nothing.
+    /// Permanently binds the node to `cluster`, and stores the initial view. Durable on return. Accepting the same cluster again is a no-op.
     ///
     /// # Errors
-    /// [`AcceptError`]; the node then belongs to the cluster that it belonged to before.
+    /// [`AcceptError`]; the node's cluster is then unchanged.
     pub fn accept_cluster(
         &self,
         cluster: ClusterId,
@@ -113,8 +106,7 @@ impl Database {
         self.raise_level(view.level)?;
         let mut batch = rocksdb::WriteBatch::default();
         batch.put_cf(self.family(Family::Meta), keys::IDENTITY, codec::encode(&accepted));
-        // Not under the key of the view in force: the core makes its replicas in the same batch as
-        // it stores its first view, and has to do so although the node stopped in between.
+        // Not stored as the current view: the core creates its replicas in the batch that stores its first view, and must still do so if the node stops between the two writes.
         batch.put_cf(self.family(Family::Meta), keys::ACCEPTED_VIEW, codec::encode(&**view));
         self.inner
             .db
@@ -130,11 +122,7 @@ impl Database {
         raised.map_err(|source| StorageError::Mark { source })
     }
 
-    /// The view that came with the cluster. If the node starts with a cluster but without a view in
-    /// force, it stopped before the core took this one, and the core has to be given it again.
-    ///
-    /// # Errors
-    /// [`StorageError`] when it cannot be read.
+    /// Returns the view stored by `accept_cluster`. If the node starts with a cluster but no current view, it stopped before the core stored this view, and the core must be given it again.
     pub fn accepted_view(&self) -> Result<Option<Arc<ClusterState>>, StorageError> {
         let bytes = self
             .inner
@@ -146,7 +134,7 @@ impl Database {
     }
 }
 
-/// Makes an identity and stores it durably.
+/// Generates an identity and stores it durably.
 pub(super) fn create(db: &rocksdb::DB) -> Result<Identity, StorageError> {
     let identity = Identity::draw();
     let meta = db.cf_handle(Family::Meta.name()).expect("opened with every column family");
@@ -166,25 +154,24 @@ pub(super) fn load(db: &rocksdb::DB) -> Result<Option<Identity>, StorageError> {
 
 /// A data directory that this process has locked.
 pub(super) struct Directory {
-    /// Where it is.
     pub(super) path: PathBuf,
-    /// Whether it was empty: nobody's until now.
+    /// Whether the directory was uninitialized when it was locked.
     pub(super) fresh: bool,
-    /// The feature level that its mark names.
+    /// The feature level in the `FORMAT` file.
     level: Mutex<Level>,
     /// Held for as long as the directory is in use.
     pub(super) _lock: File,
 }
 
 impl Directory {
-    /// Makes the directory if need be, locks it and looks at its mark.
+    /// Creates the directory if needed, locks it and reads its `FORMAT` file.
     pub(super) fn claim(path: &Path) -> Result<Self, OpenError> {
         let io = |what| move |source| OpenError::Io { what, path: path.to_owned(), source };
         create_durably(path).map_err(io("creating data directory"))?;
         let lock = lock_directory(path)?;
         let (fresh, level) = match fs::read(path.join(FORMAT_FILE)) {
             Ok(mark) => {
-                // The last process may have ended between renaming the mark and syncing that.
+                // The previous process may have exited between renaming the marker file and syncing the rename.
                 sync_directory(path).map_err(io("syncing data directory"))?;
                 (false, level_of(path, &mark)?)
             }
@@ -195,12 +182,12 @@ impl Directory {
             }
             Err(source) => return Err(io("reading the marker file of data directory")(source)),
         };
-        // Where another user owns it, as on some mounted volumes, whoever did that has decided.
+        // Fails if another user owns the directory, as on some mounted volumes. The owner's permissions then stay.
         let _ = fs::set_permissions(path, Permissions::from_mode(0o700));
         Ok(Self { path: path.to_owned(), fresh, level: Mutex::new(level), _lock: lock })
     }
 
-    /// Marks a fresh directory as a node's, once the store and the identity are in it.
+    /// Writes the `FORMAT` file of a fresh directory, once the store and the identity exist.
     pub(super) fn finish(&self) -> Result<(), OpenError> {
         let marked =
             sync_directory(&self.path).and_then(|()| write_mark(&self.path, Level::INITIAL));
@@ -211,8 +198,7 @@ impl Directory {
         })
     }
 
-    /// Marks the directory before a state of this feature level is stored in it, so that an older program leaves
-    /// it alone.
+    /// Raises the level in the `FORMAT` file. Called before a state of this feature level is stored, so that an older binary rejects the directory.
     pub(super) fn raise_level(&self, to: Level) -> io::Result<()> {
         let mut level = self.level.lock().unwrap_or_else(PoisonError::into_inner);
         if *level < to {
@@ -222,7 +208,7 @@ impl Directory {
         Ok(())
     }
 
-    /// The feature level that the directory is marked with.
+    /// Returns the feature level in the `FORMAT` file.
     pub(super) fn level(&self) -> Level {
         *self.level.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -253,7 +239,7 @@ pub fn lock_directory(path: &Path) -> Result<File, OpenError> {
     Ok(lock)
 }
 
-/// The feature level that a directory is marked with.
+/// Parses the feature level from the contents of a `FORMAT` file.
 pub(super) fn level_of(path: &Path, mark: &[u8]) -> Result<Level, OpenError> {
     let format = std::str::from_utf8(mark)
         .ok()
@@ -279,13 +265,13 @@ fn refuse_foreign_files(path: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Notes that a first start is under way, and clears away what an earlier one left.
+/// Records that initialization is in progress, and removes the leftovers of an earlier attempt.
 fn begin(path: &Path) -> io::Result<()> {
     if path.join(STORE).exists() {
         fs::remove_dir_all(path.join(STORE))?;
     }
     File::create(path.join(FORMAT_FILE_UNFINISHED))?;
-    // Whoever made the directory may not have synced its name.
+    // The directory's creator may not have synced its entry in the parent.
     if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         sync_directory(parent)?;
     }
@@ -301,7 +287,7 @@ fn write_mark(path: &Path, level: Level) -> io::Result<()> {
     sync_directory(path)
 }
 
-/// Makes a directory and those above it, each with a durable name.
+/// Creates a directory and its missing ancestors, and syncs each new directory entry.
 fn create_durably(path: &Path) -> io::Result<()> {
     let is_missing = |it: &&Path| !it.as_os_str().is_empty() && !it.exists();
     let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();

@@ -1,8 +1,6 @@
-//! Every key on disk, in one place.
+//! The layout of every key on disk.
 //!
-//! Integers are big-endian, so that the order of the bytes is the order of the numbers: a group's
-//! log is read by walking forward, and one installation of a partition's data is one contiguous
-//! range, which a single range deletion removes. `docs/data-layout.md` shows the same layouts.
+//! Integers are big-endian, so byte order matches numeric order: a group's log is read by a forward scan, and one generation of a partition's data is a contiguous range that a single range deletion removes. `docs/data-layout.md` documents the same layouts.
 
 use std::fmt;
 
@@ -12,12 +10,11 @@ use placement::PartitionId;
 /// A column family of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {
-    /// Records of partitions: `partition (4) | generation (8) | key`. Rows that no client sees have the highest bit of
-    /// the generation set.
+    /// Partition records: `partition (4) | generation (8) | key`. System rows, which clients never see, have the highest bit of the generation set.
     Data,
     /// Entries of Raft logs: `group (4) | index (8)`.
     Log,
-    /// Everything else; the first byte says what a key is.
+    /// Everything else; the first byte is a tag for the kind of key.
     Meta,
 }
 
@@ -42,27 +39,27 @@ impl fmt::Display for Family {
     }
 }
 
-/// Bytes before the key proper in a key of `data`: partition and generation.
+/// Length of the prefix of a `data` key: partition and generation.
 pub const DATA_PREFIX_BYTES: usize = 12;
-/// Bytes of a key of `log`.
+/// Length of a `log` key.
 pub const LOG_KEY_BYTES: usize = 12;
-/// Bytes of a key of `meta` that belongs to a group.
+/// Length of a per-group `meta` key.
 pub const META_GROUP_KEY_BYTES: usize = 5;
 
 /// `meta`: the node's identity.
 pub const IDENTITY: &[u8] = b"i";
-/// `meta`: the last snapshot id given out.
+/// `meta`: the last allocated snapshot ID.
 pub const SNAPSHOT_ID: &[u8] = b"n";
 /// `meta`: group 0's state machine.
 pub const CLUSTER: &[u8] = b"c";
-/// `meta`: the view that came with the cluster when the node accepted it.
+/// `meta`: the initial view, stored when the node accepted the cluster.
 pub const ACCEPTED_VIEW: &[u8] = b"a";
 /// `meta`: the last verified view.
 pub const VIEW: &[u8] = b"v";
 /// `meta`: how long the node must not vote after a restart.
 pub const ELECTION_TIMEOUT: &[u8] = b"e";
 
-/// After [`CLUSTER`], so that a walk over `meta` meets the state before its changes.
+/// Sorts after [`CLUSTER`], so that a scan of `meta` reads the state before its changes.
 const TAG_CLUSTER_CHANGE: u8 = b'd';
 const TAG_REPLICA: u8 = b'r';
 const TAG_PROGRESS: u8 = b'p';
@@ -77,7 +74,7 @@ pub struct KeyRange {
     pub to: Vec<u8>,
 }
 
-/// What all keys of one installation of a partition begin with.
+/// The key prefix of one generation of a partition.
 #[must_use]
 pub fn data_prefix(partition: PartitionId, generation: Generation) -> [u8; DATA_PREFIX_BYTES] {
     let mut prefix = [0; DATA_PREFIX_BYTES];
@@ -86,7 +83,7 @@ pub fn data_prefix(partition: PartitionId, generation: Generation) -> [u8; DATA_
     prefix
 }
 
-/// Writes the key of a record into `buffer`, whose memory is used again.
+/// Encodes the key of a record into `buffer`, replacing its contents and reusing its allocation.
 pub fn data_into(buffer: &mut Vec<u8>, partition: PartitionId, generation: Generation, key: &[u8]) {
     buffer.clear();
     buffer.extend_from_slice(&data_prefix(partition, generation));
@@ -101,7 +98,7 @@ pub fn data(partition: PartitionId, generation: Generation, key: &[u8]) -> Vec<u
     bytes
 }
 
-/// All records of one installation of a partition.
+/// The range of all records of one generation of a partition.
 #[must_use]
 pub fn data_range(partition: PartitionId, generation: Generation) -> KeyRange {
     KeyRange {
@@ -110,9 +107,9 @@ pub fn data_range(partition: PartitionId, generation: Generation) -> KeyRange {
     }
 }
 
-/// The first key after all records of one installation of a partition.
+/// The first key after all records of one generation of a partition.
 ///
-/// Saturates at the last partition number, which no ring has: there are at most 65536 partitions.
+/// Saturates at the largest partition number, which no ring uses: there are at most 65536 partitions.
 #[must_use]
 pub fn data_successor(partition: PartitionId, generation: Generation) -> [u8; DATA_PREFIX_BYTES] {
     let next = generation.get().checked_add(1);
@@ -123,7 +120,7 @@ pub fn data_successor(partition: PartitionId, generation: Generation) -> [u8; DA
     data_prefix(partition, Generation(next.unwrap_or(0)))
 }
 
-/// All rows of all installations of the partitions from `first` to `last`.
+/// The range of all generations of the partitions `first..=last`.
 #[must_use]
 pub fn partitions_range(first: PartitionId, last: PartitionId) -> KeyRange {
     KeyRange {
@@ -144,10 +141,10 @@ pub fn replicas() -> KeyRange {
     KeyRange { from: vec![TAG_REPLICA], to: vec![TAG_REPLICA + 1] }
 }
 
-/// After all records: there are at most 65536 partitions.
+/// An upper bound for all record keys, since there are at most 65536 partitions.
 pub const DATA_END: [u8; DATA_PREFIX_BYTES] = [0xff; DATA_PREFIX_BYTES];
 
-/// Splits a key of `data` into its parts; `None` if it is too short to be one.
+/// Splits a `data` key into its parts; `None` if it is too short.
 #[must_use]
 pub fn parse_data(bytes: &[u8]) -> Option<(PartitionId, Generation, &[u8])> {
     let (partition, rest) = bytes.split_first_chunk::<4>()?;
@@ -177,7 +174,7 @@ pub fn log_of(group: GroupId) -> KeyRange {
     log_range(group, LogIndex(0), LogIndex(u64::MAX))
 }
 
-/// Splits a key of `log` into its parts; `None` if it is none.
+/// Splits a `log` key into its parts; `None` if it is malformed.
 #[must_use]
 pub fn parse_log(bytes: &[u8]) -> Option<(GroupId, LogIndex)> {
     let (group, rest) = bytes.split_first_chunk::<4>()?;
@@ -203,7 +200,7 @@ pub fn progress(group: GroupId) -> [u8; META_GROUP_KEY_BYTES] {
     of_group(TAG_PROGRESS, group)
 }
 
-/// `meta`: a replica that ended on this node.
+/// `meta`: the tombstone of a replica that was removed from this node.
 #[must_use]
 pub fn tombstone(group: GroupId, replica: ReplicaId) -> [u8; 13] {
     let mut key = [TAG_TOMBSTONE; 13];
@@ -212,7 +209,7 @@ pub fn tombstone(group: GroupId, replica: ReplicaId) -> [u8; 13] {
     key
 }
 
-/// `meta`: a change of group 0's state machine since that was stored as a whole.
+/// `meta`: an incremental change to group 0's state machine since it was last stored in full.
 #[must_use]
 pub fn cluster_change(to: Revision) -> [u8; 9] {
     let mut key = [TAG_CLUSTER_CHANGE; 9];
@@ -220,24 +217,23 @@ pub fn cluster_change(to: Revision) -> [u8; 9] {
     key
 }
 
-/// All of these changes.
+/// `meta`: the range of all incremental changes to group 0's state machine.
 #[must_use]
 pub fn cluster_changes() -> KeyRange {
     KeyRange { from: vec![TAG_CLUSTER_CHANGE], to: vec![TAG_CLUSTER_CHANGE + 1] }
 }
 
-/// A key of `meta`, read back.
+/// A parsed `meta` key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetaKey {
-    /// The node's identity.
     Identity,
-    /// The last snapshot id given out.
+    /// The last allocated snapshot ID.
     SnapshotId,
     /// Group 0's state machine.
     Cluster,
-    /// What took group 0's state machine to a revision.
+    /// The change that advanced group 0's state machine to this revision.
     ClusterChange(Revision),
-    /// The view that came with the cluster.
+    /// The initial view, stored when the node accepted the cluster.
     AcceptedView,
     /// The last verified view.
     View,
@@ -247,11 +243,11 @@ pub enum MetaKey {
     Replica(GroupId),
     /// The progress of a group's replica.
     Progress(GroupId),
-    /// A replica that ended on this node.
+    /// A replica that was removed from this node.
     Tombstone(GroupId, ReplicaId),
 }
 
-/// Reads a key of `meta`; `None` if it is none.
+/// Parses a `meta` key; `None` if it is unknown or malformed.
 #[must_use]
 pub fn parse_meta(bytes: &[u8]) -> Option<MetaKey> {
     let (&tag, rest) = bytes.split_first()?;
@@ -277,7 +273,7 @@ pub fn parse_meta(bytes: &[u8]) -> Option<MetaKey> {
     }
 }
 
-/// Bytes of a key as error messages show them: hexadecimal, shortened after 48 bytes.
+/// Formats a key for error messages: hexadecimal, truncated after 48 bytes.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     use fmt::Write as _;

@@ -1,14 +1,11 @@
-//! The node's store: one RocksDB with the records of all partitions, the logs of all groups, and
-//! what the node must remember of itself.
+//! The node's store: one RocksDB instance that holds the records of all partitions, the Raft logs of all groups, and the node's own persistent state.
 //!
 //! Invariants:
-//! - A batch of the core is one RocksDB batch. Every column family is in the write-ahead log, so a
-//!   crash loses a suffix of the batches since the last completed sync, and nothing else.
-//! - What does not open is not mended. What does not decode is an error that names its key; no
-//!   value is guessed.
-//! - Data of a generation that is not current is visible to nobody, and is swept at the next start.
+//! - Each write batch from the core is one RocksDB batch. All column families use the WAL, so a crash loses only a suffix of the batches written since the last completed sync.
+//! - A store that fails to open is not repaired. A value that fails to decode is an error that names its key; no value is guessed.
+//! - Data of a generation that is not current is never visible, and is swept at the next start.
 //!
-//! It knows nothing of Raft beyond the bytes of entries, and decides nothing.
+//! This crate only serializes Raft entries. It does not interpret them, and makes no safety decisions.
 
 mod blobs;
 mod boot;

@@ -11,11 +11,10 @@ use super::keys::{self, Family};
 use super::read_point::scan_options;
 
 impl Database {
-    /// The entries `low..high` of a group, up to `bytes_max` bytes but at least one. Empty if the
-    /// log does not reach back to `low` any more. May wait for the disk.
+    /// Reads a group's entries in `low..high`, up to `bytes_max` bytes but at least one entry. Returns no entries if `low` has been truncated. May block on disk I/O.
     ///
     /// # Errors
-    /// [`StorageError`] when an entry cannot be read, or the log has a hole.
+    /// [`StorageError`] if an entry cannot be read, or the log has a gap.
     pub fn fetch_entries(
         &self,
         group: GroupId,

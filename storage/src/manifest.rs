@@ -1,8 +1,6 @@
-//! A look at RocksDB's manifest, its list of table files, before RocksDB replays it.
+//! Checks RocksDB's manifest, its list of table files, before RocksDB replays it.
 //!
-//! The manifest has the format of the write-ahead log. RocksDB refuses a last record that a power cut has torn, although
-//! nothing rests on it. And it accepts a manifest that has lost synced records at its end, so that a copy which they had
-//! added reads as empty. A mark of how much was durable tells one from the other (ADR 19).
+//! The manifest uses the WAL format. RocksDB rejects a last record torn by a power failure, although nothing depends on that record. It also accepts a manifest that has lost synced records at its end, so a snapshot that those records had ingested would read as empty. The synced mark, which records how much was durable, distinguishes the two cases (ADR 19).
 
 use std::fs::{self, File};
 use std::io;
@@ -16,7 +14,7 @@ use super::identity::sync_directory;
 use super::keys::Family;
 use super::wal::{self, Flaw, Position, WalDamage, WalError};
 
-/// Cuts off what is torn behind the mark, and refuses if something is missing before it.
+/// Truncates a torn tail after the synced mark. Fails if data before the mark is missing.
 pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalError> {
     let (Some(synced), Some((log, file))) = (synced, current(store)?) else { return Ok(()) };
     let flaw = wal::first_flaw(File::open(&file)?, 0)?;
@@ -37,13 +35,11 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
     Ok(())
 }
 
-/// Whether a manifest that has no mark yet ends within the records that a start wrote.
+/// Returns whether a manifest that has no synced mark yet ends in the middle of the records written at startup.
 ///
-/// A start flushes the write-ahead log and writes one record for each column family. The first already declares the log
-/// obsolete, so RocksDB would open without the other families' writes. All name the same next log file, and unlike the
-/// file that a later flush names, that one never exists.
+/// At startup RocksDB flushes the WAL and writes one record per column family. The first record already declares the WAL obsolete, so RocksDB would open without the other families' writes. All these records name the same next WAL file, which never exists, unlike a file that a later flush names.
 fn lacks_startup_records(store: &Path, manifest: &[u8]) -> io::Result<bool> {
-    /// With RocksDB's default family.
+    /// Includes RocksDB's default column family.
     const FAMILIES: usize = Family::ALL.len() + 1;
     let logs: Vec<u64> = wal::records(manifest).iter().filter_map(|it| next_log(it)).collect();
     let Some(&newest) = logs.iter().max() else { return Ok(false) };
@@ -51,7 +47,7 @@ fn lacks_startup_records(store: &Path, manifest: &[u8]) -> io::Result<bool> {
     Ok(families < FAMILIES && !wal::path(store, newest).try_exists()?)
 }
 
-/// The first log file that a record's column family still needs. It is the first field, a varint (`version_edit.cc`).
+/// Parses the first WAL file that a record's column family still needs. It is the first field, a varint (`version_edit.cc`).
 fn next_log(record: &[u8]) -> Option<u64> {
     const TAG_LOG_NUMBER: u8 = 2;
     let number = record.strip_prefix(&[TAG_LOG_NUMBER])?;
@@ -59,12 +55,9 @@ fn next_log(record: &[u8]) -> Option<u64> {
     Some(number[..=last].iter().rfold(0, |sum, byte| sum << 7 | u64::from(byte & 0x7f)))
 }
 
-/// Takes back an ingestion whose sync has failed. RocksDB then deletes the table files, but leaves their record in the
-/// manifest. `inspect` opens the store for reading only: opened for writing, it would carry the record over for good.
+/// Rolls back an ingestion whose manifest sync failed. In that case RocksDB deletes the table files, but leaves their record in the manifest. `inspect` must open the store read-only, because a read-write open would make the record permanent.
 ///
-/// Records behind the mark are dropped, the newest first, for as long as a table file is missing. No copy in use rests
-/// on them, and without that of a flush or a compaction the store is whole only if it still has their input. If it never is,
-/// the manifest is put back.
+/// Records after the synced mark are dropped, newest first, while a table file is missing. No replica in use depends on them, and without a flush or compaction record the store is intact only if it still has that operation's input. If the store never becomes intact, the manifest is restored.
 pub(super) fn take_back_ingestion(
     store: &Path,
     synced: Position,
@@ -96,7 +89,7 @@ pub(super) fn take_back_ingestion(
     file.sync_all().and(found.map(drop))
 }
 
-/// What a look at the store finds.
+/// The result of inspecting the store.
 #[derive(PartialEq, Eq)]
 enum Found {
     Whole,
@@ -113,7 +106,7 @@ fn judge(store: &Path, opened: Result<DB, rocksdb::Error>) -> io::Result<Found> 
         Err(error) if is_in_the_data(&error) => return Ok(Found::OtherDamage),
         Err(error) => return Err(io::Error::other(error)),
     };
-    // RocksDB itself looks at the first sixteen.
+    // RocksDB itself checks only the first sixteen files.
     for table in tables {
         if !store.join(table.name.trim_start_matches('/')).try_exists()? {
             return Ok(Found::TableMissing);
@@ -122,7 +115,7 @@ fn judge(store: &Path, opened: Result<DB, rocksdb::Error>) -> io::Result<Found> 
     Ok(Found::Whole)
 }
 
-/// Makes the manifest durable and returns where it ends, unless that is at the mark.
+/// Syncs the manifest and returns its end position, or `None` if that equals the synced mark.
 pub(super) fn sync(store: &Path, synced: Option<Position>) -> io::Result<Option<Position>> {
     let (log, path) = current(store)?.ok_or(io::ErrorKind::NotFound)?;
     let file = File::open(path)?;
@@ -137,7 +130,7 @@ pub(super) fn sync(store: &Path, synced: Option<Position>) -> io::Result<Option<
     Ok(Some(end))
 }
 
-/// The manifest in force, with its number. If there is none, RocksDB will say so.
+/// Returns the number and path of the current manifest. A missing manifest is left for RocksDB to report.
 fn current(store: &Path) -> io::Result<Option<(u64, PathBuf)>> {
     let line = fs::read(store.join("CURRENT"))?;
     let name = str::from_utf8(&line).unwrap_or_default().trim_end();

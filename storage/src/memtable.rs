@@ -24,7 +24,7 @@ unsafe extern "C" {
     );
 }
 
-/// Gives a column family memtables of this size. Without an index, a get merges the queue as an iterator does.
+/// Configures a column family with memtables of size `bytes`. Without an index, a get merges the queue as an iterator does.
 pub(super) fn configure(options: &mut Options, bytes: usize, has_index: bool) {
     options.set_write_buffer_size(bytes);
     let buckets = if has_index { bytes.div_ceil(BYTES_PER_BUCKET) } else { 0 };

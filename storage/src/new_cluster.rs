@@ -1,4 +1,4 @@
-//! Makes a copied data directory part of another cluster.
+//! Reassigns a cloned data directory to a new cluster.
 
 use kvcore::cluster::{ClusterCommand, ClusterState, Registration};
 use kvcore::storage::Boot;
@@ -13,14 +13,9 @@ use super::keys::{self, Family};
 use super::options;
 
 impl Database {
-    /// Replaces the cluster ID and passes every stored registration through `forget`, in one durable batch. `boot` is
-    /// what this store was opened with.
+    /// Replaces the cluster ID and applies `reset` to every stored registration, in one atomic, durable batch. `boot` is the state that this store was opened with.
     ///
-    /// `forget` is applied to group 0's log as well as to its state. It must keep different registrations different,
-    /// so that replicas at different positions in the log still arrive at one state.
-    ///
-    /// # Errors
-    /// [`StorageError`]; nothing has changed then.
+    /// `reset` is applied to group 0's log as well as to its state. It must keep distinct registrations distinct, so that replicas at different log positions still converge on the same state.
     pub fn change_cluster(
         &self,
         boot: &Boot,
@@ -42,7 +37,7 @@ impl Database {
             state.nodes.values_mut().for_each(|node| forget(&mut node.registration));
             batch.put_cf(meta, key, codec::encode(&state));
         }
-        // The state above includes them.
+        // The state written above already includes these changes.
         let changes = keys::cluster_changes();
         batch.delete_range_cf(meta, changes.from, changes.to);
 

@@ -1,8 +1,6 @@
-//! A disk on which not a byte is left. The guard keeps the node from filling its disk, but not others that use it.
+//! Handles a completely full disk. The disk guard keeps the node from filling its disk, but cannot stop other processes.
 //!
-//! RocksDB takes writes again by itself once there is room, unless the disk was full at the moment when it began a
-//! new file of its log: then only opening the store anew helps. So it does on a small disk, since RocksDB waits for
-//! as much room as a full memtable takes.
+//! RocksDB resumes writes automatically once there is free space, with two exceptions in which only reopening the store helps: the disk was full when RocksDB created a new WAL file, or the disk is small, since RocksDB waits for as much space as a full memtable takes.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -16,11 +14,11 @@ use super::fatal::start_anew;
 use super::options;
 use super::stats::FLUSH_BYTES_MIN;
 
-/// The most free bytes that are waited for before the store is opened again. It needs room for what its memtables hold.
+/// Upper limit on the free space to wait for before reopening the store, which needs space for the contents of its memtables.
 const ROOM_MAX: u64 = 128 << 20;
-/// RocksDB looks every five seconds whether it can go on.
+/// How long to wait for RocksDB's automatic recovery, which retries every five seconds.
 const RECOVERY: Duration = Duration::from_secs(12);
-/// Between two looks at the disk.
+/// The interval between checks of the disk.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// A period in which the store rejects writes for lack of space.
@@ -31,13 +29,12 @@ pub(super) struct Outage {
 }
 
 impl Outage {
-    /// Takes the result of a write, and returns whether it failed for lack of space. Restarts the node if the store
-    /// does not resume although there is space.
+    /// Returns whether `result` is a write that failed for lack of space. Restarts the node if the store does not resume although there is space.
     fn continues<T>(&mut self, database: &Database, result: &Result<T, StorageError>) -> bool {
-        // Writers that follow the one that met the full disk get the second error.
+        // Writers after the one that hit the full disk get the second error.
         let has_failed =
             result.as_ref().is_err_and(|it| it.is_out_of_space() || it.is_of_an_earlier_one());
-        // Every write passes here, and most only read the flag.
+        // This runs on every write, so store the flag only when it changes.
         if database.is_waiting_for_space() != has_failed {
             database.inner.is_out_of_space.store(has_failed, Ordering::Relaxed);
         }
@@ -56,8 +53,7 @@ impl Outage {
         true
     }
 
-    /// Checks that the store accepts writes. A flush or a deletion can stop it too, and the core does not notice that
-    /// while it only waits for snapshots.
+    /// Checks that the store accepts writes. A failed flush or deletion can stop it too, and the core does not notice that while it is only waiting for snapshots.
     pub fn probe(&mut self, database: &Database) {
         let probed = database.inner.db.write_opt(WriteBatch::default(), &options::probe());
         self.continues(database, &probed.map_err(StorageError::engine("probing the store")));
@@ -72,7 +68,7 @@ impl Database {
     }
 }
 
-/// Writes, and where the disk has no room at all waits until it has.
+/// Runs `write`, and retries it while the disk is full.
 pub(super) fn write<T>(
     database: &Database,
     mut write: impl FnMut() -> Result<T, StorageError>,
@@ -87,7 +83,7 @@ pub(super) fn write<T>(
     }
 }
 
-/// Opens a store, and where the disk has no room for that waits until it has.
+/// Runs `open`, and retries it while the disk has too little free space.
 pub(super) fn open<T>(
     directory: &Path,
     mut open: impl FnMut() -> Result<T, OpenError>,
@@ -102,7 +98,7 @@ pub(super) fn open<T>(
             }
             done => return done,
         }
-        // It may fail with more room than that, too.
+        // Opening can fail even with more than `FLUSH_BYTES_MIN` free.
         let wanted = ROOM_MAX.min(available(directory) + FLUSH_BYTES_MIN);
         std::thread::sleep(RECOVERY / 4);
         while available(directory) < wanted {

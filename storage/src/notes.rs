@@ -1,7 +1,6 @@
-//! Small files beside the store, which say who the node is to its peers.
+//! Sidecar files: small files next to the store that hold the node's identity state toward its peers.
 //!
-//! They are not in RocksDB, so that a write stall never delays a connection, and so that a fenced directory can be
-//! rejected without opening it. A note is a value of the codec followed by its xxh3-64, and is replaced atomically.
+//! They are kept outside RocksDB so that a write stall never delays a connection, and so that a fenced directory can be rejected without opening the store. Each file holds a codec value followed by its xxh3-64, and is replaced atomically.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -14,19 +13,18 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::identity::sync_directory;
 
-/// A file beside the store.
+/// A sidecar file in the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Note {
-    /// The node's own starts, and its operator's decisions.
+    /// The node's own incarnations, and its operator's decisions.
     Starts,
-    /// The last incarnation of each peer that it admitted.
+    /// The last admitted incarnation of each peer.
     Peers,
-    /// Why it must not run.
+    /// The reason why the node must not run.
     Fenced,
 }
 
 impl Note {
-    /// The name of the file.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -36,10 +34,10 @@ impl Note {
         }
     }
 
-    /// Reads the note of a data directory; `None` if it has none.
+    /// Reads the file from a data directory; `None` if it does not exist.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`] if the file is damaged, or the system's error.
+    /// [`io::ErrorKind::InvalidData`] if the file is corrupt, or the OS error.
     pub fn read<T: DeserializeOwned>(self, directory: &Path) -> io::Result<Option<T>> {
         let bytes = match fs::read(directory.join(self.name())) {
             Err(error)
@@ -64,10 +62,7 @@ impl Note {
         value.map(Some).ok_or_else(damaged)
     }
 
-    /// Replaces the note, durably.
-    ///
-    /// # Errors
-    /// The system's error. The old note is then still there, or the new one.
+    /// Replaces the file durably. After an error, the file has either its old or its new contents.
     pub fn write<T: Serialize>(self, directory: &Path, value: &T) -> io::Result<()> {
         let mut bytes = codec::encode(value);
         bytes.extend(xxh3_64(&bytes).to_le_bytes());
@@ -80,10 +75,7 @@ impl Note {
         sync_directory(directory)
     }
 
-    /// Removes the note, durably.
-    ///
-    /// # Errors
-    /// The system's error.
+    /// Removes the file durably.
     pub fn remove(self, directory: &Path) -> io::Result<()> {
         match fs::remove_file(directory.join(self.name())) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

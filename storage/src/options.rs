@@ -1,8 +1,6 @@
-//! How RocksDB is set up, with the reason for each choice.
+//! RocksDB options, with the reason for each choice.
 //!
-//! Memory is bounded: the block cache (indexes, filters and blobs included) by `block_cache_bytes`, the
-//! memtables together by `memtable_bytes`. Memtables exceed that limit while flushes are behind, until
-//! flow control rejects writes (see [`super::pressure`]). Scans and snapshots use a few MiB each.
+//! Memory is bounded: the block cache (indexes, filters and blobs included) by `block_cache_bytes`, all memtables together by `memtable_bytes`. Memtables exceed that limit while flushes are behind, until flow control rejects writes (see [`super::pressure`]). Scans and snapshots use a few MiB each.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -17,15 +15,14 @@ use rocksdb::{
 use super::keys::{self, Family};
 use super::memtable;
 
-/// What an operator may set about the store.
+/// The store's configurable settings.
 #[derive(Clone, Debug)]
 pub struct StorageSettings {
     /// Bytes of uncompressed blocks, indexes and filters kept in memory.
     pub block_cache_bytes: usize,
-    /// Bytes that the memtables of all column families may take together.
+    /// Memory limit for the memtables of all column families together.
     pub memtable_bytes: usize,
-    /// Bytes of write-ahead log after which the column family that holds on to the oldest part of
-    /// it is flushed; bounds the replay at start, about 2 s per 256 MiB.
+    /// WAL size at which the column family that pins the oldest WAL file is flushed. Bounds the replay at startup, which takes about 2 s per 256 MiB.
     pub wal_bytes_max: u64,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
@@ -33,14 +30,13 @@ pub struct StorageSettings {
     pub compaction_bytes_per_second: u64,
     /// Whether several threads write batches at the same time.
     pub has_many_writers: bool,
-    /// Files of the store kept open.
+    /// Maximum number of files that the store keeps open.
     pub open_files_max: i32,
-    /// Bytes after which a chunk of a snapshot is full; one record more may fit in.
+    /// Target size of a snapshot chunk. The last record may exceed it.
     pub snapshot_chunk_bytes: usize,
-    /// Bytes after which an installer begins the next file.
+    /// Size at which a snapshot installer starts a new table file.
     pub install_file_bytes: u64,
-    /// An installer that takes longer than this for a file also keeps the chunks themselves. So a crash loses no more of
-    /// a transfer, and a fast transfer writes each byte once.
+    /// If a table file takes longer than this to fill, the installer also persists the raw chunks. This bounds the progress that a crash loses, while a fast transfer writes each byte only once.
     pub install_loss_max: Duration,
 }
 
@@ -71,7 +67,7 @@ pub(super) const COMPACTION_BYTES_MAX: u64 = 8 * FILE_BYTES;
 /// Records of at least this size go to blob files, which ordinary compactions do not rewrite.
 pub(super) const BLOB_BYTES_MIN: u64 = 4 << 10;
 
-/// A read of the log sorts the range deletions in its memtable if there is a new one, and each truncation adds one.
+/// Bounded because a log read re-sorts the memtable's range deletions whenever there is a new one, and each truncation adds one.
 const LOG_MEMTABLE_BYTES_MAX: usize = 128 << 20;
 
 /// The limits at which RocksDB stalls writes. A stalled write stalls every group of the node, heartbeats
@@ -81,54 +77,46 @@ const LEVEL0_STOP: i32 = 120;
 pub(super) const MEMTABLES_MAX: i32 = 64;
 pub(super) const PENDING_COMPACTION_SLOWDOWN: u64 = 256 << 30;
 
-/// Options of the database as a whole.
-///
-/// # Errors
-/// RocksDB's, when it does not know an option that is set by name.
+/// Builds the database-wide options. Fails if RocksDB does not recognize an option that is set by name.
 pub(super) fn database(
     settings: &StorageSettings,
     create: bool,
 ) -> Result<Options, rocksdb::Error> {
-    // A new log file names the size and last sequence number of the one before it, so that a hole
-    // between two log files refuses to open. The wrapper has no setter for this one.
+    // Each WAL file records the size and last sequence number of its predecessor, so a gap between two files makes the open fail. The wrapper has no setter for this option.
     let mut options = Options::default().get_options_from_string("track_and_verify_wals=true")?;
-    // Otherwise each log file takes the size of the largest memtable from its start: hundreds of MiB on an empty node.
+    // Otherwise each WAL file is preallocated to the size of the largest memtable: hundreds of MiB on an empty node.
     options = options.get_options_from_string("allow_fallocate=false")?;
-    // All data is in the log, but after a probe RocksDB assumes that some is not.
+    // All data is in the WAL, but after a probe RocksDB assumes that some is not.
     options = options.get_options_from_string("avoid_flush_during_shutdown=true")?;
-    // Only a directory that was empty gets a database: a missing CURRENT file is damage.
+    // Only an empty directory gets a new database: a missing CURRENT file is damage.
     options.create_if_missing(create);
     options.create_missing_column_families(create);
-    // A record that is cut off at the very end of the log was never synced; anything else refuses.
+    // A truncated record at the very end of the WAL was never synced. Any other corruption makes the open fail.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    // The manifest lists the synced log files with their sizes: a lost or cut one refuses to open.
+    // The manifest lists the synced WAL files with their sizes, so a missing or truncated file makes the open fail.
     options.set_track_and_verify_wals_in_manifest(true);
     // Stop writing at the first sign of corruption, in flushes and compactions too.
     options.set_paranoid_checks(true);
-    // Not atomic_flush: every column family is in the log and closed logs are synced before a flush
-    // is recorded, so replay brings all of them to one point; atomic flushes would write `meta` and
-    // `data` out each time `log` fills.
+    // No atomic flush: every column family uses the WAL, and closed WAL files are synced before a flush is recorded, so replay brings all families to the same point. Atomic flushes would write out `meta` and `data` each time `log` fills.
     options.set_atomic_flush(false);
     // RocksDB gives a quarter of them, at least one, to flushes.
     options.set_max_background_jobs(settings.background_jobs);
     options.set_max_subcompactions(1);
     // RocksDB's default, which it would otherwise take from the rate limiter.
     options = options.get_options_from_string("delayed_write_rate=16777216")?;
-    // RocksDB never reads ahead in blob files, so a scan would wait for the disk once for each large value. The kernel
-    // does, where it sees sequential reads, unless it is told that they are random.
+    // RocksDB never reads ahead in blob files, so a scan would wait for the disk once per large value. The kernel reads ahead on sequential access, unless it is advised that access is random.
     options.set_advise_random_on_open(false);
     options.set_max_open_files(settings.open_files_max);
     options.set_db_write_buffer_size(settings.memtable_bytes);
     options.set_max_total_wal_size(settings.wal_bytes_max);
-    // Dirty pages of table files go out steadily, so that a sync of the log does not queue behind
-    // hundreds of MiB of them.
+    // Write back dirty pages of table files incrementally, so that a WAL sync does not queue behind hundreds of MiB of them.
     options.set_bytes_per_sync(1 << 20);
-    // Deleting obsolete files is left to background threads, never to a reader's.
+    // Delete obsolete files on background threads, never on a reader's thread.
     options.set_avoid_unnecessary_blocking_io(true);
-    // Where one thread writes, the machinery for concurrent writers only costs.
+    // With a single writer, support for concurrent writes is pure overhead.
     options.set_allow_concurrent_memtable_write(settings.has_many_writers);
     options.set_enable_write_thread_adaptive_yield(false);
-    // Log files of RocksDB's own are kept short, periodic dumps are off: metrics serve that.
+    // Keep RocksDB's info logs small, and disable periodic stats dumps: metrics cover those.
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
     options.set_keep_log_file_num(4);
@@ -138,11 +126,7 @@ pub(super) fn database(
     Ok(options)
 }
 
-/// The column families with their options. `compacts` says whether compactions begin by themselves,
-/// `level` is the feature level of the data directory.
-///
-/// # Errors
-/// RocksDB's, when it does not know an option that is set by name.
+/// Builds the column family descriptors. `level` is the feature level of the data directory. Fails if RocksDB does not recognize an option that is set by name.
 pub(super) fn families(
     settings: &StorageSettings,
     compacts: bool,
@@ -164,9 +148,7 @@ pub(super) fn families(
         .collect()
 }
 
-/// How much of a memtable's full size this process uses. The replicas of a partition are written
-/// alike: with memtables of the same size all of them would flush in the same moment, and no quorum
-/// would be left that does not.
+/// The randomized fraction of the memtable size that this process uses. All replicas of a partition receive the same writes, so with equal memtable sizes they would all flush at the same time, leaving no quorum that is not flushing.
 #[derive(Clone, Copy)]
 struct MemtableShare {
     bytes: usize,
@@ -182,7 +164,7 @@ impl MemtableShare {
         Self { bytes: all / 100 * rand::rng().random_range(Self::PERCENT) }
     }
 
-    /// The size of a memtable of which so many fit into the memory of all.
+    /// Returns the memtable size that is `1 / count` of the total.
     fn one_in(self, count: usize) -> usize {
         self.bytes / count
     }
@@ -190,9 +172,7 @@ impl MemtableShare {
 
 fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options, rocksdb::Error> {
     let mut options = common(&table(Some(cache), true));
-    // Below level 0 no file holds records of two installations: one that is swept goes with its
-    // files, and a copy finds its place in the lowest level; otherwise either would have files of
-    // its neighbours rewritten.
+    // Below level 0, no file holds records of two generations. A swept generation is dropped with its files, and a snapshot is ingested into the bottommost level. Otherwise both operations would rewrite the files of neighboring generations.
     options = options.get_options_from_string(format!(
         "sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length={}}}",
         keys::DATA_PREFIX_BYTES
@@ -200,8 +180,7 @@ fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options
     memtable::configure(&mut options, memtables.one_in(4), true);
     // lz4 costs less than the reads it saves.
     options.set_compression_type(DBCompressionType::Lz4);
-    // A file in which half of some 512 neighbouring keys are tombstones is compacted at once, level by
-    // level: every listing of that range would walk over them.
+    // A file in which half of any 512 adjacent keys are tombstones is compacted immediately, level by level, because every listing of that range would have to skip them.
     options.add_compact_on_deletion_collector_factory(512, 256, 0.5);
     // Blob garbage collection stays off: RocksDB would move the oldest blobs in every compaction, whether
     // their files hold garbage or not. `compaction` runs it when they do.
@@ -210,32 +189,28 @@ fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options
     options.set_blob_file_size(2 * FILE_BYTES);
     options.set_blob_compression_type(DBCompressionType::Lz4);
     options.set_blob_cache(cache);
-    // No prefix extractor: (partition, generation) is in every file that a read of it looks at, so
-    // a filter on it would say yes always; scans bound their iterators instead.
+    // No prefix extractor: every file that a read consults contains its (partition, generation), so a prefix filter would always match. Scans bound their iterators instead.
     Ok(options)
 }
 
 fn log(cache: &Cache, memtables: MemtableShare) -> Options {
     let mut options = common(&table(Some(cache), false));
-    // Entries die young: in a large memtable, most are gone before they reach disk. It has to be a single one. With
-    // `min_write_buffer_number_to_merge` above 1, RocksDB drops a flush that is requested while another is starting,
-    // and whoever requested it waits until more memtables are full.
+    // Entries are short-lived: with a large memtable, most are truncated before they are flushed. It must be a single memtable. With `min_write_buffer_number_to_merge` above 1, RocksDB drops a flush that is requested while another is starting, and the requester blocks until more memtables are full.
     memtable::configure(&mut options, (3 * memtables.one_in(8)).min(LOG_MEMTABLE_BYTES_MAX), false);
-    // Level, not FIFO: FIFO drops files by size, whether their entries are still needed or not.
-    // Not compressed: what lives for seconds is not worth the work.
+    // Leveled compaction, not FIFO: FIFO drops files by size even if their entries are still needed. No compression: entries that live for seconds are not worth compressing.
     options.set_compression_type(DBCompressionType::None);
     options
 }
 
 fn meta(cache: &Cache, memtables: MemtableShare) -> Options {
     let mut options = common(&table(Some(cache), false));
-    // A few keys per group, overwritten at every turn: a flush writes one of each.
+    // A few keys per group, overwritten in every turn, so a flush writes one version of each.
     memtable::configure(&mut options, memtables.one_in(16), false);
     options.set_compression_type(DBCompressionType::None);
     options
 }
 
-/// Options of every column family.
+/// Options shared by all column families.
 fn common(table: &BlockBasedOptions) -> Options {
     let mut options = Options::default();
     options.set_block_based_table_factory(table);
@@ -259,10 +234,9 @@ fn table(cache: Option<&Cache>, filter: bool) -> BlockBasedOptions {
     table.set_block_size(8 << 10);
     table.set_format_version(6);
     if filter {
-        // One in a hundred reads of an absent key looks into a file.
+        // A false positive rate of 1%.
         table.set_bloom_filter(10.0, false);
-        // Index and filter are read in blocks of 4 KiB through a small top level, which is pinned. Whole
-        // ones take hundreds of KiB for each file, and would be read again after every eviction.
+        // The index and filter are read in 4 KiB partitions through a small, pinned top level. Unpartitioned, they take hundreds of KiB per file, and would be read again after every eviction.
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_partition_filters(true);
         table.set_metadata_block_size(4 << 10);
@@ -277,14 +251,14 @@ fn table(cache: Option<&Cache>, filter: bool) -> BlockBasedOptions {
     table
 }
 
-/// Options of the files that an installer writes; they become files of `data` as they are.
+/// Options for the table files that a snapshot installer writes, which are ingested into `data` unchanged.
 pub(super) static INSTALL_FILE: LazyLock<Options> = LazyLock::new(|| {
     let mut options = common(&table(None, true));
     options.set_compression_type(DBCompressionType::Lz4);
     options
 });
 
-/// Every batch goes into the log and waits for nothing; [`super::sync`] makes it durable.
+/// Every batch is written to the WAL without an fsync; [`super::sync`] makes it durable.
 pub(super) fn write() -> WriteOptions {
     let mut options = WriteOptions::default();
     options.set_sync(false);
@@ -292,7 +266,7 @@ pub(super) fn write() -> WriteOptions {
     options
 }
 
-/// For an empty batch that only shows whether the store accepts writes. It leaves the disk alone.
+/// Options for an empty batch that only checks whether the store accepts writes. Does no disk I/O.
 pub(super) fn probe() -> WriteOptions {
     let mut options = WriteOptions::default();
     options.disable_wal(true);
@@ -300,7 +274,7 @@ pub(super) fn probe() -> WriteOptions {
     options
 }
 
-/// For the few writes that are waited for one by one.
+/// Options for the few writes that are synced individually.
 pub(super) fn write_durably() -> WriteOptions {
     let mut options = write();
     options.set_sync(true);

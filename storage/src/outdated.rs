@@ -1,7 +1,6 @@
-//! The mark of a data directory that lacks writes which its node had confirmed.
+//! The marker file of a data directory that lacks writes which its node had acknowledged.
 //!
-//! Only the leader that had the confirmation can tell. Started again while that one is away, the node would help to elect a
-//! replica that lacks them too.
+//! Only the leader that received the acknowledgement can detect this. If the node restarted while that leader is down, it could help elect a replica that also lacks the writes.
 
 use std::fs::File;
 use std::io;

@@ -12,13 +12,13 @@ use super::error::StorageError;
 use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
 use super::read_point::ReadPoint;
 
-/// A page ends after so many expired records, so that the caller can check its deadline.
+/// A page ends after this many expired records, so that the caller can check its deadline.
 const SKIPPED_MAX: usize = 4096;
 
-/// What a page is to hold.
+/// The range and limits of a page.
 #[derive(Clone, Copy, Debug)]
 pub struct PageRequest<'a> {
-    /// Only keys that begin with this.
+    /// The required key prefix.
     pub prefix: &'a [u8],
     /// The exclusive lower bound.
     pub after: Option<&'a [u8]>,
@@ -26,15 +26,14 @@ pub struct PageRequest<'a> {
     pub before: Option<&'a [u8]>,
     /// Whether the page starts at the highest key and descends.
     pub reverse: bool,
-    /// At most so many records.
     pub records_max: usize,
-    /// No further record once keys and records have so many bytes.
+    /// The page ends once its keys and records reach this size.
     pub bytes_max: usize,
-    /// Longer records are named, but left out.
+    /// Larger records are listed without their contents.
     pub record_bytes_max: usize,
     /// Records that have expired by this time, in unix milliseconds, are skipped.
     pub clock_ms: u64,
-    /// When to give up, with an error for which [`StorageError::is_timeout`] holds.
+    /// After this, a read that needs the disk fails with an error for which [`StorageError::is_timeout`] holds.
     pub deadline: Instant,
 }
 
@@ -43,7 +42,7 @@ pub struct PageRequest<'a> {
 pub struct Page {
     /// In scan order.
     pub records: Vec<PageRecord>,
-    /// Whether there is more after the last one.
+    /// Whether more records follow.
     pub more: bool,
     /// The last key that was listed or skipped.
     pub last: Option<Bytes>,
@@ -52,19 +51,15 @@ pub struct Page {
 /// A record on a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageRecord {
-    /// Its key.
     pub key: Bytes,
-    /// Its version and expiry.
+    /// The version and expiry time.
     pub head: RecordHead,
-    /// All of it, as it is stored, unless it is too long for the page.
+    /// The whole stored record, or `None` if it exceeds `record_bytes_max`.
     pub record: Option<Bytes>,
 }
 
 impl ReadPoint {
-    /// Records of one installation in scan order. May wait for the disk.
-    ///
-    /// # Errors
-    /// [`StorageError`] when they cannot be read.
+    /// Reads a page of records from one generation, in scan order. May block on disk I/O.
     pub fn page(
         &self,
         partition: PartitionId,
@@ -125,7 +120,7 @@ fn page_range(
     let mut range = keys::data_range(partition, generation);
     range.from.extend_from_slice(prefix);
     if let Some(after) = after {
-        // The first key after `after` is `after` with a zero byte.
+        // The successor of `after` is `after` followed by a zero byte.
         let mut next = keys::data(partition, generation, after);
         next.push(0);
         range.from = range.from.max(next);

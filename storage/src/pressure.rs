@@ -1,4 +1,4 @@
-//! How close RocksDB is to stalling writes. The core slows and rejects writes by it, see [`kvcore::flow`].
+//! Measures how close RocksDB is to stalling writes. The core uses this to throttle and reject writes; see [`kvcore::flow`].
 
 use std::time::{Duration, Instant};
 
@@ -8,12 +8,11 @@ use super::database::Database;
 use super::keys::Family;
 use super::options::{LEVEL0_SLOWDOWN, MEMTABLES_MAX, PENDING_COMPACTION_SLOWDOWN};
 
-/// Small memtables may take half as much again before writes slow down, within these bounds. The largest value has to
-/// fit twice: as a log entry and as a record.
+/// A small memtable budget is raised by half, within these bounds, before writes are throttled. The largest value has to fit twice: as a log entry and as a record.
 const BACKLOG_BYTES: (u64, u64) = (48 << 20, 128 << 20);
 /// The compaction debt at which writes are rejected is the size of the live data, but at least this.
 const PENDING_BYTES_MIN: u64 = 4 << 30;
-/// Blob garbage that slows no writes on any disk, beside a tenth of the data.
+/// Blob garbage below this plus a tenth of the data never throttles writes, on any disk.
 const GARBAGE_BYTES_MIN: u64 = 64 << 20;
 /// Writes are heavy if this many bytes arrive between two samples, and count as heavy for this long afterwards.
 const HEAVY_BYTES: u64 = 256 << 10;
@@ -39,7 +38,7 @@ impl WriteMeter {
 }
 
 impl Database {
-    /// The limit that the store is closest to. Cheap enough for several times a second.
+    /// Returns the pressure of the limit that the store is closest to. Cheap enough to call several times a second.
     #[must_use]
     pub fn pressure(&self) -> Pressure {
         let is_stalled = ["rocksdb.is-write-stopped", "rocksdb.actual-delayed-write-rate"]
@@ -49,7 +48,7 @@ impl Database {
             return Pressure::STALLED;
         }
         let most = |name| Family::ALL.into_iter().map(|it| self.property(it, name)).max();
-        // Five eighths of the memory may be in use with no flush behind. Writes are rejected at twice that.
+        // Five eighths of the memory can be in use without any flush being behind. Writes are rejected at twice that.
         let configured = self.settings().memtable_bytes as u64;
         let memory = (configured / 2 * 3).clamp(BACKLOG_BYTES.0, BACKLOG_BYTES.1).max(configured);
         let waiting = self.unflushed_bytes().saturating_sub(memory / 8 * 5);

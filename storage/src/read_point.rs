@@ -1,8 +1,6 @@
-//! A consistent view of the store that outlives the call it was taken in.
+//! A consistent view of the store that outlives the call in which it was taken.
 //!
-//! RocksDB's snapshots borrow the store. A verification takes its snapshot on the core's thread, at
-//! exactly one applied index, and reads it on another; so the snapshot has to be owned, which takes
-//! `unsafe` code.
+//! RocksDB snapshots borrow the store. A verification takes its snapshot on the core thread, at exactly one applied index, and reads it on another thread. So the snapshot must be owned, which requires `unsafe` code.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -21,7 +19,7 @@ use super::database::Database;
 use super::error::StorageError;
 use super::keys::{self, Family, KeyRange, MetaKey};
 
-/// A moment among the read points: those that were taken before it may see what has been deleted by then.
+/// A position in the sequence of read points. Read points taken before a mark may still see data that was deleted before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Mark(u64);
 
@@ -30,12 +28,12 @@ pub(super) struct Mark(u64);
 pub(super) struct Readers(Mutex<(Mark, BTreeSet<Mark>)>);
 
 impl Readers {
-    /// The present moment.
+    /// Returns a mark that follows all existing read points.
     pub fn mark(&self) -> Mark {
         self.lock().0
     }
 
-    /// Whether a read point is open that was taken before a moment.
+    /// Returns whether a read point taken before `mark` is still open.
     pub fn any_before(&self, mark: Mark) -> bool {
         self.lock().1.first().is_some_and(|oldest| *oldest < mark)
     }
@@ -51,8 +49,7 @@ impl Readers {
     }
 }
 
-/// The store as it was at one point of its history. Holding one keeps old versions on disk, so it
-/// is held for one scan or transfer and dropped.
+/// A point-in-time view of the store. It pins old versions on disk, so hold it only for one scan or transfer.
 pub struct ReadPoint {
     // Declared before the handle, so that it is released while the store is still open.
     snapshot: Snapshot<'static>,
@@ -85,10 +82,10 @@ impl ReadPoint {
         Self { snapshot, database: database.clone(), taken }
     }
 
-    /// Record and progress of a group's replica, from the same point; `None` if it is not here.
+    /// Reads the record and progress of a group's replica; `None` if this node has no replica.
     ///
     /// # Errors
-    /// [`StorageError`] when they cannot be read or only one of them is there.
+    /// [`StorageError`] if they cannot be read or only one of them exists.
     pub fn replica(
         &self,
         group: GroupId,
@@ -117,7 +114,7 @@ impl ReadPoint {
             .map_err(|error| self.failed("reading a replica's state", error))
     }
 
-    /// Walks over a range without filling the block cache with it.
+    /// Scans a range without filling the block cache.
     pub(super) fn scan(&self, family: Family, range: KeyRange) -> DBRawIterator<'_> {
         let mut iterator =
             self.snapshot.raw_iterator_cf_opt(self.database.family(family), scan_options(range));
@@ -125,7 +122,7 @@ impl ReadPoint {
         iterator
     }
 
-    /// The same for about a chunk of data. RocksDB reads ahead only as far as the walk has come.
+    /// Like `scan`, for about one chunk of data. RocksDB's readahead grows only as the scan advances.
     pub(super) fn scan_briefly(&self, range: KeyRange) -> DBRawIterator<'_> {
         let data = self.database.family(Family::Data);
         let mut iterator = self.snapshot.raw_iterator_cf_opt(data, look_options(range));
@@ -133,8 +130,7 @@ impl ReadPoint {
         iterator
     }
 
-    /// An iterator over a range that fills the block cache. The caller seeks to either end. Without the bounds, it would
-    /// walk over the tombstones of other partitions. It fails if it needs the disk after `deadline`.
+    /// Returns an iterator over a range that fills the block cache. The caller seeks to either end. The bounds keep it from scanning the tombstones of other partitions. It fails if it needs the disk after `deadline`.
     pub(super) fn browse(&self, range: KeyRange, deadline: Option<Instant>) -> DBRawIterator<'_> {
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(range.from);
@@ -145,10 +141,7 @@ impl ReadPoint {
         self.snapshot.raw_iterator_cf_opt(self.database.family(Family::Data), options)
     }
 
-    /// A key's stored record. May wait for the disk.
-    ///
-    /// # Errors
-    /// [`StorageError`] when the record cannot be read.
+    /// Reads a key's stored record. May block on disk I/O.
     pub fn get(
         &self,
         partition: PartitionId,
@@ -161,10 +154,7 @@ impl ReadPoint {
         Ok(record.map(|record| Bytes::copy_from_slice(&record)))
     }
 
-    /// What is needed of a key's stored record. Reads from the disk only if it `may_wait`.
-    ///
-    /// # Errors
-    /// [`StorageError`] when the record cannot be read.
+    /// Reads the part of a key's stored record that `need` selects. Reads from disk only if `may_wait` is true.
     pub fn get_part(
         &self,
         (partition, generation): (PartitionId, Generation),
@@ -183,7 +173,7 @@ impl ReadPoint {
         }
     }
 
-    /// Whether a walk has come to the end of its range.
+    /// Checks that an iteration was not ended by an error.
     pub(super) fn check_end(
         &self,
         iterator: &DBRawIterator<'_>,
@@ -192,24 +182,22 @@ impl ReadPoint {
         iterator.status().map_err(|error| self.failed(what, error))
     }
 
-    /// Damage is noted while the point is held: once it is released, RocksDB may compact what it held on to, and takes no
-    /// write after a compaction that met damage.
+    /// Wraps a read error, and records any corruption while the read point is still held. Once it is released, RocksDB may compact the files that it pinned, and a compaction that hits corruption blocks all writes.
     fn failed(&self, what: &'static str, error: rocksdb::Error) -> StorageError {
         self.database.note_damage(error.as_ref());
         StorageError::engine(what)(error)
     }
 }
 
-// These take no read point. Releasing one makes RocksDB rewrite the lowest files that it has not compacted yet, and a
-// compaction that meets a corrupt block stops the node.
+// These methods take no read point. Releasing one makes RocksDB rewrite the bottommost files that it has not compacted yet, and a compaction that hits a corrupt block stops the node.
 impl Database {
-    /// The partitions that have a replica here, each with its current generation, as far as they can be read.
+    /// Returns the partitions with a local replica and their current generations, omitting unreadable records.
     pub(super) fn generations(&self) -> Vec<(PartitionId, Generation)> {
         let records = self.replica_records().into_iter();
         records.filter_map(|(group, it)| Some((group.partition()?, it.generation))).collect()
     }
 
-    /// The records of all replicas, as far as they can be read.
+    /// Returns the records of all replicas, omitting unreadable records.
     pub(super) fn replica_records(&self) -> Vec<(GroupId, ReplicaRecord)> {
         let mut found = Vec::new();
         let options = scan_options(keys::replicas());
@@ -227,9 +215,9 @@ impl Database {
     }
 }
 
-/// Options of a walk over a whole range: bounded, read ahead, past the block cache.
+/// Options for scanning a whole range: bounded, with readahead, and without filling the block cache.
 pub(super) fn scan_options(range: KeyRange) -> ReadOptions {
-    /// Reads ahead enough for a disk to stream, little enough to hold for each scan.
+    /// Large enough for streaming disk reads, and small enough to allocate per scan.
     const READAHEAD_BYTES: usize = 1 << 20;
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(range.from);
@@ -239,7 +227,7 @@ pub(super) fn scan_options(range: KeyRange) -> ReadOptions {
     options
 }
 
-/// Options of a look at the first record of a range.
+/// Options for reading only the start of a range.
 pub(super) fn look_options(range: KeyRange) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(range.from);
@@ -253,10 +241,10 @@ pub(super) fn set_deadline(options: &mut ReadOptions, deadline: Instant) {
     options.set_deadline(deadline_micros(deadline));
 }
 
-/// A deadline as RocksDB takes it.
+/// Converts a deadline to RocksDB's representation: wall clock microseconds.
 #[expect(unsafe_code, reason = "the standard library reads the wall clock by another call")]
 pub(super) fn deadline_micros(deadline: Instant) -> u64 {
-    // RocksDB compares with this call. Where a preloaded library shifts time, another may give another time.
+    // RocksDB compares the deadline with `gettimeofday`. If a preloaded library shifts time, other calls may return a different time.
     let mut now = libc::timeval { tv_sec: 0, tv_usec: 0 };
     // SAFETY: the pointer is valid during the call, and the time zone may be null.
     unsafe { libc::gettimeofday(&raw mut now, std::ptr::null_mut()) };

@@ -1,6 +1,6 @@
-//! What RocksDB tells of itself, as metrics.
+//! RocksDB properties, and the metrics derived from them.
 //!
-//! RocksDB computes properties under its mutex, which writes need too. Those used here take constant time.
+//! RocksDB computes properties under its mutex, which writes also need. The properties used here take constant time.
 
 use rocksdb::{FlushOptions, Range};
 
@@ -8,7 +8,7 @@ use super::database::Database;
 use super::keys::{self, Family, KeyRange};
 use super::wal;
 
-/// Gauges that are properties of one column family, by RocksDB's name and ours.
+/// Per-family gauges, as (RocksDB property, metric name).
 const OF_A_FAMILY: [(&str, &str); 4] = [
     ("rocksdb.cur-size-all-mem-tables", "ringkv_store_memtable_bytes"),
     ("rocksdb.num-files-at-level0", "ringkv_store_level0_files"),
@@ -16,27 +16,26 @@ const OF_A_FAMILY: [(&str, &str); 4] = [
     ("rocksdb.estimate-num-keys", "ringkv_store_keys_estimate"),
 ];
 
-/// Gauges of the store as a whole.
+/// Store-wide gauges, as (RocksDB property, metric name).
 const OF_THE_STORE: [(&str, &str); 3] = [
     ("rocksdb.block-cache-usage", "ringkv_store_block_cache_bytes"),
     ("rocksdb.is-write-stopped", "ringkv_store_writes_stopped"),
     ("rocksdb.actual-delayed-write-rate", "ringkv_store_delayed_write_bytes_per_second"),
 ];
 
-/// It only grows, unlike the others.
+/// A counter, unlike the other properties.
 const BACKGROUND_ERRORS: &str = "rocksdb.background-errors";
 
-/// Free bytes without which nothing is flushed: for the start of a new log file. A table file that does not fit is
-/// tried again.
+/// The minimum free space for a flush, which must create a new WAL file. If the table file does not fit, the flush is retried.
 pub(super) const FLUSH_BYTES_MIN: u64 = 16 << 20;
 
 impl Database {
-    /// A property of a column family; 0 if RocksDB does not know it.
+    /// Reads an integer property of a column family; 0 if it is unavailable.
     pub(super) fn property(&self, family: Family, name: &str) -> u64 {
         self.inner.db.property_int_value_cf(self.family(family), name).ok().flatten().unwrap_or(0)
     }
 
-    /// Bytes of table files in a range, without blobs. May read the indexes of the files at its ends.
+    /// Estimates the table file bytes in a range, excluding blobs. May read the indexes of the files at both ends.
     pub(super) fn table_bytes(&self, family: Family, range: &KeyRange) -> u64 {
         let range = Range::new(&range.from, &range.to);
         let sizes = self.inner.db.get_approximate_sizes_cf(self.family(family), &[range]);
@@ -48,26 +47,25 @@ impl Database {
         self.table_bytes(family, &keys::everything())
     }
 
-    /// Bytes of a column family that wait for a flush.
+    /// Returns the unflushed bytes of a column family.
     pub(super) fn memtable_bytes(&self, family: Family) -> u64 {
         self.property(family, "rocksdb.cur-size-all-mem-tables")
     }
 
-    /// A number that grows with every write, flush and compaction of data.
+    /// Returns a counter that increases with every write, and with every flush and compaction of `data`.
     #[must_use]
     pub fn changes(&self) -> u64 {
         let files = self.property(Family::Data, "rocksdb.current-super-version-number");
         self.inner.db.latest_sequence_number() + files
     }
 
-    /// Bytes that are in memory and in the write-ahead log, and are still to be written to files.
+    /// Returns the bytes that are in the memtables and the WAL, but not yet flushed.
     #[must_use]
     pub fn unflushed_bytes(&self) -> u64 {
         Family::ALL.into_iter().map(|family| self.memtable_bytes(family)).sum()
     }
 
-    /// Flushes if the memtables or the WAL exceed `bytes_max`, which frees the WAL. Does nothing if too little space is
-    /// `available`, because RocksDB takes no more writes after a failed flush.
+    /// Flushes if the memtables or the WAL exceed `bytes_max`, which frees the WAL. Does nothing if too little space is `available`, because RocksDB rejects all writes after a failed flush.
     pub fn free_log_files(&self, bytes_max: u64, available: u64) {
         if available >= FLUSH_BYTES_MIN && self.is_flush_due(bytes_max) {
             self.flush(&Family::ALL);
@@ -77,7 +75,7 @@ impl Database {
     /// Starts a flush if the memtables or the WAL exceed `bytes_max`, unless one is in progress. Does not wait for it.
     pub fn flush_early(&self, bytes_max: u64) {
         if bytes_max >= self.settings().wal_bytes_max {
-            // RocksDB's own limit comes first.
+            // RocksDB's own limit triggers first.
             return;
         }
         let is_flushing = |family| self.property(family, "rocksdb.num-immutable-mem-table") > 0;
@@ -89,14 +87,13 @@ impl Database {
         self.flush_with(&Family::ALL, &options);
     }
 
-    /// The WAL can be far larger than the memtables: one unflushed row of `meta` keeps all later WAL files, however often
-    /// the other column families are flushed.
+    /// The WAL can be far larger than the memtables: one unflushed row of `meta` pins all later WAL files, however often the other column families are flushed.
     fn is_flush_due(&self, bytes_max: u64) -> bool {
         self.unflushed_bytes() > bytes_max
             || wal::bytes(&self.inner.directory.store()).is_ok_and(|bytes| bytes > bytes_max)
     }
 
-    /// Flushes the memtables of column families and waits for that.
+    /// Flushes the memtables of `families`. Blocks until done.
     pub(super) fn flush(&self, families: &[Family]) {
         self.flush_with(families, &FlushOptions::default());
     }
@@ -108,8 +105,7 @@ impl Database {
         }
     }
 
-    /// Sets the gauges of the store; cheap enough for every second. A property that RocksDB does not
-    /// answer for leaves its gauge as it was.
+    /// Updates the store's metrics. Cheap enough to call every second. An unavailable property leaves its gauge unchanged.
     pub fn publish_stats(&self) {
         for family in Family::ALL {
             let handle = self.family(family);
@@ -137,7 +133,7 @@ impl Database {
         }
     }
 
-    /// Whether RocksDB answers for every property that is published.
+    /// Returns the published properties that RocksDB does not support.
     #[cfg(test)]
     pub(super) fn unanswered_properties(&self) -> Vec<&'static str> {
         let data = self.family(Family::Data);

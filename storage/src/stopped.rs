@@ -1,7 +1,6 @@
-//! Reads the data directory of a stopped node, of any format version, without changing it.
+//! Reads the data directory of a stopped node, of any format version, without modifying it.
 //!
-//! RocksDB opens a temporary directory instead. Table and blob files, which it never modifies, are symbolic links there,
-//! and all other files are copies. So a damaged log can be cut, and what precedes the damage can be read.
+//! RocksDB opens a temporary shadow directory instead. It holds symbolic links to the table and blob files, which RocksDB never modifies, and copies of the other files. So a damaged WAL can be truncated, and the data before the damage can be read.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -30,7 +29,7 @@ use super::read_point::scan_options;
 use super::wal::{self, WalError};
 use super::{codec, manifest, outdated, synced};
 
-/// The name of the temporary directory, the shadow.
+/// The name prefix of the shadow directory.
 const SHADOW_PREFIX: &str = "ringkv-store-";
 const SHADOW_RANDOM_BYTES: usize = 6;
 
@@ -43,40 +42,39 @@ pub struct StoppedStore {
     _lock: Option<File>,
     /// The data directory.
     pub path: PathBuf,
-    /// What it knows of its cluster; `None` if it never belonged to one.
+    /// The stored cluster information; `None` if the node never joined a cluster.
     pub cluster: Option<StoppedCluster>,
-    /// Its replicas of partitions.
+    /// The partition replicas.
     pub replicas: BTreeMap<PartitionId, (ReplicaRecord, Progress)>,
-    /// Why it may lack writes that its node had acknowledged.
+    /// Reasons why the store may lack writes that its node had acknowledged.
     pub losses: Vec<String>,
 }
 
-/// What a stopped node knew of its cluster.
+/// The cluster information stored by a stopped node.
 #[derive(Clone, Debug)]
 pub struct StoppedCluster {
-    /// The cluster.
     pub id: ClusterId,
-    /// Its number of partitions.
+    /// The number of partitions, as bits.
     pub bits: PartitionBits,
-    /// Whether it places keys by the hash that this version uses.
+    /// Whether the cluster places keys with the hash that this version uses.
     pub has_current_hash: bool,
-    /// Its recoveries, oldest first.
+    /// The cluster's recoveries, oldest first.
     pub recoveries: Vec<Recovery>,
     revision: Revision,
 }
 
 impl StoppedStore {
-    /// Whether a directory is a node's, and whether it still has a manifest, without which nothing can be read.
+    /// Returns whether `path` is a data directory, and whether it still has a manifest, without which nothing can be read.
     #[must_use]
     pub fn look_at(path: &Path) -> (bool, bool) {
         let has_manifest = newest_manifest(&path.join(STORE)).is_some();
         (has_manifest || path.join(FORMAT_FILE).exists(), has_manifest)
     }
 
-    /// Opens a data directory. The temporary directory needs space for its write-ahead log, twice.
+    /// Opens a data directory. The temporary directory needs twice the size of the WAL.
     ///
     /// # Errors
-    /// [`OpenError`]; [`OpenError::Damaged`] if nothing of it can be trusted.
+    /// [`OpenError`]; [`OpenError::Damaged`] if none of the data can be trusted.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
         let io = |source| OpenError::Io {
             what: "reading data directory",
@@ -100,7 +98,7 @@ impl StoppedStore {
         if outdated::is_marked(path) {
             losses.push("it is marked as having lost writes".to_owned());
         }
-        // Earlier versions wrote no marks.
+        // Below feature level 6, the synced marks may not exist.
         for name in [synced::WAL, synced::MANIFEST] {
             if level >= Level::SYNC_MARKS && synced::mark(path, name).is_none() {
                 losses.push(format!(
@@ -147,7 +145,7 @@ impl StoppedStore {
                 losses.push(with_original_paths(error.as_ref(), path));
                 shadow = prepare(&mut Vec::new())?;
                 wal::cut_at_gap(shadow.path()).map_err(io)?;
-                // RocksDB opens no store without any log file. This one is too old to be replayed.
+                // RocksDB does not open a store without a WAL file. This empty one is too old to be replayed.
                 File::create(wal::path(shadow.path(), 0)).map_err(io)?;
                 open_engine(shadow.path(), Strictness::UpToDamage)
                     .map_err(|_| damaged(Damage::Engine(error)))?
@@ -167,13 +165,13 @@ impl StoppedStore {
         Ok(store)
     }
 
-    /// Describes an error of this store, with the paths of the original files.
+    /// Formats an error of this store, using the paths of the original files.
     #[must_use]
     pub fn describe(&self, error: &StorageError) -> String {
         with_original_paths(&chain(error), &self.path)
     }
 
-    /// The entries of a partition's log after this index, up to the first that is missing or unreadable.
+    /// Reads a partition's log entries after `index`, up to the first missing or unreadable entry.
     #[must_use]
     pub fn entries_after(
         &self,
@@ -203,10 +201,7 @@ impl StoppedStore {
         (entries, error)
     }
 
-    /// A stored row.
-    ///
-    /// # Errors
-    /// [`StorageError`] when it cannot be read.
+    /// Reads a stored row.
     pub fn row(
         &self,
         partition: PartitionId,
@@ -217,10 +212,7 @@ impl StoppedStore {
         Ok(row.map_err(StorageError::engine("reading a record"))?.map(Bytes::from))
     }
 
-    /// Shows the rows of a generation in the order of their keys, until `see` breaks off.
-    ///
-    /// # Errors
-    /// [`StorageError`] at the first row that cannot be read.
+    /// Visits the rows of a generation in key order, until `visit` breaks. Fails at the first unreadable row.
     pub fn rows<B>(
         &self,
         partition: PartitionId,
@@ -238,11 +230,10 @@ impl StoppedStore {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Shows the keys of a generation and reads no value, so that a damaged blob file does not end the walk. Returns
-    /// whether all keys could be read.
+    /// Visits the keys of a generation without reading values, so that a damaged blob file does not end the scan. Returns whether all keys could be read.
     ///
     /// # Errors
-    /// The first error of `see`.
+    /// The first error from `visit`.
     #[expect(unsafe_code, reason = "the wrapper cannot iterate without reading values")]
     pub fn keys<E>(
         &self,
@@ -325,7 +316,7 @@ impl StoppedStore {
     }
 }
 
-/// Reads a stored cluster state. Of one with another hash only the start is read; such clusters had no recoveries.
+/// Decodes a stored cluster state. If it uses another hash, only its leading fields are decoded; such clusters had no recoveries.
 fn cluster_of(bytes: &[u8]) -> Result<StoppedCluster, DecodeError> {
     match kvcore::codec::decode::<ClusterState>(bytes) {
         Ok(ClusterState { cluster: id, revision, ring, recoveries, .. }) => Ok(StoppedCluster {
@@ -350,7 +341,7 @@ fn cluster_of(bytes: &[u8]) -> Result<StoppedCluster, DecodeError> {
     }
 }
 
-/// The name of a store's manifest with the highest number.
+/// Returns the name of the store's highest-numbered manifest.
 fn newest_manifest(store: &Path) -> Option<String> {
     let names = fs::read_dir(store).ok()?.filter_map(|it| it.ok()?.file_name().into_string().ok());
     let numbered = names.filter_map(|it| Some((it.strip_prefix("MANIFEST-")?.parse().ok()?, it)));
@@ -365,7 +356,7 @@ fn fill_shadow(shadow: &Path, store: &Path) -> io::Result<()> {
         if name.ends_with(".sst") || name.ends_with(".blob") {
             symlink(entry.path(), target)?;
         } else if name.ends_with(".log") || name.starts_with("MANIFEST-") || name == "CURRENT" {
-            // Not `fs::copy`, which would keep a file read-only.
+            // Not `fs::copy`, which would preserve read-only permissions.
             io::copy(&mut File::open(entry.path())?, &mut File::create(target)?)?;
         }
     }
@@ -375,12 +366,12 @@ fn fill_shadow(shadow: &Path, store: &Path) -> io::Result<()> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Strictness {
     AsNode,
-    /// Replays the log up to its first damage, and fails only the reads of a table file that is damaged or missing.
+    /// Replays the WAL up to the first damage. A damaged or missing table file fails only the reads of that file.
     UpToDamage,
 }
 
 fn open_engine(shadow: &Path, strictness: Strictness) -> Result<DB, rocksdb::Error> {
-    // Many directories may be open at once.
+    // Small limits, because many directories may be open at the same time.
     let settings = StorageSettings {
         block_cache_bytes: 8 << 20,
         memtable_bytes: 64 << 20,
@@ -396,7 +387,7 @@ fn open_engine(shadow: &Path, strictness: Strictness) -> Result<DB, rocksdb::Err
     DB::open_cf_descriptors(&options, shadow, options::families(&settings, false, Level::INITIAL)?)
 }
 
-/// Replaces the path of a shadow in a message by that of the store.
+/// Replaces shadow directory paths in a message with the path of the original store.
 #[must_use]
 pub fn with_original_paths(text: &str, directory: &Path) -> String {
     let shadow = std::env::temp_dir().join(SHADOW_PREFIX);

@@ -1,4 +1,4 @@
-//! The store as the core sees it.
+//! The core's `Store` trait, implemented on RocksDB.
 
 use bytes::Bytes;
 use kvcore::partition::Need;
@@ -15,23 +15,22 @@ use super::keys::{self, Family};
 use super::no_room;
 use super::warm::{WarmRead, WarmRows};
 
-/// Up to this many entries are dropped one by one: a range deletion slows every later read of the
-/// log down a little, until a compaction has taken it to the bottom.
+/// Up to this many entries are deleted individually, because a range deletion slightly slows every later log read until it has been compacted to the bottommost level.
 const SINGLE_DELETES_MAX: u64 = 16;
 
-/// Room for a change with a small value, so that most batches are allocated once.
+/// Capacity reserved per operation: enough for a small value, so that most batches are allocated once.
 const OP_BYTES_EXPECTED: usize = 384;
 
-/// The core's handle: one turn is one RocksDB batch, written without waiting for the disk.
+/// The core's handle to the store. Each turn writes one RocksDB batch, without waiting for an fsync.
 pub struct StoreHandle {
     database: Database,
     warm: WarmRows,
-    /// Memory of the key and the value being added, used again for each.
+    /// Reusable buffers for the key and value being added.
     key: Vec<u8>,
     value: Vec<u8>,
 }
 
-/// The column families, which are looked up by their names once for each batch.
+/// Column family handles, looked up by name once per batch.
 #[derive(Clone, Copy)]
 struct Families<'a> {
     data: &'a ColumnFamily,
@@ -50,7 +49,7 @@ impl<'a> Families<'a> {
 }
 
 impl StoreHandle {
-    /// Ends the process for an error of the core's turn. A store that has forgotten something is not opened again.
+    /// Exits the process after an error in the core's turn. A store that has lost acknowledged writes is marked so that it cannot be opened again.
     pub fn fail(&self, error: &StoreError) -> ! {
         if error.what == StoreError::FORGOTTEN
             && let Err(error) = super::outdated::mark(self.database.path())
@@ -60,13 +59,13 @@ impl StoreHandle {
         super::fatal::store_failed(error)
     }
 
-    /// A handle for the thread of the core.
+    /// Creates a handle for a core thread.
     #[must_use]
     pub fn new(database: Database) -> Self {
         Self { database, warm: WarmRows::default(), key: Vec::new(), value: Vec::new() }
     }
 
-    /// Prepares a read of a row that will soon be needed. Once the read has run, the row is in memory.
+    /// Prepares a prefetch of a row that will soon be needed. Once the read has run, the row is in memory.
     #[must_use]
     pub fn warm(
         &mut self,
@@ -120,7 +119,7 @@ impl StoreHandle {
                     let range = keys::cluster_changes();
                     batch.delete_range_cf(meta, range.from, range.to);
                 }
-                // What is left of the log must not become the tail of a later replica.
+                // Leftover entries must not become the log tail of a later replica.
                 let range = keys::log_of(group);
                 batch.delete_range_cf(log, range.from, range.to);
             }
@@ -199,7 +198,7 @@ impl Store for StoreHandle {
         });
         database.note_written(&batch);
         if attempts > 1 && written.is_ok() {
-            // A full disk leaves a log file that looks torn. The mark passes it before anything in the next one is promised.
+            // A full disk leaves a WAL file that looks torn. Advance the synced mark past it before any write in the next file is acknowledged.
             database.sync_and_mark();
         }
         written.map_err(|error| error.into_store_error("writing a batch"))

@@ -1,4 +1,4 @@
-//! Giving back the space of data that will not be read any more.
+//! Deletes data that will not be read again, and reclaims its space.
 
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,36 +12,35 @@ use super::keys::{self, Family, KeyRange};
 use super::read_point::{Mark, look_options};
 use super::snapshot;
 
-/// What is left of a deleted range and not worth a compaction of its own. The compactor's survey finds such leftovers
-/// once they add up, and also the ranges that a restart has made the node forget.
+/// Leftovers of a deleted range up to this size are not worth their own compaction. The compactor's survey finds them once they add up, as well as the ranges that were still pending at a restart.
 const LEFTOVER_BYTES_MAX: u64 = 1 << 20;
-/// Deleted ranges are compacted as one if no more than this lies between them: the size of a table file.
+/// Deleted ranges are compacted together if at most this much lies between them: the size of one table file.
 const GAP_BYTES_MAX: u64 = 32 << 20;
-/// How long a node that has left waits for its files to go.
+/// How long a node that has left the cluster waits for its files to be deleted.
 const TRASH_PATIENCE: Duration = Duration::from_secs(60);
 
-/// A range that was deleted.
+/// A deleted range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Deleted {
     family: Family,
     range: KeyRange,
-    /// Somebody read an older state when it was deleted, so its files are still there.
+    /// Whether the range's files still exist, because a read point was open when it was deleted.
     has_files: bool,
-    /// When it was deleted.
+    /// The readers' mark at the time of deletion.
     at: Mark,
 }
 
-/// Deleted ranges that are compacted as one.
+/// Deleted ranges that are compacted together.
 #[derive(Debug, PartialEq, Eq)]
 struct Joined {
     family: Family,
-    /// From the first to the last of them, with what lies in between and was not deleted.
+    /// Covers all the ranges, including the live data between them.
     span: KeyRange,
     ranges: Vec<Deleted>,
 }
 
 impl Database {
-    /// Gives the space of an ended replica's log back with the next [`Database::reclaim_deleted`].
+    /// Queues the log of a destroyed replica for the next [`Database::reclaim_deleted`].
     pub fn reclaim_log(&self, group: GroupId) {
         let (family, range) = (Family::Log, keys::log_of(group));
         self.reclaim_later(Deleted {
@@ -52,33 +51,30 @@ impl Database {
         });
     }
 
-    /// Gives the space back of what was deleted. Blocks for as long as the compaction of what is
-    /// left takes. Stops between two compactions when `go_on` says no; the rest waits for the next
-    /// call. [`Database::pace_reclaiming`] sets their rate.
+    /// Reclaims the space of deleted ranges, and blocks while their leftovers are compacted. Checks `should_continue` between compactions; ranges that are skipped wait for the next call. [`Database::pace_reclaiming`] sets the rate.
     pub fn reclaim_deleted(&self, mut go_on: impl FnMut() -> bool) {
-        // What a read point still sees stays on disk. Later ones do not see it, however many there are.
+        // A range stays on disk while an older read point can see it. Newer read points never delay it.
         let is_unseen = |deleted: &mut Deleted| !self.inner.readers.any_before(deleted.at);
         let mut taken: Vec<Deleted> = self.to_reclaim().extract_if(.., is_unseen).collect();
         for deleted in taken.iter_mut().filter(|deleted| deleted.has_files) {
             self.drop_files(deleted);
         }
-        // A small table file may be all that refers to many blobs.
+        // A small table file may hold the only references to many blobs.
         let leftover_max = if self.has_blobs() { 0 } else { LEFTOVER_BYTES_MAX };
         taken.retain(|deleted| self.table_bytes(deleted.family, &deleted.range) > leftover_max);
         let is_sound = self.damaged_files().is_empty();
         for joined in self.joined(taken) {
             if is_sound && go_on() {
-                // Of a log, whole files must not go: a later replica of its group may have written there.
+                // Whole log files must not be dropped: a later replica of the group may have written to the range.
                 self.compact(joined.family, &joined.span, None);
             } else {
-                // As they were deleted: what lies between joined ranges was not.
+                // Requeue the original ranges, since the gaps between them were not deleted.
                 self.to_reclaim().extend(joined.ranges);
             }
         }
     }
 
-    /// Gives back all the space that there is to be had, also that of the write-ahead log, as a node
-    /// does that has left: nothing else would do it while the node is not running.
+    /// Reclaims all possible space, including the WAL. Called by a node that has left the cluster, since nothing reclaims space after it stops.
     pub fn give_all_space_back(&self) {
         self.reclaim_deleted(|| true);
         for family in Family::ALL {
@@ -86,7 +82,7 @@ impl Database {
             if let Err(error) = self.inner.db.flush_cf(handle) {
                 tracing::warn!(%family, %error, "cannot flush the memtables");
             }
-            // Little is left there, in the files of level 0.
+            // The little that remains is in level 0 files.
             self.inner.db.compact_range_cf(handle, None::<&[u8]>, None::<&[u8]>);
         }
         self.inner.trash.empty(&self.inner.directory.store(), TRASH_PATIENCE);
@@ -96,10 +92,7 @@ impl Database {
         self.inner.readers.any_before(self.inner.readers.mark())
     }
 
-    /// Deletes the files of a generation that somebody still read when it was deleted. They go without
-    /// being read: a damaged one, which may be why its replica ended, would fail the compaction, and
-    /// RocksDB takes no write after that. The number of a generation that was swept while the node
-    /// runs is not used again until it stops.
+    /// Deletes the files of a generation that still had readers when it was deleted. The files are dropped without being read: a corrupt file, which may be why the replica was destroyed, would fail the compaction, and RocksDB would then reject all writes. The number of a swept generation is not reused until the node restarts.
     fn drop_files(&self, deleted: &mut Deleted) {
         match self.delete_data_unless(&deleted.range, false) {
             Ok(files_went) => deleted.has_files = !files_went,
@@ -107,7 +100,7 @@ impl Database {
         }
     }
 
-    /// What to compact, so that no table file is rewritten twice.
+    /// Groups the ranges to compact, so that no table file is rewritten twice.
     fn joined(&self, deleted: Vec<Deleted>) -> Vec<Joined> {
         let of_family = |family| {
             let ranges = deleted.iter().filter(|deleted| deleted.family == family);
@@ -120,17 +113,16 @@ impl Database {
         self.inner.to_reclaim.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether there is space to be given back.
+    /// Returns whether any deleted range is waiting to be reclaimed.
     #[must_use]
     pub fn has_deleted(&self) -> bool {
         !self.to_reclaim().is_empty()
     }
 
-    /// Removes the data of one installation of a partition, and what a copy into it kept; cheap. The
-    /// space is given back by [`Database::reclaim_deleted`].
+    /// Deletes one generation of a partition, including any partially received snapshot for it. Cheap; [`Database::reclaim_deleted`] reclaims the space.
     ///
     /// # Errors
-    /// [`StorageError`]; it may be repeated, and is when the node starts.
+    /// [`StorageError`]. The call is safe to retry, and is repeated at startup.
     pub fn delete_generation(
         &self,
         partition: PartitionId,
@@ -139,14 +131,14 @@ impl Database {
         {
             let _held = self.incoming_lock();
             let directory = snapshot::directory_of(self.path(), partition, generation);
-            // What cannot be deleted now is when the node starts.
+            // Anything that cannot be deleted now is deleted at the next start.
             if let Err(error) = snapshot::discard(&directory) {
                 tracing::warn!(directory = %directory.display(), %error, "cannot delete incoming files");
             }
         }
         for generation in [generation, generation.system()] {
             let range = keys::data_range(partition, generation);
-            // Most installations follow one that never held a record.
+            // Most generations replace one that never held a record.
             if self.has_records(&range) {
                 let has_files = !self.delete_data(&range)?;
                 let at = self.inner.readers.mark();
@@ -160,7 +152,7 @@ impl Database {
         self.to_reclaim().push(deleted);
     }
 
-    /// Whether there is a record, or damage where the first one should be.
+    /// Returns whether the range has a record, or corruption where its first record would be.
     pub(super) fn has_records(&self, range: &KeyRange) -> bool {
         let options = look_options(range.clone());
         let mut iterator = self.inner.db.raw_iterator_cf_opt(self.family(Family::Data), options);
@@ -168,20 +160,19 @@ impl Database {
         iterator.valid() || iterator.status().is_err()
     }
 
-    /// Makes the data of an installation unreadable, cheaply: whole files go at once, the rest is
-    /// covered by a range deletion. Returns whether the files went.
+    /// Deletes a generation's data cheaply: whole files are dropped immediately, and a range deletion covers the rest. Returns false if an open read point prevented dropping the files.
     pub(super) fn delete_data(&self, range: &KeyRange) -> Result<bool, StorageError> {
-        // A read point that is taken after this look knows that the generation is not current.
+        // A read point taken after this check sees that the generation is not current.
         self.delete_data_unless(range, self.is_read())
     }
 
-    /// The same. Files go without regard to read points, so they stay if the range `is_seen` by one.
+    /// Like `delete_data`. Dropping files ignores read points, so the files stay if the range `is_pinned` by one.
     fn delete_data_unless(&self, range: &KeyRange, is_seen: bool) -> Result<bool, StorageError> {
         let KeyRange { from, to } = range;
         let data = self.family(Family::Data);
-        // In this order: a file that goes may hold the deletion of records in a lower level, so the
-        // range deletion has to be newer than the removal of files.
-        // Only a compaction records which blobs became garbage, so with blobs files go only if one may be damaged.
+        // The order matters: a dropped file may hold tombstones for records in a lower level, so the range deletion must be newer than the removal of files.
+        //
+        // Only a compaction records which blobs became garbage, so with blobs, files are dropped only if one may be damaged.
         let has_blobs = self.has_blobs();
         if !is_seen && (!has_blobs || self.has_damage()) {
             if has_blobs {
@@ -203,8 +194,7 @@ impl Database {
     }
 }
 
-/// Joins ranges of a family that are close to each other: compacted one by one, each would begin with a flush, and
-/// rewrite the files that they share.
+/// Merges nearby ranges of one family. Compacted separately, each would start with a flush and rewrite the files that they share.
 fn join(mut ranges: Vec<Deleted>, bytes_in: impl Fn(&KeyRange) -> u64) -> Vec<Joined> {
     ranges.sort_by(|one, other| one.range.from.cmp(&other.range.from));
     let mut joined: Vec<Joined> = Vec::new();

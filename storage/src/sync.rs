@@ -1,11 +1,8 @@
-//! The thread that makes writes durable.
+//! The thread that makes writes durable (group commit).
 //!
-//! The core writes batches without waiting and asks for syncs; this thread merges whatever waits
-//! into one sync of the write-ahead log and reports each shard's highest id. Read in RocksDB 11
-//! (`DBImpl::SyncWalImpl`): the log's mutex is held while the files to sync are noted and when they
-//! are marked, not during the fsync itself, and a write without `sync` never waits for a sync under
-//! way. Every batch is handed to the operating system before `write` returns, since WAL flushing is
-//! automatic; so a sync that begins after a request covers all that was written before it.
+//! The core writes batches without waiting, and requests syncs. This thread merges all pending requests into one WAL sync, and reports each shard's highest sync ID.
+//!
+//! In RocksDB 11 (`DBImpl::SyncWalImpl`), the WAL mutex is held while the files to sync are collected and when they are marked as synced, but not during the fsync. A write without `sync` never waits for a sync in progress. WAL flushing is automatic, so every batch reaches the OS before `write` returns. A sync that starts after a request therefore covers everything written before that request.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
@@ -18,10 +15,10 @@ use super::error::StorageError;
 use super::fatal::store_failed;
 use super::synced::Marker;
 
-/// The longest that a sync waits for shards to join it.
+/// The maximum time that a sync waits for other shards' requests.
 const GATHER_MAX: Duration = Duration::from_millis(2);
 
-/// Handle to the thread. Dropping it finishes what was asked for and joins the thread.
+/// Handle to the sync thread. Dropping it completes the pending requests and joins the thread.
 pub struct SyncThread {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -35,21 +32,20 @@ struct Shared {
 }
 
 struct Waiting {
-    /// One for each shard that has asked.
+    /// The highest requested sync ID of each shard that has a request.
     highest: Vec<SyncId>,
     since: Instant,
 }
 
 #[derive(Default)]
 struct State {
-    /// Asked for since the last sync began.
+    /// Requests made since the last sync started.
     waiting: Option<Waiting>,
-    /// When the first of the requests was made that are being synced.
+    /// The time of the oldest request in the running sync.
     running: Option<Instant>,
-    /// The longest that a sync which is complete took from its request, since somebody last looked.
+    /// The maximum latency from request to completion since the last `take_longest`.
     longest: Duration,
-    /// The shards that the last sync has woken and that have not ended a turn since, a bit for each. They are about to
-    /// ask for the next one. If that began with the first request, each would get a sync of its own.
+    /// Bitmask of the shards that the last sync woke and that have not finished a turn since. They are about to request the next sync. If it started on the first request, each shard would get a separate sync.
     expected: u64,
     stopping: bool,
 }
@@ -61,12 +57,7 @@ impl Shared {
 }
 
 impl SyncThread {
-    /// Starts the thread. `report` is called on it with the highest id of each shard that became durable; it must
-    /// not block for long, since no sync runs meanwhile. A sync that fails ends the process: what
-    /// the disk holds is unknown then, and trying again could report success for lost pages.
-    ///
-    /// # Errors
-    /// When the operating system starts no thread.
+    /// Starts the thread. `report` is called on it with each shard's highest durable sync ID, and must not block for long, since no sync runs meanwhile. A failed sync exits the process: the state of the disk is then unknown, and a retry could report success for lost pages.
     pub fn spawn(
         database: Database,
         shards: Shards,
@@ -82,10 +73,7 @@ impl SyncThread {
         Ok(thread)
     }
 
-    /// Like [`SyncThread::spawn`], with the sync itself as an argument.
-    ///
-    /// # Errors
-    /// When the operating system starts no thread.
+    /// Like [`SyncThread::spawn`], with a custom sync function.
     pub fn spawn_with(
         shards: Shards,
         sync: impl FnMut() -> Result<(), StorageError> + Send + 'static,
@@ -99,7 +87,7 @@ impl SyncThread {
         Ok(Self { shared, thread: Some(thread), marker: None, shards })
     }
 
-    /// Asks for everything written so far to be made durable. Never waits for the disk.
+    /// Requests that everything written so far be made durable. Never waits for the disk.
     pub fn request(&self, sync: SyncId) {
         let mut state = self.shared.lock();
         match &mut state.waiting {
@@ -118,7 +106,7 @@ impl SyncThread {
         }
     }
 
-    /// A shard has ended the turn in which it learnt of a sync, and has made its request if it has one.
+    /// Signals that a shard has finished the turn that handled a completed sync, and has made its next request, if any.
     pub fn check_in(&self, shard: ShardId) {
         let mut state = self.shared.lock();
         let before = state.expected;
@@ -129,22 +117,21 @@ impl SyncThread {
         }
     }
 
-    /// A way to see how fast the disk is.
+    /// Returns a handle for observing sync latency.
     #[must_use]
     pub fn watch(&self) -> SyncWatch {
         SyncWatch { shared: Arc::clone(&self.shared) }
     }
 }
 
-/// Sees how long syncs take.
+/// Observes sync latency.
 #[derive(Clone)]
 pub struct SyncWatch {
     shared: Arc<Shared>,
 }
 
 impl SyncWatch {
-    /// The longest that a sync took from its request since this was last called; one that is not
-    /// complete counts with its time so far.
+    /// Returns the maximum latency from request to completion since the last call. An unfinished sync counts with its elapsed time.
     #[must_use]
     pub fn take_longest(&self) -> Duration {
         let mut state = self.shared.lock();
@@ -192,7 +179,7 @@ fn run(
     }
 }
 
-/// Waits for something to sync; `None` when the thread is to end.
+/// Waits for the next batch of requests. Returns `None` when the thread should stop.
 fn take(shared: &Shared) -> Option<Waiting> {
     let is_gathering = |state: &mut State| state.expected != 0 && !state.stopping;
     let gathered = shared.wake.wait_timeout_while(shared.lock(), GATHER_MAX, is_gathering);

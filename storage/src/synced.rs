@@ -1,7 +1,6 @@
-//! The marks of how much of the write-ahead log and of the manifest is durable at the least.
+//! The synced marks: lower bounds on how much of the WAL and of the manifest is durable.
 //!
-//! A mark tells what a power cut has torn from what a disk has lost ([`super::wal`]). It is written after the sync that it speaks
-//! of, by a thread that nobody waits for, so it is about a second behind and never ahead.
+//! A mark distinguishes a tail torn by a power failure from data that the disk has lost ([`super::wal`]). A background thread writes it after the sync that it describes, so it lags by about a second and is never ahead.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,13 +19,13 @@ use super::manifest;
 use super::no_room::Outage;
 use super::wal::{self, Position};
 
-/// The files of the marks.
+/// The file names of the marks.
 pub(super) const WAL: &str = "SYNCED";
 pub(super) const MANIFEST: &str = "SYNCED-MANIFEST";
-/// Each time costs two syncs.
+/// Each update costs two syncs.
 const MARK_EVERY: Duration = Duration::from_secs(1);
 
-/// The mark in a data directory; none if it is missing or damaged.
+/// Reads a mark from a data directory; `None` if it is missing or corrupt.
 pub(super) fn mark(directory: &Path, name: &str) -> Option<Position> {
     let bytes = fs::read(directory.join(name)).ok()?;
     let (&[log, offset, _], []) = bytes.as_chunks::<8>() else { return None };
@@ -35,7 +34,7 @@ pub(super) fn mark(directory: &Path, name: &str) -> Option<Position> {
 }
 
 impl Database {
-    /// Makes the manifest durable, and moves its mark to its end.
+    /// Syncs the manifest, and advances its mark to the end.
     pub(super) fn mark_manifest(&self, _incoming: &MutexGuard<'_, ()>) {
         let end = manifest::sync(&self.inner.directory.store(), mark(self.path(), MANIFEST));
         let marked =
@@ -45,9 +44,9 @@ impl Database {
         }
     }
 
-    /// Makes everything written so far durable, and moves the marks there.
+    /// Makes everything written so far durable, and advances both marks.
     pub(super) fn sync_and_mark(&self) {
-        // A copy that becomes data just now moves this mark itself.
+        // A concurrent snapshot ingestion advances the manifest's mark itself.
         if let Ok(incoming) = self.inner.incoming.try_lock() {
             self.mark_manifest(&incoming);
         }
@@ -56,7 +55,7 @@ impl Database {
         if let Some(Position { log, offset }) = marked
             && fs::metadata(wal::path(&store, log)).is_ok_and(|file| file.len() < offset)
         {
-            // The memtables still have these writes. Until they are flushed, the mark keeps the node from starting.
+            // The memtables still hold these writes. Until they are flushed, the mark prevents the node from starting.
             tracing::error!(
                 "the write-ahead log {log:06}.log was truncated; flushing its writes from memory"
             );
@@ -68,13 +67,13 @@ impl Database {
         }
         self.sync_or_exit();
         if let Some(Err(error)) = end.map(|end| write(self.path(), WAL, end)) {
-            // The old mark is still true, and a disk that is full or broken is told of elsewhere.
+            // The old mark is still valid, and a full or broken disk is reported elsewhere.
             tracing::debug!(%error, "cannot update the sync marker of the write-ahead log");
         }
     }
 }
 
-/// The thread that moves the mark, and checks that the store accepts writes. It ends when this is dropped.
+/// The thread that advances the marks, and checks that the store accepts writes. It stops when this handle is dropped.
 pub(super) struct Marker {
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -103,7 +102,7 @@ impl Drop for Marker {
     }
 }
 
-/// In place and within one sector, which a disk writes as a whole.
+/// Writes a mark in place. It fits in one sector, which a disk writes atomically.
 fn write(directory: &Path, name: &str, position: Position) -> io::Result<()> {
     let file =
         File::options().create(true).truncate(false).write(true).open(directory.join(name))?;

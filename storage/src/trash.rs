@@ -13,15 +13,14 @@ use std::time::{Duration, Instant};
 use librocksdb_sys as ffi;
 use rocksdb::{AsRawPtr, Options};
 
-/// Bytes freed at a time: a sync waits a millisecond or two for that.
+/// Bytes freed per step, which delays a sync by a millisecond or two.
 const STEP_BYTES: u64 = 4 << 20;
-/// The usual rate. It rises if the backlog would take longer than [`BACKLOG_SECONDS`].
+/// The default rate. It rises if the backlog would take longer than [`BACKLOG_SECONDS`].
 const BYTES_PER_SECOND: i64 = 128 << 20;
 const BACKLOG_SECONDS: i64 = 10;
-/// RocksDB's value for a rate without a limit.
+/// RocksDB's value for an unlimited rate.
 const UNLIMITED: i64 = 0;
-/// RocksDB skips the steps if the backlog exceeds this multiple of the table files. One WAL file can be far larger than
-/// those, so the rate bounds the backlog instead.
+/// RocksDB deletes files immediately if the backlog exceeds this multiple of the table file size. One WAL file can be far larger than all table files, so the rate bounds the backlog instead.
 const TRASH_RATIO_MAX: f64 = 1e9;
 const POLL: Duration = Duration::from_millis(100);
 
@@ -39,7 +38,7 @@ pub(super) struct Trash(*mut ffi::rocksdb_sst_file_manager_t);
 
 // SAFETY: RocksDB's manager may be used from any thread.
 unsafe impl Send for Trash {}
-// SAFETY: it synchronizes all calls itself.
+// SAFETY: RocksDB's manager synchronizes all calls internally.
 unsafe impl Sync for Trash {}
 
 impl Trash {
@@ -50,13 +49,13 @@ impl Trash {
         })
     }
 
-    /// Makes a store that is opened with these options use the queue.
+    /// Installs the deletion queue in `options`.
     pub fn govern(&self, options: &mut Options) {
-        // SAFETY: both pointers are valid, and the options take a reference count of their own.
+        // SAFETY: both pointers are valid, and the options hold their own reference to the manager.
         unsafe { ffi::rocksdb_options_set_sst_file_manager(options.as_raw_ptr(), self.0) }
     }
 
-    /// Bytes that wait to be deleted.
+    /// Returns the bytes pending deletion.
     pub fn backlog(&self) -> u64 {
         // SAFETY: the manager lives as long as `self`.
         unsafe { ffi::rocksdb_sst_file_manager_get_total_trash_size(self.0) }
@@ -70,7 +69,7 @@ impl Trash {
         unsafe { ffi::rocksdb_sst_file_manager_set_delete_rate_bytes_per_second(self.0, rate) }
     }
 
-    /// Deletes at full speed, and waits until the store's directory has had no such file twice in a row.
+    /// Deletes at full speed, and waits until two consecutive polls find no trash file in `directory`, or until `timeout`.
     pub fn empty(&self, directory: &Path, timeout: Duration) {
         let deadline = Instant::now() + timeout;
         let mut clean_polls = 0;
@@ -90,7 +89,7 @@ impl Drop for Trash {
     }
 }
 
-/// Whether a file waits to be deleted.
+/// Returns whether a file is pending deletion.
 pub(super) fn is_trash(file: &Path) -> bool {
     file.extension().is_some_and(|extension| extension == "trash")
 }

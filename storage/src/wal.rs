@@ -1,19 +1,16 @@
-//! A look at the write-ahead log before RocksDB replays it.
+//! Checks the write-ahead log (WAL) before RocksDB replays it.
 //!
-//! RocksDB's reader verifies the checksum of every record that it reaches, but three kinds of damage
-//! near a file's end get past it (`log_reader.cc` of RocksDB 11). A length that points past the end
-//! counts as a record cut off by a crash, even if intact and synced records follow: tried, they are
-//! lost without a word. A type byte that one flipped bit turned into that of a recycled log sends the
-//! reader into an endless loop: tried, the store never opens. A block that goes on in zeros is
-//! skipped. This walk follows the lengths alone and, where they break off, looks for an intact record
-//! after that place. If there is one, what broke was not the end of the log, and the node does not
-//! start.
+//! RocksDB's reader verifies the checksum of every record that it reaches, but mishandles three kinds of damage near the end of a file (`log_reader.cc` in RocksDB 11):
 //!
-//! Behind the mark it cannot tell a damaged last record from one that was cut off; nobody could. A log that ends before the
-//! mark is refused.
+//! - A length that points past the end is treated as a record truncated by a crash. Intact, synced records after it are silently lost.
+//! - A type byte that a bit flip has turned into a recycled-log type sends the reader into an infinite loop, so the store never opens.
+//! - A block that continues with zeros is skipped.
 //!
-//! Before that, what a power cut has torn is cut off: only behind the place up to which the log is known to have been
-//! durable, and only where it looks like a write that did not arrive (ADR 19).
+//! This module follows only the record lengths and, where the chain breaks, searches for an intact record after that point. If there is one, the break is not the end of the log, and the node does not start.
+//!
+//! After the synced mark, a damaged last record is indistinguishable from a truncated one. A log that ends before the mark is rejected.
+//!
+//! Before that check, a tail torn by a power failure is truncated, but only after the synced mark, and only where it looks like a write that never reached the disk (ADR 19).
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -27,41 +24,36 @@ use thiserror::Error;
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
 
-/// Types from here on that records of a log that is not recycled have.
+/// Record types. `TYPE_FULL..=TYPE_LAST` are the data records of a log that is not recycled.
 const TYPE_FULL: u8 = 1;
 const TYPE_LAST: u8 = 4;
 const TYPES_RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
 const TYPES_OTHER: [u8; 3] = [9, 10, TYPE_PREDECESSOR];
-/// The first record of a log file: number (8) and length (8) of the one before it, and its last sequence number.
+/// The first record of a WAL file: the number (8) and length (8) of the previous file, and its last sequence number.
 const TYPE_PREDECESSOR: u8 = 130;
-/// What a disk writes as a whole.
+/// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// A place in the log.
+/// A position in the WAL or the manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
-    /// Number of the file.
+    /// The file number.
     pub log: u64,
-    /// Where in it.
     pub offset: u64,
 }
 
-/// A record of the log is damaged or missing, and no crash explains it.
+/// A log record is damaged or missing in a way that a crash cannot explain.
 #[derive(Debug, Error)]
 #[error("{file}: the record at byte {offset} is damaged or missing before the end of the log")]
 pub struct WalDamage {
-    /// The log file.
     pub file: PathBuf,
-    /// Where in it.
     pub offset: u64,
 }
 
-/// Why the log was not found to be whole.
+/// Why a log failed its check.
 #[derive(Debug)]
 pub(super) enum WalError {
-    /// It is damaged.
     Damage(WalDamage),
-    /// It cannot be read.
     Io(io::Error),
 }
 
@@ -71,7 +63,7 @@ impl From<io::Error> for WalError {
     }
 }
 
-/// Makes the log of a store ready to be replayed. `synced` says up to where it was durable at the least.
+/// Prepares a store's WAL for replay. `synced` is the position up to which it is known to be durable.
 pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalError> {
     if let Some(synced) = synced {
         require_marked(store, synced)?;
@@ -83,13 +75,13 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
         if let Some(offset) = damage_in(File::open(&file)?)? {
             return Err(WalError::Damage(WalDamage { file, offset }));
         }
-        // A killed process leaves its end unsynced, and the mark passes the file before it is gone for good.
+        // A killed process leaves the tail unsynced, and the mark advances past this file before its deletion is durable.
         File::open(&file)?.sync_data()?;
     }
     Ok(remove_empty(store)?)
 }
 
-/// As [`prepare`], but damage is cut off with all that follows it. Returns where. Only for a copy of a store.
+/// Like [`prepare`], but truncates the WAL at the first damage and returns that position. Use it only on a copy of a store.
 pub(super) fn cut_at_damage(
     store: &Path,
     mut synced: Option<Position>,
@@ -110,8 +102,7 @@ pub(super) fn cut_at_damage(
     }
 }
 
-/// Cuts the log at its first gap: a record that is not intact, or writes that the next file says are missing. Without
-/// paranoid checks, RocksDB would skip the gap and replay what follows. Only for a copy of a store.
+/// Truncates the WAL at its first gap: a record that is not intact, or writes that are missing according to the next file. Without paranoid checks, RocksDB would skip the gap and replay what follows. Use it only on a copy of a store.
 pub(super) fn cut_at_gap(store: &Path) -> io::Result<()> {
     let mut previous: Option<Position> = None;
     for (log, path) in logs(store)? {
@@ -128,10 +119,9 @@ pub(super) fn cut_at_gap(store: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Where the last write ends now.
+/// Returns the current end of the last write.
 ///
-/// A newer file without writes does not count. It gets its first record before syncs know of it; and after a write for which
-/// the disk had no room, that record promises more of the file before it than there ever was.
+/// A newer file without writes is ignored. Its first record is written before syncs cover the file, and after a write that hit a full disk, that record overstates the length of the previous file.
 pub(super) fn end(store: &Path) -> io::Result<Position> {
     let logs = logs(store)?;
     for (log, path) in logs.iter().rev() {
@@ -144,7 +134,7 @@ pub(super) fn end(store: &Path) -> io::Result<Position> {
     Ok(Position { log: *log, offset: 0 })
 }
 
-/// Where the last complete write in a file ends; 0 without one. What follows is still being written, or found no room.
+/// Returns the end of the last complete write in a file, or 0 if there is none. Any later bytes are still being written, or hit a full disk.
 pub(super) fn last_write_end(file: &File) -> io::Result<u64> {
     let length = file.metadata()?.len();
     for number in (0..length.div_ceil(BLOCK_BYTES as u64)).rev() {
@@ -162,11 +152,11 @@ pub(super) fn last_write_end(file: &File) -> io::Result<u64> {
     Ok(0)
 }
 
-/// Refuses a log that ends before the mark. RocksDB knows the lengths of all files but the newest.
+/// Rejects a WAL that ends before the mark. RocksDB itself checks the lengths of all files but the newest.
 fn require_marked(store: &Path, synced: Position) -> Result<(), WalError> {
     let file = path(store, synced.log);
     let offset = match logs(store)?.iter().find(|(log, _)| *log >= synced.log) {
-        // Its content may be in table files by now: the manifest will tell.
+        // The marked file may have been flushed and deleted. The manifest determines whether it is still needed.
         Some((log, _)) if *log > synced.log => return Ok(()),
         Some(_) => match first_flaw(File::open(&file)?, synced.offset.saturating_sub(1))? {
             Some((offset, _)) => offset,
@@ -177,19 +167,19 @@ fn require_marked(store: &Path, synced: Position) -> Result<(), WalError> {
     if offset < synced.offset { Err(WalError::Damage(WalDamage { file, offset })) } else { Ok(()) }
 }
 
-/// The size of all log files. Lists the store's directory.
+/// Returns the total size of the WAL files. Lists the store's directory.
 pub(super) fn bytes(store: &Path) -> io::Result<u64> {
-    // RocksDB may delete a file meanwhile.
+    // RocksDB may delete a file concurrently.
     let size = |(_, path): (u64, PathBuf)| fs::metadata(path).map_or(0, |file| file.len());
     Ok(logs(store)?.into_iter().map(size).sum())
 }
 
-/// The log file with this number.
+/// Returns the path of the WAL file with this number.
 pub(super) fn path(store: &Path, log: u64) -> PathBuf {
     store.join(format!("{log:06}.log"))
 }
 
-/// The log files with their numbers, the oldest first.
+/// Lists the WAL files with their numbers, oldest first.
 fn logs(store: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut logs = Vec::new();
     for entry in fs::read_dir(store)? {
@@ -202,8 +192,7 @@ fn logs(store: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(logs)
 }
 
-/// Removes log files without a byte that have a successor: RocksDB leaves them behind where the disk had no room,
-/// and then misses them. If one ever held something, the next one says so.
+/// Removes empty WAL files that have a successor. RocksDB leaves them behind on a full disk, and then fails to account for them. If such a file ever held data, the next file records that.
 fn remove_empty(store: &Path) -> io::Result<()> {
     for (_, path) in logs(store)?.iter().rev().skip(1) {
         if fs::metadata(path)?.len() == 0 {
@@ -213,7 +202,7 @@ fn remove_empty(store: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Where the intact records end, if it was a power cut that ended them.
+/// Returns the end of the intact records, if what follows looks torn by a power failure.
 fn find_tear(store: &Path, synced: Position) -> io::Result<Option<Position>> {
     let mut logs = logs(store)?;
     logs.retain(|(log, _)| *log >= synced.log);
@@ -234,17 +223,17 @@ fn find_tear(store: &Path, synced: Position) -> io::Result<Option<Position>> {
     Ok(None)
 }
 
-/// What is wrong with a record.
+/// Why a record is not intact.
 pub(super) enum Flaw {
-    /// Its part of a sector was never written.
+    /// The record's part of some sector was never written.
     Zeroed,
-    /// The file ends before it does.
+    /// The file ends within the record.
     CutOff,
-    /// Anything else.
+    /// Any other damage.
     Garbled,
 }
 
-/// The first record that is not intact, in the block with this offset and those after it.
+/// Finds the first record that is not intact, starting at the block that contains offset `from`.
 pub(super) fn first_flaw(mut file: File, from: u64) -> io::Result<Option<(u64, Flaw)>> {
     let mut block_at = file.seek(SeekFrom::Start(from - from % BLOCK_BYTES as u64))?;
     let mut block = Vec::with_capacity(BLOCK_BYTES);
@@ -256,7 +245,7 @@ pub(super) fn first_flaw(mut file: File, from: u64) -> io::Result<Option<(u64, F
                 at = end;
                 continue;
             }
-            // What was written before the record may share its first sector.
+            // Earlier records may share this record's first sector.
             let mut sectors = (at - at % SECTOR_BYTES..end.min(block.len())).step_by(SECTOR_BYTES);
             let part =
                 |sector: usize| &block[sector.max(at)..(sector + SECTOR_BYTES).min(block.len())];
@@ -273,7 +262,7 @@ pub(super) fn first_flaw(mut file: File, from: u64) -> io::Result<Option<(u64, F
     Ok(None)
 }
 
-/// Where the file before this one ended, as it says itself.
+/// Returns the end of the previous WAL file, as recorded in this file's first record.
 fn predecessor(path: &Path) -> io::Result<Option<Position>> {
     let mut first = Vec::new();
     File::open(path)?.take(SECTOR_BYTES as u64).read_to_end(&mut first)?;
@@ -284,7 +273,7 @@ fn predecessor(path: &Path) -> io::Result<Option<Position>> {
     Ok(Some(Position { log: u64::from_le_bytes(log), offset: u64::from_le_bytes(offset) }))
 }
 
-/// Drops everything from a place on. The newest goes first, so that another power cut leaves no new hole.
+/// Drops everything from `tear` on. The newest file is deleted first, so that another power failure leaves no new gap.
 fn cut(store: &Path, tear: Position) -> io::Result<()> {
     for (log, path) in logs(store)?.into_iter().rev() {
         if log > tear.log {
@@ -305,17 +294,17 @@ fn cut(store: &Path, tear: Position) -> io::Result<()> {
     Ok(())
 }
 
-/// What one block of the log shows.
+/// The result of following the record lengths in one block.
 enum Walk {
-    /// Records up to its end.
+    /// The records extend to the end of the block.
     Whole,
-    /// A record that breaks off at this place in the block.
+    /// The chain of records breaks at this offset in the block.
     Broken(usize),
-    /// A record that no crash leaves behind.
+    /// The record at this offset cannot result from a crash.
     Impossible(usize),
 }
 
-/// Where a log is damaged before its end.
+/// Returns the offset of damage before the end of a WAL file, if any.
 fn damage_in(mut file: impl Read) -> io::Result<Option<u64>> {
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     let mut block_at = 0_u64;
@@ -327,7 +316,7 @@ fn damage_in(mut file: impl Read) -> io::Result<Option<u64>> {
             return Ok(None);
         }
         if broken_at.is_some() {
-            // A block begins with a record: after a break, an intact one there is enough.
+            // Every block starts with a record. After a break, one intact record there proves the damage.
             if is_intact(&block) {
                 return Ok(broken_at);
             }
@@ -352,7 +341,7 @@ fn walk(block: &[u8]) -> Walk {
     loop {
         let rest = &block[at..];
         let Some((length, kind)) = header(rest) else {
-            // Less than a header: padding of a full block, or a header that was cut off.
+            // Shorter than a header: the padding of a full block, or a truncated header.
             return Walk::Whole;
         };
         if TYPES_RECYCLED.contains(&kind) {
@@ -365,7 +354,7 @@ fn walk(block: &[u8]) -> Walk {
     }
 }
 
-/// Where the records of a log begin.
+/// Returns the start offsets of a log's records.
 pub(super) fn offsets(log: &[u8]) -> Vec<usize> {
     let mut offsets = Vec::new();
     for (number, block) in log.chunks(BLOCK_BYTES).enumerate() {
@@ -378,7 +367,7 @@ pub(super) fn offsets(log: &[u8]) -> Vec<usize> {
     offsets
 }
 
-/// The payloads of a log's records, up to the first that is not intact.
+/// Returns the payloads of a log's records, up to the first record that is not intact.
 pub(super) fn records(log: &[u8]) -> Vec<Vec<u8>> {
     let (mut records, mut payload) = (Vec::new(), Vec::new());
     for fragment in offsets(log).into_iter().map(|at| &log[at..]).take_while(|it| is_intact(it)) {
@@ -391,13 +380,13 @@ pub(super) fn records(log: &[u8]) -> Vec<Vec<u8>> {
     records
 }
 
-/// Length and type in a record's header.
+/// Parses the length and type from a record header.
 fn header(bytes: &[u8]) -> Option<(usize, u8)> {
     let header = bytes.first_chunk::<HEADER_BYTES>()?;
     Some((usize::from(u16::from_le_bytes([header[4], header[5]])), header[6]))
 }
 
-/// Whether the bytes begin with a record whose checksum is right.
+/// Returns whether `bytes` starts with a record that has a valid checksum.
 fn is_intact(bytes: &[u8]) -> bool {
     let Some((length, kind)) = header(bytes) else { return false };
     let known = (TYPE_FULL..=TYPE_LAST).contains(&kind) || TYPES_OTHER.contains(&kind);
@@ -405,8 +394,7 @@ fn is_intact(bytes: &[u8]) -> bool {
     known && bytes.first_chunk::<4>().is_some_and(|sum| *sum == masked_crc32c(covered))
 }
 
-/// RocksDB's form of a crc32c (`util/crc32c.h`): rotated and shifted, so that sums of data that
-/// holds sums stay meaningful.
+/// RocksDB's masked crc32c (`util/crc32c.h`): rotated and offset, so that checksums of data that embeds checksums stay meaningful.
 pub(super) fn masked_crc32c(bytes: &[u8]) -> [u8; 4] {
     const MASK: u32 = 0xa282_ead8;
     crc32c(bytes).rotate_right(15).wrapping_add(MASK).to_le_bytes()

@@ -1,7 +1,6 @@
-//! Rows that other threads read ahead for the core, so that it need not look them up a second time.
+//! Rows that other threads prefetch for the core, so that the core does not need a second lookup.
 //!
-//! The core's thread reserves a slot before a row is read, and removes the slot when it writes the row. So a slot that
-//! it finds holds the current row, however late the read ended.
+//! The core thread reserves a slot before a row is read, and removes the slot when it writes the row. So any slot that it finds holds the current row, however late the read finished.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -14,12 +13,12 @@ use placement::PartitionId;
 use super::database::Database;
 use super::keys;
 
-/// Slots are dropped when there are so many. Most go earlier, when their rows are written.
+/// All slots are dropped when there are this many. Most are removed earlier, when their rows are written.
 const SLOTS_MAX: usize = 2048;
-/// A longer row is left in the block cache.
+/// Larger rows are only loaded into the block cache.
 const ROW_BYTES_MAX: usize = 2048;
 
-/// The slots, by the keys of their rows in the store.
+/// The slots, indexed by the stored keys of their rows.
 #[derive(Debug, Default)]
 pub(super) struct WarmRows {
     slots: HashMap<Vec<u8>, Arc<Slot>>,
@@ -31,7 +30,7 @@ struct Slot {
     row: OnceLock<Option<Bytes>>,
 }
 
-/// A read that is to run on another thread. It may be dropped instead.
+/// A prefetch to run on another thread. It may also be dropped without running.
 #[derive(Debug)]
 pub struct WarmRead {
     partition: PartitionId,
@@ -56,7 +55,7 @@ impl WarmRows {
         WarmRead { partition, generation, key, slot }
     }
 
-    /// A row, or that it is absent, if enough of it has been read.
+    /// Returns the prefetched row, or `Some(None)` if the row is absent. Returns `None` unless enough of the row has been read for `need`.
     pub fn get(
         &self,
         partition: PartitionId,
@@ -71,7 +70,7 @@ impl WarmRows {
         slot.row.get().filter(|_| slot.need >= need).cloned()
     }
 
-    /// The row with this key in the store is being written.
+    /// Drops the slot of a stored key that is being written.
     pub fn void(&mut self, key: &[u8]) {
         if !self.slots.is_empty() {
             self.slots.remove(key);
@@ -84,7 +83,7 @@ impl WarmRows {
 }
 
 impl WarmRead {
-    /// Reads the row into its slot and the block cache. May wait for the disk. An error is left for whoever needs the row.
+    /// Reads the row into its slot and the block cache. May block on disk I/O. Errors are ignored; the read that needs the row reports them.
     pub fn run(self, database: &Database) {
         let Self { partition, generation, key, slot } = self;
         if let Ok(row) = database.get_part(partition, generation, &key, slot.need)

@@ -11,7 +11,6 @@ use super::scenario::{Policy, Scenario, Setup};
 use super::study::{Cell, Sheet, Study, in_bytes};
 use crate::{Error, Observer, Total, invalid};
 
-/// Options of the study.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The cluster and its load.
@@ -24,7 +23,7 @@ pub struct Options {
     pub gain: f64,
 }
 
-/// Sweeps the number of vnodes.
+/// Sweeps the number of vnodes and returns the results.
 pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error> {
     let scenario = Scenario::new(&options.setup, Policy::BALANCED, observer)?;
     let draws = draws(options, &scenario)?;
@@ -70,7 +69,7 @@ const LEAD: &str = "The load of the busiest node relative to the mean, for prima
     much worse, so the worst ring is also shown. The expected coefficient of variation (CV) is a \
     closed-form mean over all rings, not a bound.";
 
-/// Node sets that differ in identities alone; a live cluster has its one.
+/// Returns node sets that differ only in their IDs, or the single node set of a live cluster.
 fn draws(options: &Options, scenario: &Scenario) -> Result<Vec<Topology>, Error> {
     if scenario.ring.is_some() {
         return Ok(vec![scenario.nodes.clone()]);
@@ -85,7 +84,7 @@ fn lookup(ring: &Ring, hashes: &[u64]) -> f64 {
     latency::nanoseconds(hashes, |hash| ring.owners(bits.partition_of(hash)).first().copied())
 }
 
-/// The closed form, where it applies: random tokens, equal weights.
+/// Returns the expected coefficient of variation if the closed form applies, which requires random tokens and equal weights.
 fn expected(scenario: &Scenario, point: &SweepPoint) -> Option<f64> {
     let nodes = scenario.nodes.nodes();
     let is_equal = nodes.iter().all(|node| node.weight == nodes[0].weight);
@@ -166,7 +165,7 @@ fn measures_sheet(points: &[(SweepPoint, f64)]) -> Sheet {
     sheet
 }
 
-/// The share of each node on the balanced ring.
+/// Builds the sheet of each node's share on the balanced ring.
 fn nodes_sheet(ring: &Ring, scenario: &Scenario) -> Sheet {
     let columns = [
         "node",
@@ -200,7 +199,7 @@ fn nodes_sheet(ring: &Ring, scenario: &Scenario) -> Sheet {
     sheet
 }
 
-/// n2 before n10.
+/// Returns a sort key that orders n2 before n10.
 pub(crate) fn by_number(name: &str) -> (usize, String) {
     (name.len(), name.to_owned())
 }

@@ -14,7 +14,6 @@ use super::study::{Cell, Sheet, Study, label};
 use super::workload::{Keys, Sizes, Synthetic};
 use crate::{Counter, Error, Observer, Total, invalid};
 
-/// Options of the study.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Number of cache servers; at least 2.
@@ -37,14 +36,14 @@ pub struct Options {
     pub policy: Policy,
 }
 
-/// One scheme through one change.
+/// The result of one scheme under one membership change.
 struct Run {
     scheme: &'static str,
     event: &'static str,
     windows: Vec<Hits>,
 }
 
-/// Runs modulo and the ring through both changes, on the same requests.
+/// Simulates a leave and a join with both modulo hashing and the ring, using the same requests.
 pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error> {
     let sizes = Sizes::Constant(1);
     let keys = Keys::Zipf(options.zipf_exponent);
@@ -72,7 +71,7 @@ pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error>
     }
     let progress =
         observer.start(Total::Items(options.requests * plans.len() as u64), "requests simulated");
-    // Each on a thread of its own: a cache needs its requests in their order.
+    // Use one thread per run, because a cache must see its requests in order.
     let runs: Vec<Run> = thread::scope(|scope| {
         let running: Vec<_> = plans
             .iter()
@@ -155,18 +154,17 @@ fn study_of(options: &Options, runs: &[Run]) -> Study {
 }
 
 impl Run {
-    /// The hit ratio of a window.
+    /// Returns the hit ratio of a window.
     fn ratio(&self, window: usize) -> f64 {
         self.windows[window].ratio()
     }
 
-    /// What is behind the caches gets this many times its load in the first window after the
-    /// change.
+    /// Returns the factor by which the backend's load grows in the first window after the change.
     fn load_behind(&self, half: usize) -> f64 {
         (1.0 - self.ratio(half)) / (1.0 - self.ratio(half - 1)).max(1e-9)
     }
 
-    /// Misses after the change beyond those of the last window's ratio.
+    /// Returns the misses after the change in excess of the last window's miss ratio.
     fn extra_misses(&self, half: usize) -> f64 {
         let last = self.ratio(self.windows.len() - 1);
         let extra = |window: &Hits| (last - window.ratio()).max(0.0) * window.requests as f64;

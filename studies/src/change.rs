@@ -16,17 +16,15 @@ use super::scenario::{Policy, Scenario, Setup};
 use super::study::{Cell, Sheet, Study, in_bytes};
 use crate::{Error, Observer, invalid};
 
-/// Partitions and nodes up to which rings are drawn.
+/// Maximum numbers of partitions and nodes for which the rings are drawn.
 const DRAWN_MAX: (u32, usize) = (128, 8);
 
-/// Options of the study.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The cluster and its load.
     pub setup: Setup,
     /// How the rings assign tokens.
     pub policy: Policy,
-    /// The change to simulate.
     pub event: Event,
     /// Number of sampled keys to check individually against the ring diff.
     pub proof_keys: u64,
@@ -37,16 +35,15 @@ pub struct Options {
 pub enum Event {
     /// A generated node joins.
     Join {
-        /// Its zone; by default, the zone with the lowest total weight.
+        /// The node's zone; by default, the zone with the lowest total weight.
         zone: Option<Zone>,
-        /// Its weight.
         weight: u32,
     },
-    /// A change that names its node or zone.
+    /// A change that names an existing node or zone.
     Named(Change),
 }
 
-/// Makes the change.
+/// Simulates the change and returns the results.
 pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error> {
     let scenario = Scenario::new(&options.setup, options.policy, observer)?;
     let change = change_of(options, &scenario)?;
@@ -114,7 +111,7 @@ fn change_of(options: &Options, scenario: &Scenario) -> Result<Change, Error> {
     }
 }
 
-/// The made-up node with the first number that no node is named by.
+/// Generates a joining node whose name is not taken.
 fn newcomer(options: &Options, scenario: &Scenario, weight: u32) -> Result<NodeSpec, Error> {
     let spec = options.setup.fleet.spec(options.setup.workload.seed);
     let members = scenario.nodes.nodes();
@@ -128,7 +125,7 @@ fn newcomer(options: &Options, scenario: &Scenario, weight: u32) -> Result<NodeS
     }
 }
 
-/// All that is shown of a change.
+/// The results of a simulated change.
 struct Outcome<'a> {
     transition: &'a Transition,
     movement: Movement,

@@ -1,47 +1,45 @@
-//! Renders charts as inline SVG. The report's style sheet defines the colours.
+//! Renders charts as inline SVG. The report's style sheet defines the colors.
 //!
-//! The report needs only lines, bars, columns and rings, which does not justify a plotting library
-//! with its fonts and canvas. Each mark has a `<title>` with its value, shown as a tooltip.
+//! The report needs only lines, bars, columns and rings, which does not justify a plotting library with its fonts and canvas. Each mark has a `<title>` with its value, shown as a tooltip.
 
 use std::f64::consts::TAU;
 use std::fmt::Write;
 
 use super::html::escape;
 
-/// Width of every chart, in its own units.
+/// Width of every chart, in SVG user units.
 const WIDTH: f64 = 560.0;
-/// Room for the labels of the vertical axis.
+/// Left margin, for the labels of the y axis.
 const LEFT: f64 = 54.0;
-/// Colours that the style sheet has.
+/// Number of colors in the style sheet.
 const COLOURS: usize = 8;
 
 /// A line of a line chart.
 #[derive(Clone, Debug)]
 pub struct Series {
-    /// What it shows.
+    /// The label in the legend.
     pub name: String,
-    /// From left to right.
+    /// The (x, y) points, from left to right.
     pub points: Vec<(f64, f64)>,
-    /// For what is expected rather than measured.
+    /// Set for expected rather than measured values.
     pub is_dashed: bool,
 }
 
 /// A bar of a bar chart.
 #[derive(Clone, Debug)]
 pub struct Bar {
-    /// What it shows.
     pub label: String,
-    /// Its length; none says in words why there is no bar.
+    /// The bar's length, or the text to show instead of a bar.
     pub value: Result<f64, &'static str>,
-    /// Where theory expects its end.
+    /// The theoretical value, drawn as a tick.
     pub expected: Option<f64>,
-    /// The smallest and the largest of the values of which it is the middle.
+    /// The minimum and maximum of the measurements that `value` summarizes.
     pub range: Option<(f64, f64)>,
-    /// Number of its colour.
+    /// Index of the color in the style sheet.
     pub colour: usize,
 }
 
-/// How values are written.
+/// Formats a value for display.
 pub type Show = fn(f64) -> String;
 
 fn open(title: &str, height: f64) -> String {
@@ -66,9 +64,9 @@ fn rule(svg: &mut String, class: &str, from: (f64, f64), to: (f64, f64)) {
     );
 }
 
-/// Round numbers that cut a range into a handful of steps, the last at or above its end.
+/// Returns round tick values that divide a range into a few steps. The last tick is at or above `to`.
 fn ticks(from: f64, to: f64) -> Vec<f64> {
-    // A single value gets a step of one around it.
+    // Widen a single value to a range of length one.
     let to = if to - from < 1e-12 { from + 1.0 } else { to };
     let range = to - from;
     let power = 10_f64.powf((range / 5.0).log10().floor());
@@ -79,16 +77,16 @@ fn ticks(from: f64, to: f64) -> Vec<f64> {
     (0..=count).map(|number| (first + number as f64) * step).collect()
 }
 
-/// How an axis runs.
+/// The scale of an axis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Axis {
-    /// Equal steps are equal differences.
+    /// A linear scale.
     Even,
-    /// The same, from zero on.
+    /// A linear scale that starts at zero.
     FromZero,
-    /// Equal steps double the value; values below one count as one.
+    /// A base-2 logarithmic scale; values below one count as one.
     Doubling,
-    /// Equal steps make it ten times as large; values below one count as one.
+    /// A base-10 logarithmic scale; values below one count as one.
     Tenfold,
 }
 
@@ -101,7 +99,7 @@ impl Axis {
         }
     }
 
-    /// Marks around a range.
+    /// Returns tick values that cover a range.
     fn marks(self, (low, high): (f64, f64)) -> Vec<f64> {
         match self {
             Self::Even => ticks(low, high),
@@ -116,7 +114,7 @@ impl Axis {
     }
 }
 
-/// Where lines are drawn.
+/// The plot area of a line chart, with the scale and range of each axis.
 struct Frame {
     x: (Axis, f64, f64),
     y: (Axis, f64, f64),
@@ -137,30 +135,28 @@ impl Frame {
     }
 }
 
-/// Lines, and what is around them.
+/// A line chart with its axes and labels.
 pub struct Plot<'a> {
-    /// What the chart shows.
     pub title: &'a str,
-    /// What runs from left to right.
+    /// The label of the x axis.
     pub x_name: &'a str,
-    /// The lines.
     pub series: &'a [Series],
-    /// How the axes run, the one from left to right first.
+    /// The scales of the x and y axes.
     pub axes: [Axis; 2],
-    /// How values on the axis from left to right are written.
+    /// Formats x values.
     pub show_x: &'a dyn Fn(f64) -> String,
-    /// How the others are written.
+    /// Formats y values.
     pub show: Show,
-    /// From where to where something happened, and what.
+    /// An x range to highlight, as (from, to, label).
     pub span: Option<(f64, f64, &'a str)>,
 }
 
-/// Lines in a common frame.
+/// Renders a line chart with default x labels and no highlighted range.
 pub fn lines(title: &str, x_name: &str, series: &[Series], axes: [Axis; 2], show: Show) -> String {
     plot(&Plot { title, x_name, series, axes, show_x: &|x| format!("{x}"), show, span: None })
 }
 
-/// Lines in a common frame, as told in full.
+/// Renders a line chart.
 pub fn plot(chart: &Plot) -> String {
     let Plot { series, axes, show, .. } = *chart;
     let mut svg = open(chart.title, Frame::HEIGHT);
@@ -222,7 +218,7 @@ fn line(svg: &mut String, frame: &Frame, series: &Series, colour: usize, chart: 
     let path: Vec<String> = series.points.iter().map(point).collect();
     let class = class_of(series, colour);
     let _ = writeln!(svg, "<polyline class=\"{class}\" points=\"{}\"/>", path.join(" "));
-    // Dots on a line of many points would hide it.
+    // Draw dots only on short series, because many dots would hide the line.
     for point in series.points.iter().filter(|_| series.points.len() <= 16) {
         let (x, y) = frame.place(*point);
         let (across, up) = ((chart.show_x)(point.0), (chart.show)(point.1));
@@ -235,8 +231,7 @@ fn line(svg: &mut String, frame: &Frame, series: &Series, colour: usize, chart: 
     }
 }
 
-/// Bars from the left, one below the other, with a tick where theory expects their end, or a thin line over
-/// the range of what was measured.
+/// Renders a horizontal bar chart. A tick marks each bar's expected value, and a thin line marks its measured range.
 pub fn bars(title: &str, bars: &[Bar], show: Show) -> String {
     let (step, left, right) = (26.0, 150.0, WIDTH - 76.0);
     let mut svg = open(title, 34.0 + step * bars.len() as f64);
@@ -286,8 +281,7 @@ pub fn bars(title: &str, bars: &[Bar], show: Show) -> String {
     svg + "</svg>\n"
 }
 
-/// One column for each node, in the order given, for the second of two values; the first is a tick
-/// across it. A line stands at one.
+/// Renders one column per node, in the order given. The column shows the second value, and a tick across it shows the first. A reference line marks 1.
 pub fn columns(title: &str, names: [&str; 2], nodes: &[(String, [f64; 2])]) -> String {
     let height = 270.0;
     let (top, bottom, right) = (52.0, height - 26.0, WIDTH - 12.0);
@@ -331,13 +325,13 @@ pub fn columns(title: &str, names: [&str; 2], nodes: &[(String, [f64; 2])]) -> S
 /// A ring of equal arcs.
 #[derive(Clone, Debug)]
 pub struct Circle {
-    /// What stands below it.
+    /// The label in the center of the ring.
     pub name: String,
-    /// For each partition its owner's number, and whether that changed.
+    /// For each partition, the index of its owner, and whether the owner changed.
     pub arcs: Vec<(usize, bool)>,
 }
 
-/// Rings side by side, coloured by owner, with a second band around what changed.
+/// Renders rings side by side, colored by owner. An outer band marks the changed partitions.
 pub fn rings(title: &str, circles: &[Circle], owners: &[String]) -> String {
     let (radius, height) = (104.0, 330.0);
     let mut svg = open(title, height);
@@ -381,7 +375,7 @@ fn arc(
         let (sin, cos) = ((turn - 0.25) * TAU).sin_cos();
         format!("{:.2} {:.2}", centre.0 + radius * cos, centre.1 + radius * sin)
     };
-    // An arc of a whole turn would begin where it ends and vanish.
+    // An arc of a full turn would end where it starts and not be drawn.
     let to = to.min(from + 0.9999);
     let is_large = u8::from(to - from > 0.5);
     let _ = writeln!(

@@ -10,7 +10,6 @@ use super::scenario::{Policy, Scenario, Setup};
 use super::study::{Cell, Sheet, Study};
 use crate::{Error, Observer, invalid};
 
-/// Options of the study.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The cluster and its load.
@@ -23,14 +22,14 @@ pub struct Options {
     pub key: String,
 }
 
-/// One ring under one hot key.
+/// The result for one ring and one hot key share.
 struct Row {
     ring: String,
     share: f64,
     busiest: Busiest,
 }
 
-/// Loads rings with a hot key.
+/// Simulates a hot key on each ring and returns the results.
 pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error> {
     let scenario = Scenario::new(&options.setup, Policy::BALANCED, observer)?;
     let mut rows = Vec::new();

@@ -6,10 +6,10 @@ use super::study::{Cell, Sheet, Study, label};
 
 const STYLE: &str = include_str!("report.css");
 
-/// Rows of a sheet that are shown at once; the rest opens on a click.
+/// A sheet with more rows than this is collapsed until it is clicked.
 const ROWS_SHOWN: usize = 16;
 
-/// The document.
+/// Renders the HTML report.
 pub fn report(title: &str, lead: &str, studies: &[Study]) -> String {
     let contents: String = studies
         .iter()
@@ -83,7 +83,7 @@ fn table(sheet: &Sheet) -> String {
     format!("<details><summary>{}: {count} rows</summary>{table}</details>\n", escape(sheet.name))
 }
 
-/// Text that stands for itself in HTML and SVG.
+/// Escapes text for HTML and SVG.
 pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }

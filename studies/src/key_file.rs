@@ -14,19 +14,18 @@ use placement::simulate::{Load, Sample};
 use crate::Error;
 
 const COLUMNS: [&str; 3] = ["key", "bytes", "qps"];
-/// Lines that a thread takes at a time.
+/// Number of lines that a thread reads per batch.
 const BATCH_LINES: usize = 4096;
-/// Sizes that are kept of a file of sizes.
+/// Maximum number of sizes read from a file of sizes.
 const SIZES_MAX: usize = 1 << 20;
-/// The most requests per second of one key, and bytes of one value: sums of many stay far below
-/// 2^64.
+/// Upper limit for a key's requests per second and for a value's size in bytes. It keeps sums over many keys far below 2^64.
 const NUMBER_MAX: f64 = 1e12;
 
-/// A file that several threads read together.
+/// A key file that several threads read concurrently.
 pub struct KeyFile {
     path: PathBuf,
     bytes: u64,
-    /// Where each of [`COLUMNS`] is in a row.
+    /// The index of each of [`COLUMNS`] in a row.
     positions: [usize; 3],
     separator: u8,
     has_header: bool,
@@ -38,7 +37,7 @@ struct Lines {
     read: ReadBytes,
     /// Bytes of the file that earlier batches have reported.
     reported: u64,
-    /// Whether there was a key so far.
+    /// Whether any key has been read.
     found: bool,
 }
 
@@ -67,12 +66,12 @@ impl KeyFile {
         })
     }
 
-    /// Length of the file.
+    /// Returns the file size in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Hands out the samples of the next batch; returns its length in bytes, or `None` at the end.
+    /// Calls `visit` for each sample of the next batch. Returns the batch's length in bytes, or `None` at the end of the file.
     pub fn visit_batch(&self, mut take: impl FnMut(&Sample)) -> Result<Option<u64>, Error> {
         let failed = |error: kvinput::Error| self.error(&error.to_string());
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
@@ -111,7 +110,7 @@ impl KeyFile {
     }
 }
 
-/// A number with a decimal point or a decimal comma.
+/// Parses a number with a decimal point or a decimal comma.
 fn number_of(field: &[u8]) -> Result<f64, &'static str> {
     let text = String::from_utf8_lossy(field);
     if is_grouped(text.trim(), &[',']) {
@@ -121,7 +120,7 @@ fn number_of(field: &[u8]) -> Result<f64, &'static str> {
     number.filter(|it| (0.0..=NUMBER_MAX).contains(it)).ok_or("expected a number from 0 to 10^12")
 }
 
-/// A size is a whole number, so groups of three digits are thousands.
+/// Parses a size. Sizes are integers, so a separator between groups of three digits marks thousands.
 fn size_of(field: &[u8], separator: u8) -> Result<u64, &'static str> {
     const MARKS: [char; 5] = [',', '\'', ' ', '\u{a0}', '\u{202f}'];
     let text = String::from_utf8_lossy(field);
@@ -135,12 +134,12 @@ fn size_of(field: &[u8], separator: u8) -> Result<u64, &'static str> {
     size.ok_or("expected a size from 0 to 10^12 bytes")
 }
 
-/// Value sizes from a file with one size per line.
+/// Reads value sizes from a file with one size per line.
 pub fn read_sizes(path: &Path) -> Result<Vec<u64>, Error> {
     let name = path.display();
     let failed = |error: kvinput::Error| Error(format!("{name}: {error}"));
     let text = Text::open(path).map_err(|error| failed(error.into()))?;
-    // Commas may group digits here.
+    // Use tabs as the field separator, because commas may group digits here.
     let mut layout = Layout::without_header(&text, &["bytes"]);
     layout.separator = b'\t';
     let mut rows = Rows::new(text, layout);
@@ -173,21 +172,21 @@ mod tests {
 
     #[test]
     fn keys_are_bytes_and_the_heading_may_be_left_out() {
-        let with = read(b"key,bytes,qps\na,10,0.5\n\"x,\ny\",3,2\n\xff\x01,0,0\n").expect("sound");
-        let without = read(b"a,10,0.5\n\"x,\ny\",3,2\n\xff\x01,0,0\n").expect("sound");
+        let with = read(b"key,bytes,qps\na,10,0.5\n\"x,\ny\",3,2\n\xff\x01,0,0\n").expect("valid");
+        let without = read(b"a,10,0.5\n\"x,\ny\",3,2\n\xff\x01,0,0\n").expect("valid");
         assert_eq!(with, without);
         let hashes: Vec<u64> = with.iter().map(|sample| sample.hash).collect();
         assert_eq!(hashes, [key_hash(b"a"), key_hash(b"x,\ny"), key_hash(b"\xff\x01")]);
         assert_eq!(with[0].load, Load { keys: 1, bytes: 10, millirequests: 500 });
         for empty in [&b""[..], b"\n\n", b"key,bytes,qps\n"] {
-            let error = read(empty).expect_err("nothing can be said of no keys");
+            let error = read(empty).expect_err("a file without keys is invalid");
             assert!(error.0.ends_with("the file contains no keys"), "{error}");
         }
     }
 
     #[test]
     fn spreadsheets_give_the_same_samples() {
-        let clean = read(b"key,bytes,qps\nuser/1,1200,10.5\nuser/2,34000,200\n").expect("sound");
+        let clean = read(b"key,bytes,qps\nuser/1,1200,10.5\nuser/2,34000,200\n").expect("valid");
         for text in [
             "\u{feff}KEY,BYTES,QPS\r\nuser/1,1200,10.5\r\n   \r\nuser/2,34000,200\r\n",
             "key ,bytes ,qps \nuser/1, 1200, 10.5\nuser/2, 34000, 200\n",
@@ -205,7 +204,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), "\u{feff}size\r\n100\r\n2,000\r\n\r\n35000\r\n")
             .expect("written");
-        assert_eq!(read_sizes(file.path()).expect("sound"), [100, 2000, 35000]);
+        assert_eq!(read_sizes(file.path()).expect("valid"), [100, 2000, 35000]);
     }
 
     #[test]

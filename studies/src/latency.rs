@@ -3,12 +3,12 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-/// A round lasts at least this long, so that the clock's own cost does not show.
+/// Minimum duration of a round, so that the cost of reading the clock is negligible.
 const ROUND: Duration = Duration::from_millis(8);
-/// The best of several rounds: what disturbs one from outside only ever makes it slower.
+/// Number of rounds. The fastest round counts, because noise can only make a round slower.
 const ROUNDS: usize = 5;
 
-/// Nanoseconds for one lookup, hashing excluded. Zero without hashes.
+/// Returns the nanoseconds per lookup, excluding hashing, or zero if `hashes` is empty.
 pub fn nanoseconds<T>(hashes: &[u64], lookup: impl Fn(u64) -> T) -> f64 {
     if hashes.is_empty() {
         return 0.0;
@@ -27,7 +27,7 @@ pub fn nanoseconds<T>(hashes: &[u64], lookup: impl Fn(u64) -> T) -> f64 {
     (0..ROUNDS).map(|_| round()).fold(f64::INFINITY, f64::min)
 }
 
-/// Hashes to look up, spread over the whole space.
+/// Returns hashes to look up, spread over the whole hash space.
 pub fn hashes(seed: u64) -> Vec<u64> {
     (0..1 << 12_u64).map(|number| placement::key_hash(&(seed ^ number).to_le_bytes())).collect()
 }

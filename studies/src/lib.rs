@@ -39,7 +39,7 @@ pub struct Error(String);
 
 /// Receives the progress of a study.
 pub trait Observer {
-    /// A task starts. `what` describes its units, such as `requests simulated`.
+    /// Starts a task. `what` describes its units, such as `requests simulated`.
     fn start(&self, total: Total, what: &'static str) -> Counter;
 }
 

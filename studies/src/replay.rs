@@ -9,27 +9,25 @@ use super::key_file::KeyFile;
 use super::workload::Synthetic;
 use crate::{Error, Observer, Total};
 
-/// Where samples come from.
+/// The source of the samples.
 #[derive(Clone, Debug)]
 pub enum Source {
-    /// Keys that do not exist.
+    /// Generated keys.
     Synthetic(Synthetic),
     /// A file of keys; each pass reads it again.
     File(std::path::PathBuf),
 }
 
-/// A source, and how many threads work on it.
+/// A sample source, and the number of threads that process it.
 #[derive(Clone, Debug)]
 pub struct Replay {
-    /// Where samples come from.
     pub source: Source,
     /// Number of threads, at least one.
     pub threads: usize,
 }
 
 impl Replay {
-    /// The number of keys, as far as it can be told without counting: that of the made-up ones, or
-    /// what a pass over the file found.
+    /// Returns the number of keys without another pass: the number of generated keys, or the count in `loads` from an earlier pass over the file.
     pub fn keys_about(&self, found: &PartitionLoads) -> u64 {
         match &self.source {
             Source::Synthetic(synthetic) => synthetic.count(),
@@ -37,8 +35,7 @@ impl Replay {
         }
     }
 
-    /// Folds every sample into tallies that start as `empty`, one for each thread, and merges them. `what` says what is
-    /// done with samples, such as `checked`.
+    /// Folds all samples into one clone of `empty` per thread, and merges the tallies. `what` labels the progress, such as `checked`.
     pub fn run<T: Tally + Clone + Send>(
         &self,
         what: &'static str,
@@ -69,7 +66,7 @@ impl Replay {
         }
     }
 
-    /// Each thread does steps until one says that there are no more.
+    /// Calls `step` on each thread until it returns false, and merges the threads' tallies.
     fn on_all_threads<T: Tally + Clone + Send>(
         &self,
         empty: &T,
@@ -96,26 +93,26 @@ impl Replay {
     }
 }
 
-/// Passes on a part of the keys, chosen by their hash, so that it is the same part in any order.
+/// A tally that forwards only a fraction of the keys. Keys are selected by hash, so the selection does not depend on their order.
 #[derive(Clone, Debug)]
 pub struct Sampled<T> {
-    /// What the part is folded into.
+    /// The tally that receives the selected keys.
     pub tally: T,
     below: u64,
 }
 
 impl<T> Sampled<T> {
-    /// Passes on about `wanted` of `keys`.
+    /// Creates a sampler that forwards about `wanted` out of `keys` keys.
     pub fn new(tally: T, wanted: u64, keys: u64) -> Self {
         let part = wanted as f64 / keys.max(1) as f64;
-        // Saturates: a part of one or more is all.
+        // The cast saturates, so a fraction of one or more selects every key.
         Self { tally, below: (part * u64::MAX as f64) as u64 }
     }
 }
 
 impl<T: Tally> Tally for Sampled<T> {
     fn add(&mut self, sample: &Sample) {
-        // The upper bits of the hash name the partition, so they are mixed with the others first.
+        // The upper bits of the hash select the partition, so mix them with the lower bits first.
         let drawn = (sample.hash ^ (sample.hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         if sample.load.keys > 0 && drawn <= self.below {
             self.tally.add(sample);
@@ -145,7 +142,7 @@ mod tests {
     #[test]
     fn the_number_of_threads_does_not_show_in_the_result() {
         let sizes = Sizes::LogNormal(300.0, 1.5);
-        let synthetic = Synthetic::new(3, 300_000, Keys::Zipf(0.99), sizes).expect("sound");
+        let synthetic = Synthetic::new(3, 300_000, Keys::Zipf(0.99), sizes).expect("valid");
         let bits = PartitionBits::new(6).expect("few");
         let run = |threads| {
             let source = Source::Synthetic(synthetic.clone());

@@ -80,13 +80,13 @@ impl Policy {
 }
 
 impl Fleet {
-    /// The nodes of the draw with this seed.
+    /// Returns the spec that generates the nodes with this seed.
     pub(crate) fn spec(&self, seed: u64) -> FleetSpec {
         let Self { nodes, zones, weights, .. } = self;
         FleetSpec { nodes: *nodes, zones: *zones, weights: weights.clone(), seed }
     }
 
-    /// The key space and the copies.
+    /// Builds the ring rules from the partition count and the replication factor.
     fn rules(&self, policy: TokenPolicy, vnodes: u32) -> Result<RingRules, Error> {
         let rules = || -> Result<RingRules, PlacementError> {
             Ok(RingRules {
@@ -99,7 +99,7 @@ impl Fleet {
         rules().map_err(invalid)
     }
 
-    /// For the record.
+    /// Returns the settings to record in the study's output.
     fn record(&self) -> Value {
         let Self { nodes, zones, weights, partitions, replication_factor } = self;
         json!({
@@ -115,7 +115,7 @@ impl Workload {
         self.replay().map(drop)
     }
 
-    /// The keys, and the threads that go through them.
+    /// Builds the key source and picks the number of threads.
     pub(crate) fn replay(&self) -> Result<Replay, Error> {
         let source = match &self.input {
             Some(path) => Source::File(path.clone()),
@@ -130,7 +130,7 @@ impl Workload {
         Ok(Replay { source, threads: self.threads.map_or(cores, usize::from) })
     }
 
-    /// For the record.
+    /// Returns the settings to record in the study's output.
     pub(crate) fn record(&self) -> Value {
         match &self.input {
             Some(path) => json!({ "input": path.display().to_string(), "seed": self.seed }),
@@ -155,22 +155,20 @@ impl Workload {
     }
 }
 
-/// Nodes, key space and load: what a simulation of the ring starts from.
+/// The nodes, key space and load that a ring simulation starts from.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    /// The nodes.
     pub nodes: Topology,
-    /// The ring in force, where there is one.
+    /// The current ring of a live cluster.
     pub ring: Option<Ring>,
-    /// How a ring is made.
     pub rules: RingRules,
     /// The load of every partition.
     pub loads: PartitionLoads,
-    /// Keys to check single ones with.
+    /// The key source, for checking individual keys.
     pub replay: Replay,
-    /// For the record.
+    /// The settings to record in the study's output.
     pub settings: Value,
-    /// What should be known about the load.
+    /// Caveats about the load.
     pub notes: Vec<String>,
 }
 
@@ -205,7 +203,7 @@ impl Scenario {
         Ok(Self { nodes, ring: None, rules, loads, replay, settings, notes: Vec::new() })
     }
 
-    /// The ring in force, or the first one of these nodes.
+    /// Returns the live cluster's current ring, or builds the first ring of the simulated nodes.
     pub fn first_ring(&self) -> Result<Ring, Error> {
         match &self.ring {
             Some(ring) => Ok(ring.clone()),
@@ -213,7 +211,7 @@ impl Scenario {
         }
     }
 
-    /// The zone with the least weight, where a newcomer helps most.
+    /// Returns the zone with the lowest total weight, where a new node helps most.
     pub fn lightest_zone(&self) -> Option<Zone> {
         let mut weights = std::collections::BTreeMap::<&Zone, u64>::new();
         for node in self.nodes.nodes().iter().filter(|node| node.state.receives_tokens()) {

@@ -12,14 +12,13 @@ use super::scenario::Workload;
 use super::study::{Cell, Sheet, Study};
 use crate::{Error, Observer, invalid};
 
-/// Options of the study.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Number of equally weighted nodes before one is added or removed; at least 2.
     pub nodes: u32,
     /// Index of the node to remove, starting at 1; by default, the middle node.
     pub remove: Option<u32>,
-    /// One weight per node, to test whether each strategy honours weights.
+    /// One weight per node, to test whether each strategy honors weights.
     pub weights: Vec<u32>,
     /// Number of partitions in the rings and the fixed table.
     pub partitions: u32,
@@ -31,7 +30,7 @@ pub struct Options {
     pub workload: Workload,
 }
 
-/// What one strategy did.
+/// The measurements of one strategy.
 struct Outcome {
     strategy: Strategy,
     spread: Spread,
@@ -43,7 +42,7 @@ struct Outcome {
     nanoseconds: f64,
 }
 
-/// Parts of all keys.
+/// The fractions of all keys that moved.
 #[derive(Clone, Copy)]
 struct Moved {
     all: f64,
@@ -115,14 +114,14 @@ fn removed_index(options: &Options) -> Result<u32, Error> {
     Err(Error(format!("invalid --remove {number}: expected an index from 1 to {}", options.nodes)))
 }
 
-/// The nodes in the order of their numbers, not of their identities.
+/// Returns the nodes ordered by the number in their name, not by ID.
 fn list(spec: &FleetSpec) -> Result<Vec<NodeSpec>, Error> {
     let mut nodes = spec.topology().map_err(invalid)?.nodes().to_vec();
     nodes.sort_by_cached_key(|node| super::balance::by_number(node.name.as_str()));
     Ok(nodes)
 }
 
-/// What all strategies are measured with.
+/// The inputs shared by the measurements of all strategies.
 struct Bench<'a> {
     nodes: Vec<NodeSpec>,
     newcomer: NodeSpec,
@@ -188,7 +187,7 @@ fn moved(comparison: &Comparison<'_>) -> Moved {
     }
 }
 
-/// The expected part of the keys that moves when one node comes, and when one goes.
+/// Returns the expected fractions of keys that move when a node joins, and when a node leaves.
 fn expected(strategy: Strategy, nodes: u32) -> (f64, f64) {
     match strategy {
         Strategy::Modulo => {

@@ -4,57 +4,54 @@ use serde_json::{Map, Value, json};
 
 use crate::Error;
 
-/// Everything that one command found out.
+/// The results of one study.
 #[derive(Clone, Debug, Default)]
 pub struct Study {
-    /// Its name, as on the command line.
+    /// The study's name on the command line.
     pub name: &'static str,
-    /// What it shows, for a heading.
+    /// The heading.
     pub title: String,
-    /// How to read it, for the report.
+    /// The introductory paragraph in the report, which explains how to read the results.
     pub lead: String,
-    /// Under which settings.
+    /// The settings that the study ran with.
     pub settings: Value,
-    /// The numbers. The first sheet is the main one.
+    /// The result tables. The first sheet is the main one.
     pub sheets: Vec<Sheet>,
     /// SVG documents, for the report.
     pub charts: Vec<String>,
-    /// What the numbers say, in sentences.
+    /// The findings, as sentences.
     pub notes: Vec<String>,
 }
 
-/// A table with a name.
+/// A named table.
 #[derive(Clone, Debug)]
 pub struct Sheet {
-    /// Its name.
     pub name: &'static str,
-    /// Names of the columns.
+    /// The column names.
     pub columns: Vec<String>,
     /// The rows, each as long as `columns`.
     pub rows: Vec<Vec<Cell>>,
 }
 
-/// One value, that people and programs see differently.
+/// A table value, with a human-readable and a machine-readable form.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Cell {
-    /// Words.
     Text(String),
-    /// A whole number.
     Count(u64),
     /// A number, shown with this many decimals.
     Number(f64, usize),
-    /// A fraction of one, shown in percent with this many decimals.
+    /// A fraction, shown as a percentage with this many decimals.
     Percent(f64, usize),
     /// A number of bytes.
     Bytes(u64),
     /// Any other value, written with its unit.
     Measure(String),
-    /// Nothing to say.
+    /// No value.
     Missing,
 }
 
 impl Study {
-    /// The sheet with this name.
+    /// Returns the sheet with this name.
     pub fn sheet(&self, name: &str) -> Result<&Sheet, Error> {
         let found = self.sheets.iter().find(|sheet| sheet.name == name);
         found.ok_or_else(|| {
@@ -62,12 +59,12 @@ impl Study {
         })
     }
 
-    /// The names of all sheets, separated by commas.
+    /// Returns the names of all sheets, separated by commas.
     pub fn sheet_names(&self) -> String {
         self.sheets.iter().map(|sheet| sheet.name).collect::<Vec<_>>().join(", ")
     }
 
-    /// One document with everything but the charts.
+    /// Returns the study as one JSON document, without the charts.
     pub fn to_json(&self) -> Value {
         let sheets: Map<String, Value> =
             self.sheets.iter().map(|sheet| (key(sheet.name), sheet.to_json())).collect();
@@ -81,7 +78,7 @@ impl Study {
 }
 
 impl Sheet {
-    /// A table without rows.
+    /// Creates a sheet without rows.
     pub fn new(name: &'static str, columns: &[&str]) -> Self {
         let columns = columns.iter().map(|column| (*column).to_owned()).collect();
         Self { name, columns, rows: Vec::new() }
@@ -94,12 +91,12 @@ impl Sheet {
         self.rows.push(row);
     }
 
-    /// The column headings for display.
+    /// Returns the column headings for display.
     pub fn labels(&self) -> Vec<String> {
         self.columns.iter().map(|column| label(column)).collect()
     }
 
-    /// The sheet as CSV, with a header row.
+    /// Returns the sheet as CSV, with a header row.
     pub fn to_csv(&self) -> Vec<u8> {
         let field = |cell: &Cell| match cell.to_json() {
             Value::String(text) => text,
@@ -124,12 +121,12 @@ impl Sheet {
     }
 }
 
-/// A column's name as a program's key.
+/// Converts a column name to its JSON and CSV key.
 fn key(column: &str) -> String {
     column.replace([' ', '-', '/'], "_")
 }
 
-/// How tables and reports show a column name or a text cell. JSON and CSV keep the stable name.
+/// Returns the display label for a column name or a text cell. JSON and CSV keep the stable name.
 pub(super) fn label(name: &str) -> String {
     if let Some((scheme, event)) = name.split_once(", one ") {
         return format!("{scheme}, one {}", label(event));
@@ -161,12 +158,11 @@ pub(super) fn label(name: &str) -> String {
 }
 
 impl Cell {
-    /// Words.
     pub fn text(text: impl Into<String>) -> Self {
         Self::Text(text.into())
     }
 
-    /// As people read it.
+    /// Returns the human-readable form.
     pub fn display(&self) -> String {
         match self {
             Self::Text(text) => label(text),
@@ -179,7 +175,7 @@ impl Cell {
         }
     }
 
-    /// As programs read it: unrounded, fractions as fractions.
+    /// Returns the machine-readable form: unrounded, and with fractions instead of percentages.
     fn to_json(&self) -> Value {
         match self {
             Self::Text(text) | Self::Measure(text) => json!(text),
@@ -190,7 +186,7 @@ impl Cell {
     }
 }
 
-/// Bytes with a binary unit.
+/// Formats a byte count with a binary unit.
 pub fn in_bytes(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let mut amount = bytes as f64;

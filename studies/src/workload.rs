@@ -13,38 +13,36 @@ use rand_xoshiro::{SplitMix64, Xoshiro256PlusPlus};
 
 use crate::Error;
 
-/// Keys or requests of one chunk: long enough that starting a generator does not show, short enough
-/// for the threads to end together.
+/// Number of keys or requests per chunk. It is large enough to amortize seeding a generator, and small enough for the threads to finish together.
 const CHUNK: u64 = 1 << 16;
-/// The step of SplitMix64: the n-th number of its sequence is that of the state seed + n x step.
+/// The increment of SplitMix64: the n-th number of its sequence comes from the state seed + n x step.
 const SPLIT_MIX_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
-/// What a key is asked for when all are alike: once.
+/// One request, in millirequests. Every key has this load under an even distribution.
 const ONE_REQUEST: u64 = 1000;
 
-/// What keys look like and how often each is asked for.
+/// The format of the keys, and the distribution of requests over them.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Keys {
-    /// 16 pseudo-random bytes, all keys alike.
+    /// 16 pseudo-random bytes, with equal request rates.
     Uniform,
-    /// `user/` and a number, all keys alike.
+    /// `user/` and a number, with equal request rates.
     Sequential,
-    /// As sequential, asked for by Zipf's law with this exponent: the r-th key in proportion to
-    /// r^-s.
+    /// Sequential keys, with requests that follow Zipf's law with this exponent s: the r-th key is requested in proportion to r^-s.
     Zipf(f64),
 }
 
-/// How large values are.
+/// The distribution of value sizes.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Sizes {
-    /// All alike.
+    /// All values have this size.
     Constant(u64),
-    /// With this median, and this standard deviation of the logarithm.
+    /// Log-normal, with this median and this standard deviation of the logarithm.
     LogNormal(f64, f64),
-    /// Drawn from a list, each entry as often as any other.
+    /// Drawn uniformly from a list.
     Listed(Vec<u64>),
 }
 
-/// A whole set of keys.
+/// A generated set of keys.
 #[derive(Clone, Debug)]
 pub struct Synthetic {
     seed: u64,
@@ -86,23 +84,23 @@ impl Synthetic {
         Ok(Self { seed, count, keys, sizes, log_normal, zipf })
     }
 
-    /// The number of keys.
+    /// Returns the number of keys.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// The number of samples: one for each key, and one for each request that is drawn.
+    /// Returns the number of samples: one per key, plus one per drawn request.
     pub fn samples(&self) -> u64 {
         if self.zipf.is_some() { self.count * 2 } else { self.count }
     }
 
-    /// The number of chunks.
+    /// Returns the number of chunks.
     pub fn chunks(&self) -> u64 {
         let key_chunks = self.count.div_ceil(CHUNK);
         if self.zipf.is_some() { key_chunks * 2 } else { key_chunks }
     }
 
-    /// Hands out every sample of a chunk; their number.
+    /// Calls `visit` for every sample of a chunk. Returns the number of samples.
     pub fn visit(&self, chunk: u64, mut take: impl FnMut(&Sample)) -> u64 {
         let key_chunks = self.count.div_ceil(CHUNK);
         let start = chunk % key_chunks.max(1) * CHUNK;
@@ -128,7 +126,7 @@ impl Synthetic {
         length
     }
 
-    /// The hash of the key with this number.
+    /// Returns the hash of the key with this number.
     pub fn hash(&self, number: u64) -> u64 {
         match self.keys {
             Keys::Uniform => {
@@ -140,7 +138,7 @@ impl Synthetic {
             Keys::Sequential | Keys::Zipf(_) => {
                 let mut key = [0; 32];
                 let mut rest = key.as_mut_slice();
-                // Twenty digits are the most that a number has, so they fit.
+                // A `u64` has at most twenty digits, so the key fits.
                 let _ = write!(rest, "user/{number:012}");
                 let length = 32 - rest.len();
                 key_hash(&key[..length])
@@ -148,7 +146,7 @@ impl Synthetic {
         }
     }
 
-    /// The hashes of the keys that requests ask for, one after the other, without end.
+    /// Returns an endless stream of the hashes of requested keys.
     pub fn requests(&self) -> impl Iterator<Item = u64> + '_ {
         let mut random = Xoshiro256PlusPlus::seed_from_u64(split_mix(self.seed, u64::MAX));
         std::iter::repeat_with(move || {
@@ -172,12 +170,12 @@ impl Synthetic {
     }
 }
 
-/// A key's number by its rank, from 0.
+/// Draws a key number from the Zipf distribution. The most popular key is number 0.
 fn rank(zipf: &Zipf<f64>, random: &mut Xoshiro256PlusPlus) -> u64 {
     zipf.sample(random) as u64 - 1
 }
 
-/// The number at a place of the sequence of SplitMix64 that starts with the seed.
+/// Returns the number at `index` in the SplitMix64 sequence that starts at `seed`.
 fn split_mix(seed: u64, index: u64) -> u64 {
     SplitMix64::seed_from_u64(seed.wrapping_add(index.wrapping_mul(SPLIT_MIX_STEP))).next_u64()
 }
@@ -195,7 +193,7 @@ mod tests {
     }
 
     fn synthetic(keys: Keys, sizes: Sizes) -> Synthetic {
-        Synthetic::new(7, 200_000, keys, sizes).expect("sound")
+        Synthetic::new(7, 200_000, keys, sizes).expect("valid")
     }
 
     #[test]
@@ -210,10 +208,10 @@ mod tests {
     #[test]
     fn keys_are_distinct_and_another_seed_gives_others() {
         let one = synthetic(Keys::Uniform, Sizes::Constant(1));
-        // Few enough that no two of them have a tag in common by chance.
+        // Few enough keys that no two share a tag by chance.
         let hashes: std::collections::HashSet<u64> = (0..10_000).map(|n| one.hash(n)).collect();
         assert_eq!(hashes.len(), 10_000);
-        let other = Synthetic::new(8, 1, Keys::Uniform, Sizes::Constant(1)).expect("sound");
+        let other = Synthetic::new(8, 1, Keys::Uniform, Sizes::Constant(1)).expect("valid");
         assert!((0..1000).all(|number| !hashes.contains(&other.hash(number))));
         let sequential = synthetic(Keys::Sequential, Sizes::Constant(1));
         assert_eq!(sequential.hash(42), key_hash(b"user/000000000042"));
@@ -221,7 +219,7 @@ mod tests {
 
     #[test]
     fn log_normal_sizes_have_their_median_and_mean() {
-        // The mean of a log-normal law is median x exp(sigma^2 / 2).
+        // The mean of a log-normal distribution is median x exp(sigma^2 / 2).
         let mean = sum(&synthetic(Keys::Uniform, Sizes::LogNormal(1000.0, 1.0))).bytes / 200_000;
         assert!((1600..1700).contains(&mean), "{mean}");
         let listed = sum(&synthetic(Keys::Uniform, Sizes::Listed(vec![10, 30]))).bytes;
@@ -233,7 +231,7 @@ mod tests {
         let zipf = synthetic(Keys::Zipf(1.0), Sizes::Constant(1));
         let first = zipf.hash(0);
         let asked = zipf.requests().take(100_000).filter(|hash| *hash == first).count();
-        // 1 / H(200000) = 0.0782; three deviations of 100,000 draws are 0.0026.
+        // 1 / H(200000) = 0.0782; three standard deviations of 100,000 draws are 0.0026.
         assert!((7_560..8_080).contains(&asked), "{asked}");
     }
 

@@ -1,5 +1,4 @@
-//! Writes the page for made-up clusters into a folder, to look at it in a browser:
-//! `scripts/cargo run --release -p webui --example gallery -- /tmp/gallery`.
+//! Renders the page for synthetic clusters into a directory, for previewing in a browser: `scripts/cargo run --release -p webui --example gallery -- /tmp/gallery`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -51,7 +50,7 @@ fn pages() -> Vec<(&'static str, Cluster, Question)> {
 }
 
 fn spec(number: u32) -> NodeSpec {
-    // Identities are random in a real cluster: they say nothing of zones.
+    // Node IDs are random in a real cluster, and unrelated to zones.
     let id = u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
     let zone = format!("z{}", (number - 1) % 3 + 1);
     NodeSpec {
@@ -92,7 +91,7 @@ fn idle(count: u32, bits: u8) -> Cluster {
     cluster(&ring, count)
 }
 
-/// So many nodes, of which some may not be on the ring.
+/// Builds a cluster of `count` nodes, some of which may not be in the ring.
 fn cluster(ring: &Ring, count: u32) -> Cluster {
     let node = |number| {
         let spec = spec(number);
@@ -151,7 +150,7 @@ fn one() -> Cluster {
     cluster
 }
 
-/// The nodes die, and others lead in their place.
+/// Marks the nodes as down and moves their leaderships to other owners.
 fn dead(mut cluster: Cluster, names: &[&str]) -> Cluster {
     let is_dead = |name: &str| names.contains(&name);
     for node in cluster.nodes.iter_mut().filter(|node| is_dead(&node.name)) {
@@ -253,7 +252,7 @@ fn joining(count: u32, bits: u8, is_published: bool) -> Cluster {
     };
     let all = plan.diff.partitions.len();
     let moves = plan.diff.partitions.iter().enumerate().map(|(place, diff)| {
-        // In an order of their own, as they come in a cluster.
+        // Shuffled, since moves do not run in partition order in a real cluster.
         let turn = place * 7 % all;
         let stage = match turn * 100 / all {
             _ if is_published => Stage::Moved,

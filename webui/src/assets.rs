@@ -1,23 +1,22 @@
-//! The files beside the page.
+//! The page's static files.
 
-/// A file that the page needs.
+/// A static file that the page needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asset {
-    /// Its name, in the folder of the page.
+    /// File name, relative to the page.
     pub name: &'static str,
-    /// What is in it.
     pub text: &'static str,
-    /// Changes with the text.
+    /// Hash of `text`.
     version: u64,
 }
 
-/// How the page looks.
+/// The style sheet.
 pub const STYLE: Asset = Asset::new("style.css", include_str!("style.css"));
-/// What keeps it up to date.
+/// The script that refreshes the page.
 pub const SCRIPT: Asset = Asset::new("script.js", include_str!("script.js"));
 
 impl Asset {
-    /// The version is FNV-1a over the text: it only has to change.
+    /// The version is the FNV-1a hash of the text. It only has to change when the text changes.
     const fn new(name: &'static str, text: &'static str) -> Self {
         const BASIS: u64 = 0xcbf2_9ce4_8422_2325;
         const PRIME: u64 = 0x0100_0000_01b3;
@@ -29,13 +28,13 @@ impl Asset {
         Self { name, text, version }
     }
 
-    /// Its version, as the page names it in the parameter `v`. Whatever has it may be kept for ever.
+    /// Returns the version that the page passes in the `v` parameter. A response for this version may be cached forever.
     #[must_use]
     pub fn version(&self) -> String {
         format!("{:016x}", self.version)
     }
 
-    /// Where the page finds it.
+    /// Returns the relative URL, including the version.
     pub(crate) fn link(&self) -> String {
         format!("{}?v={}", self.name, self.version())
     }

@@ -1,4 +1,4 @@
-//! Keys: where one lives, and which are used most.
+//! The key lookup form and the hot keys panel.
 
 use maud::{Markup, html};
 
@@ -6,7 +6,7 @@ use crate::model::{Cluster, HotKey, Located, Question};
 use crate::page::heading;
 use crate::words::{LINKED_MAX, key, link, rate};
 
-/// Where a key lives, on request.
+/// Renders the key lookup form and its result.
 pub fn form(cluster: &Cluster, question: &Question) -> Markup {
     let asked = question.key.as_ref();
     html! {
@@ -50,7 +50,7 @@ fn place(cluster: &Cluster, located: &Located) -> Markup {
     }
 }
 
-/// As one word for a shell: a link from a stranger may have chosen the key.
+/// Quotes a word for the shell. The key may come from an untrusted link.
 fn quoted(word: &str) -> String {
     match word.chars().all(|it| it.is_alphanumeric() || "/-_.:".contains(it)) {
         true => word.to_owned(),
@@ -58,7 +58,7 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// The keys that are used most.
+/// Renders the hot keys panel.
 pub fn hot(cluster: &Cluster, question: &Question) -> Markup {
     let keys = &cluster.hot_keys;
     html! {

@@ -1,11 +1,8 @@
-//! The page under `/ui/`: a cluster in, HTML out.
+//! Renders a cluster description as the HTML page under `/ui/`.
 //!
-//! Everything that the page shows stands in [`Cluster`], and what its visitor asks in [`Question`]. The crate does
-//! no I/O and knows no server. All text gets into the page through `maud`, which escapes it.
+//! [`Cluster`] holds everything that the page shows, and [`Selection`] holds the visitor's query. The crate does no I/O and depends on no server. All text enters the page through `maud`, which escapes it.
 //!
-//! The page needs no script. With it, it looks every second or two at what [`Page::content`] gives, and changes what is
-//! different. Beside the page its server has two files, [`STYLE`] and [`SCRIPT`]: nothing is inline, so that a strict
-//! content policy holds.
+//! The page works without JavaScript. With JavaScript, it polls [`Page::content`] every second or two and patches the differences. The server must also serve [`STYLE`] and [`SCRIPT`]: nothing is inline, so that a strict Content Security Policy can apply.
 
 mod model;
 

@@ -1,46 +1,39 @@
-//! What the page shows. Sentences come as `kvctl` prints them, commands in backticks.
+//! The data that the page shows. Sentences are worded as `kvctl` prints them, with commands in backticks.
 
-/// A cluster as the answering node sees it.
+/// A cluster as seen by the node that serves the page.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Cluster {
-    /// The node that answers.
+    /// Name of the node that serves the page.
     pub seen_by: String,
-    /// When it was looked at, such as `12:03:21 UTC`.
+    /// Time of the observation, such as `12:03:21 UTC`.
     pub seen_at: String,
-    /// Identity of the cluster.
     pub id: String,
-    /// Epoch of the ring in force.
+    /// Epoch of the current ring.
     pub epoch: u64,
-    /// How it is, in one word.
     pub condition: Condition,
-    /// What can be served.
+    /// A sentence about what is available.
     pub available: String,
-    /// What the next failure would stop.
+    /// A sentence about what the next failure would stop.
     pub at_risk: String,
-    /// What to do; none if there is nothing to do.
+    /// The operator's next step, if any.
     pub next_step: Option<String>,
-    /// How much it stores.
     pub data: Data,
-    /// What an operator should know.
     pub alarms: Vec<Alarm>,
-    /// All nodes, by zone and name.
+    /// All nodes, sorted by zone and name.
     pub nodes: Vec<Node>,
-    /// All partitions, by number.
+    /// All partitions, indexed by number.
     pub partitions: Vec<Partition>,
-    /// Changes that are staged and not applied.
+    /// Changes that are staged but not applied.
     pub staged: Option<Staged>,
-    /// The newest plan that has not ended.
+    /// The newest unfinished plan.
     pub plan: Option<Plan>,
-    /// What clients have asked for lately.
     pub traffic: Traffic,
-    /// The keys that are used most.
     pub hot_keys: HotKeys,
 }
 
 /// Estimates of what a cluster stores, with each partition counted once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Data {
-    /// Number of keys.
     pub keys: u64,
     /// Bytes of keys and values.
     pub bytes: u64,
@@ -48,54 +41,48 @@ pub struct Data {
     pub partitions_missing: u32,
 }
 
-/// How a cluster is.
+/// The overall health of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Condition {
     /// Nothing is wrong.
     #[default]
     Good,
-    /// Everything is available, and somebody should look after something.
+    /// Everything is available, but something needs an operator's attention.
     Degraded,
     /// Something is unavailable.
     Unavailable,
 }
 
-/// Something that an operator should know.
+/// A problem that an operator should know about.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alarm {
-    /// Stable name.
+    /// Stable identifier.
     pub code: String,
     /// What is wrong and where.
     pub detail: String,
 }
 
-/// A node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
-    /// Its name.
     pub name: String,
-    /// Its failure domain.
     pub zone: String,
-    /// Whether it answers.
     pub health: Health,
-    /// What it is in the cluster, such as `active` or `spare`.
+    /// Membership state, such as `active` or `spare`.
     pub state: String,
-    /// Partitions that it holds a copy of by the ring.
+    /// Number of replicas that the ring assigns to the node.
     pub copies: u32,
-    /// Partitions that it leads.
+    /// Number of partitions that the node leads.
     pub leaders: u32,
-    /// Bytes of data on its disk; none if it does not tell.
+    /// Bytes of data on disk, or `None` if the node did not report.
     pub data_bytes: Option<u64>,
-    /// Bytes that are free on its disk, and those of the whole disk.
+    /// Free and total bytes of the disk.
     pub disk: Option<(u64, u64)>,
-    /// Where clients reach it.
     pub client_address: String,
-    /// Version of its program; empty if it does not tell.
+    /// Version of the binary, or empty if the node did not report.
     pub version: String,
 }
 
 impl Node {
-    /// How full its disk is, in percent.
     #[must_use]
     pub fn disk_used_percent(&self) -> Option<u64> {
         let (free, total) = self.disk.filter(|(_, total)| *total > 0)?;
@@ -103,232 +90,206 @@ impl Node {
     }
 }
 
-/// Whether a node answers.
+/// The health of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Health {
-    /// It does.
     #[default]
     Up,
-    /// Some of its heartbeats are missing.
+    /// Some heartbeats are missing.
     Suspect,
-    /// It does, and has no room for writes.
+    /// The node responds, but has no free space for writes.
     DiskFull,
-    /// It does not.
     Down,
 }
 
-/// A partition: nodes by their places in [`Cluster::nodes`].
+/// A partition. Nodes are indexes into [`Cluster::nodes`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Partition {
-    /// Its owners by the ring, the primary first.
+    /// Owners in the ring, primary first.
     pub owners: Vec<usize>,
-    /// Its leader.
     pub leader: Option<usize>,
 }
 
-/// How many copies a node holds before and after a change.
+/// A node's replica count before and after a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// The node.
     pub node: String,
-    /// Copies before.
     pub before: u32,
-    /// Copies afterwards.
     pub after: u32,
 }
 
-/// Staged changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Staged {
-    /// The changes.
     pub changes: Vec<String>,
-    /// What they lead to.
     pub outcome: Outcome,
 }
 
-/// What staged changes lead to.
+/// The result of planning the staged changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Outcome {
-    /// It is not known, since the plan could not be made now.
+    /// The plan could not be computed at this time.
     #[default]
     Unknown,
-    /// They break a rule.
+    /// The changes violate a rule.
     Refused(Alarm),
-    /// This plan.
     Plan(Preview),
 }
 
-/// A plan that is not applied.
+/// A plan that has not been applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Preview {
-    /// What becomes of the nodes.
     pub loads: Vec<Load>,
-    /// Copies that are made.
+    /// Number of replicas to transfer.
     pub copies: u64,
-    /// The fewest copies with which the same could be reached.
+    /// Minimum number of transfers that could achieve the same result.
     pub copies_min: u64,
-    /// Bytes of these copies.
+    /// Total size of the transfers.
     pub bytes: u64,
-    /// Milliseconds that it takes; none while copying is paused.
+    /// Estimated duration, or `None` while transfers are paused.
     pub takes_ms: Option<u64>,
-    /// What the ring in force protects from.
+    /// The failures that the current ring tolerates.
     pub protection_before: String,
-    /// What the next ring protects from.
+    /// The failures that the new ring tolerates.
     pub protection_after: String,
-    /// What deserves attention.
     pub warnings: Vec<String>,
 }
 
-/// A plan that was applied.
+/// A plan that has been applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Its number.
     pub id: u64,
-    /// Its changes, or what else it is for.
+    /// The plan's changes, or its kind if it has no changes.
     pub changes: Vec<String>,
-    /// Whether its ring is in force.
+    /// Whether the plan's ring has been published.
     pub is_published: bool,
-    /// What becomes of the nodes.
     pub loads: Vec<Load>,
-    /// Its moves, by partition.
+    /// Moves, ordered by partition.
     pub moves: Vec<Move>,
-    /// Bytes copied so far, and in all.
+    /// Bytes transferred so far, and in total.
     pub copied: (u64, u64),
-    /// Bytes per second that are being copied.
+    /// Current transfer rate.
     pub bytes_per_second: u64,
-    /// Milliseconds until its ring is published, and after that until the new owners are verified.
+    /// Milliseconds until the ring is published, and after that until the new owners are verified.
     pub left_ms: Option<u64>,
-    /// What the plan as a whole waits for, and the command that takes it on.
+    /// What the plan as a whole is waiting for, and the command that advances it.
     pub waits_for: Wait,
-    /// What its moves wait for, the most frequent first.
+    /// What the moves are waiting for, most frequent first.
     pub waits: Vec<Wait>,
 }
 
-/// Something that moves wait for.
+/// A reason why moves are waiting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wait {
-    /// How many moves.
+    /// Number of moves.
     pub moves: u32,
-    /// How far they are; none if they cannot go on without help.
+    /// Stage of the moves, or `None` if they are blocked.
     pub stage: Option<Stage>,
-    /// What they wait for.
     pub reason: String,
-    /// The command that takes them on.
+    /// The command that advances the moves.
     pub command: Option<String>,
 }
 
-/// A partition that gains a copy on one node, or loses one on another, or both.
+/// A partition that gains a replica on one node, loses a replica on another, or both.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Move {
-    /// The partition.
     pub partition: u32,
-    /// The node that loses its copy.
+    /// The node that loses its replica.
     pub from: Option<String>,
-    /// The node that gains one.
+    /// The node that gains a replica.
     pub to: Option<String>,
-    /// How far it is.
     pub stage: Stage,
-    /// The same in words.
+    /// Display name of the stage.
     pub stage_name: String,
-    /// Bytes copied so far, and in all; 0 while unknown.
+    /// Bytes transferred so far, and in total. 0 while unknown.
     pub copied: (u64, u64),
-    /// Bytes per second.
     pub bytes_per_second: u64,
-    /// Milliseconds until its copy is made.
+    /// Milliseconds until the transfer completes.
     pub left_ms: Option<u64>,
-    /// Why it is blocked, or what went wrong last.
+    /// Why the move is blocked, or its last error.
     pub trouble: Option<String>,
 }
 
-/// How far a move is.
+/// The stage of a move.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// It waits for its turn.
+    /// The move has not started.
     #[default]
     Waiting,
-    /// Its copy is being made.
+    /// The snapshot is being transferred.
     Copying,
-    /// Its copy takes what was written meanwhile.
+    /// The new replica is replaying the writes made since the snapshot.
     CatchingUp,
-    /// Its copy is equal to the others.
+    /// The new replica matches the other replicas.
     Verified,
-    /// The new owner serves.
+    /// The new owner is serving.
     Moved,
 }
 
 impl Stage {
-    /// All of them, in their order.
+    /// All stages, in order.
     pub const ALL: [Self; 5] =
         [Self::Waiting, Self::Copying, Self::CatchingUp, Self::Verified, Self::Moved];
 }
 
-/// What clients have asked for lately, in steps of equal length.
+/// Recent client traffic, in steps of equal length.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Traffic {
-    /// Seconds from one step to the next.
     pub step_seconds: u32,
-    /// The steps, the newest last; none where no node told anything.
+    /// The steps, newest last. A step that no node reported is `None`.
     pub steps: Vec<Option<Step>>,
-    /// Nodes that did not tell what they served.
+    /// Nodes that did not report their traffic.
     pub silent: Vec<String>,
 }
 
-/// What clients asked for in a step.
+/// Client traffic in one step.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Step {
-    /// Reads.
     pub reads: Served,
-    /// Writes. A batch counts as one.
+    /// A batch counts as one write.
     pub writes: Served,
-    /// Requests per second that were refused or failed.
+    /// Requests per second that were rejected or failed.
     pub failed_per_second: f64,
 }
 
-/// How often and how fast requests of one kind were served.
+/// Rate and latency of one kind of request.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Served {
-    /// Requests per second.
     pub per_second: f64,
-    /// Milliseconds within which half of them were answered; none if there were none.
+    /// Median latency, or `None` if there were no requests.
     pub median_ms: Option<f64>,
-    /// Milliseconds within which 99 of 100 were answered.
+    /// 99th percentile latency.
     pub p99_ms: Option<f64>,
 }
 
-/// The keys that are used most.
+/// The most frequently used keys.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HotKeys {
-    /// By reads.
     pub reads: Vec<HotKey>,
-    /// By writes.
     pub writes: Vec<HotKey>,
 }
 
-/// How often a key is used.
+/// A key and its request rate.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HotKey {
-    /// The key; none if the visitor may not read it.
+    /// The key, or `None` if the visitor may not read it.
     pub key: Option<Vec<u8>>,
-    /// Times per second, at least.
+    /// Lower bound on the requests per second.
     pub per_second: f64,
 }
 
-/// What the visitor wants to see of the cluster.
+/// The node and key that the visitor has selected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Question {
-    /// A node to show on the ring.
+    /// A node to highlight on the ring.
     pub node: Option<String>,
-    /// A key, and where it lives.
+    /// A key to locate on the ring.
     pub key: Option<Located>,
 }
 
-/// Where a key lives.
+/// A key and its position on the ring.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Located {
-    /// The key.
     pub key: String,
-    /// Its hash.
     pub hash: u64,
-    /// Its partition.
     pub partition: u32,
 }

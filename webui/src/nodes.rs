@@ -1,4 +1,4 @@
-//! The nodes by zone, with what each holds.
+//! The nodes panel: the nodes by zone, with their replica counts.
 
 use maud::{Markup, html};
 
@@ -7,10 +7,9 @@ use crate::page::heading;
 use crate::ring::{Band, key_to_band};
 use crate::words::{bytes, counted, grouped, in_order, link};
 
-/// More nodes than this are shown with their names only.
+/// With more nodes than this, only their names are shown.
 pub const DETAILED_MAX: usize = 24;
 
-/// All nodes.
 pub fn panel(cluster: &Cluster, question: &Question, bands: &[Band]) -> Markup {
     let mut zones: Vec<&str> = cluster.nodes.iter().map(|node| node.zone.as_str()).collect();
     zones.dedup();
@@ -62,17 +61,17 @@ fn summary(nodes: &[&Node]) -> String {
     text
 }
 
-/// What all tiles have in common.
+/// State shared by all node tiles.
 struct Tiles<'a> {
     cluster: &'a Cluster,
     question: &'a Question,
-    /// Copies of the fullest node.
+    /// Replica count of the fullest node.
     most: u32,
     is_detailed: bool,
 }
 
 impl Tiles<'_> {
-    /// A link that shows a node on the ring, or no node any more.
+    /// Renders a node as a link that toggles its highlight on the ring.
     fn tile(&self, node: &Node) -> Markup {
         let is_picked = self.question.node.as_ref() == Some(&node.name);
         let key = self.question.key.as_ref().map(|it| &*it.key);
@@ -110,7 +109,7 @@ impl Tiles<'_> {
         }
     }
 
-    /// Copies that a plan has made on a node so far, and those that it makes there before its ring is in force.
+    /// Returns how many of an unpublished plan's replicas are verified on `node`, and how many the plan transfers to it in total.
     fn arriving(&self, node: &Node) -> (u32, u32) {
         let plan = self.cluster.plan.as_ref().filter(|plan| !plan.is_published);
         let moves = plan.into_iter().flat_map(|plan| &plan.moves);
@@ -120,7 +119,7 @@ impl Tiles<'_> {
         })
     }
 
-    /// What a node holds beside what the fullest one holds. The dark part leads; what arrives comes behind it.
+    /// Renders a node's replica count relative to the fullest node. The dark part is the leaders, and incoming replicas extend the bar.
     fn bar(&self, node: &Node, arrived: u32, expected: u32) -> Markup {
         let all = self.most.max(node.copies + expected);
         let part = |number: u32| format!("{:.1}%", f64::from(number) * 100.0 / f64::from(all));
@@ -142,7 +141,7 @@ impl Tiles<'_> {
 fn details(node: &Node) -> Markup {
     html! {
         section.details {
-            // Of two nodes with one name the page says which is the new one.
+            // Strip the suffix, such as "(new)", that distinguishes two nodes with the same name.
             @let name = node.name.split(' ').next().unwrap_or_default();
             (heading("picked-title", &node.name, &format!("kvctl node show {name}")))
             dl {

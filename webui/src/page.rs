@@ -1,4 +1,4 @@
-//! The page as a whole: what matters first, and the rest below it.
+//! The page layout: the health summary first, and the panels below it.
 
 use maud::{DOCTYPE, Markup, html};
 
@@ -7,15 +7,15 @@ use crate::model::{Cluster, Condition, Data, Question};
 use crate::words::{bytes, counted, sentence};
 use crate::{keys, nodes, plan, ring, traffic};
 
-/// Alarms that are shown.
+/// Maximum number of alarms shown.
 const ALARMS_MAX: usize = 12;
 
-/// A small ring.
+/// The favicon, a small ring.
 const ICON: &str = "data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' \
     viewBox='0 0 16 16' fill='none' stroke-width='3'%3E%3Ccircle cx='8' cy='8' r='6' \
     stroke='%236e9cb0'/%3E%3Cpath d='M8 2a6 6 0 0 1 6 6' stroke='%23e07b00'/%3E%3C/svg%3E";
 
-/// A page.
+/// A rendered page.
 #[derive(Clone, Debug)]
 pub struct Page {
     title: String,
@@ -23,13 +23,13 @@ pub struct Page {
 }
 
 impl Page {
-    /// A cluster, and what its visitor asks about it.
+    /// Renders a cluster with the visitor's selection.
     #[must_use]
     pub fn of(cluster: &Cluster, question: &Question) -> Self {
         Self { title: title(cluster), body: body(cluster, question) }
     }
 
-    /// Why there is nothing to show. Commands stand in backticks.
+    /// Renders a message that explains why there is nothing to show. Commands in `text` are in backticks.
     #[must_use]
     pub fn message(heading: &str, text: &str) -> Self {
         let body = html! {
@@ -47,7 +47,7 @@ impl Page {
         Self { title: heading.to_owned(), body }
     }
 
-    /// The whole page.
+    /// Returns the complete HTML document.
     #[must_use]
     pub fn document(&self) -> String {
         let page = html! {
@@ -68,14 +68,14 @@ impl Page {
         page.into_string()
     }
 
-    /// What the script asks for again and again: the page without its head.
+    /// Returns the page without its head, which is what the script polls.
     #[must_use]
     pub fn content(&self) -> String {
         html! { (DOCTYPE) title { (self.title) } (self.body) }.into_string()
     }
 }
 
-/// For the tab, which is all that is seen of the page most of the time.
+/// Returns the title of the browser tab, which is usually all that is visible of the page.
 fn title(cluster: &Cluster) -> String {
     let sign = match cluster.condition {
         Condition::Good => "✓",
@@ -88,7 +88,7 @@ fn title(cluster: &Cluster) -> String {
 fn body(cluster: &Cluster, question: &Question) -> Markup {
     let bands = ring::bands(cluster);
     let traffic = traffic::panel(&cluster.traffic);
-    // Many nodes make a long column: the other one takes what it can.
+    // With many nodes their column is long, so the traffic panel moves to the other column.
     let is_long = cluster.nodes.len() > nodes::DETAILED_MAX;
     html! {
         div #page data-every=(if cluster.plan.is_some() { 1000 } else { 2000 }) {
@@ -117,7 +117,7 @@ fn body(cluster: &Cluster, question: &Question) -> Markup {
     }
 }
 
-/// What is always there. What the script says of itself stays as it is.
+/// Renders the header that every page has. The script owns the elements marked `data-own`, so a refresh leaves them unchanged.
 fn top(facts: &Markup) -> Markup {
     html! {
         header.top {
@@ -130,7 +130,7 @@ fn top(facts: &Markup) -> Markup {
     }
 }
 
-/// Who tells this, and when.
+/// Renders the cluster ID, the epoch, and which node reported them when.
 fn facts(cluster: &Cluster) -> Markup {
     html! {
         "cluster " (cluster.id.get(..8).unwrap_or(&cluster.id)) ", epoch " (cluster.epoch)
@@ -182,7 +182,7 @@ fn data(cluster: &Cluster) -> String {
     text
 }
 
-/// A shape for each condition, so that nobody depends on colours.
+/// Renders a distinct shape for each condition, so that color is not the only cue.
 fn sign(condition: Condition) -> Markup {
     let (ground, mark) = match condition {
         Condition::Good => ("M20 2a18 18 0 1 1 0 36a18 18 0 0 1 0-36z", "M12 20.5l5.5 5.5l11-12"),
@@ -199,7 +199,7 @@ fn sign(condition: Condition) -> Markup {
     }
 }
 
-/// The title of a panel, and the command that tells the same.
+/// Renders a panel's title and its equivalent command.
 pub fn heading(id: &str, title: &str, same: &str) -> Markup {
     html! {
         header {
@@ -209,7 +209,7 @@ pub fn heading(id: &str, title: &str, same: &str) -> Markup {
     }
 }
 
-/// A command that tells the same.
+/// Renders a command that shows the same information.
 pub fn command(command: &str) -> Markup {
     html! { code.command title="Equivalent command" { (command) } }
 }

@@ -1,4 +1,4 @@
-//! Changes of membership: what they do to the nodes, how far they are, and what they wait for.
+//! The panels for membership changes: their effect on the nodes, their progress, and what they are waiting for.
 
 use maud::{Markup, html};
 
@@ -7,10 +7,10 @@ use crate::page::heading;
 use crate::ring::{Layer, swatch};
 use crate::words::{bytes, counted, grouped, in_order, listed, sentence, span};
 
-/// Nodes and moves that are shown one by one.
+/// Maximum number of nodes or moves that are listed individually.
 const SHOWN_MAX: usize = 8;
 
-/// What is staged.
+/// Renders the staged changes.
 pub fn staged(staged: &Staged) -> Markup {
     html! {
         section.panel #staged aria-labelledby="staged-title" {
@@ -46,7 +46,7 @@ fn preview(preview: &Preview) -> Markup {
     }
 }
 
-/// A plan under way.
+/// Renders a running plan.
 pub fn running(plan: &Plan) -> Markup {
     let title = format!("Plan {}", plan.id);
     html! {
@@ -69,7 +69,7 @@ pub fn running(plan: &Plan) -> Markup {
     }
 }
 
-/// How many moves are in each stage, those that are done first. The stages look as on the ring.
+/// Renders a bar of the moves per stage, most advanced first. The stages are styled as on the ring.
 fn bar(plan: &Plan) -> Markup {
     const HEIGHT: f64 = 18.0;
     let all = plan.moves.len().max(1) as f64;
@@ -96,8 +96,7 @@ fn count(plan: &Plan, stage: Stage) -> usize {
     plan.moves.iter().filter(|it| it.stage == stage).count()
 }
 
-/// The same in numbers, with what the moves wait for. While copies are made each stage has its line, so that nothing
-/// jumps about.
+/// Renders the number of moves per stage and what they are waiting for. Until the ring is published, empty stages keep their rows so that the layout does not jump.
 fn stages(plan: &Plan) -> Markup {
     let is_shown = |stage: &Stage| !plan.is_published || count(plan, *stage) > 0;
     html! {
@@ -128,7 +127,7 @@ fn name(stage: Stage) -> &'static str {
     }
 }
 
-/// How fast copies are made, and what other moves wait for.
+/// Describes a stage: the transfer rate, or what its moves are waiting for.
 fn state(plan: &Plan, stage: Stage) -> String {
     let waits = plan.waits.iter().find(|it| it.stage == Some(stage));
     match waits {
@@ -157,7 +156,7 @@ fn help(wait: &Wait) -> Markup {
     html! { @if let Some(command) = &wait.command { p.facts { "Try: " (command) } } }
 }
 
-/// Copies per node before and after, the greatest changes first, and how many have arrived.
+/// Renders the replicas per node before and after, largest changes first, with the number that have arrived.
 fn loads(loads: &[Load], plan: Option<&Plan>) -> Markup {
     let mut changed: Vec<&Load> = loads.iter().filter(|load| load.before != load.after).collect();
     changed.sort_by_key(|load| {
@@ -184,7 +183,7 @@ fn loads(loads: &[Load], plan: Option<&Plan>) -> Markup {
     }
 }
 
-/// What a node keeps is solid. What it gains fills up as copies arrive, and of what it gives away a line stays.
+/// Renders a node's bar. Replicas that stay are solid, incoming replicas fill in as they arrive, and outgoing replicas are a thin line.
 fn change(load: &Load, plan: Option<&Plan>, most: u32) -> Markup {
     let part = |number: u32| format!("{:.1}%", f64::from(number) * 100.0 / f64::from(most.max(1)));
     let (all, moves) = (load.before.max(load.after), plan.map_or(&[][..], |plan| &plan.moves));
@@ -208,7 +207,7 @@ fn change(load: &Load, plan: Option<&Plan>, most: u32) -> Markup {
     }
 }
 
-/// The moves in which something happens, for those who want to know it exactly.
+/// Renders the details of the moves that are in progress or have a problem.
 fn moves(plan: &Plan) -> Markup {
     let is_shown =
         |it: &&Move| matches!(it.stage, Stage::Copying | Stage::CatchingUp) || it.trouble.is_some();

@@ -1,46 +1,42 @@
-//! The ring as a picture: the hash space runs clockwise from the top, and each zone is a band of its own. A cell of a
-//! band is the copy that the zone holds of a partition: dark where it leads. Where a copy moves, the cell has a notch
-//! within, which fills up.
+//! Draws the ring as SVG. The hash space runs clockwise from the top, and each zone has its own band. A cell of a band is the zone's replica of a partition, and is dark if the replica leads. The cell of a moving replica has a notch on its inner side, which fills up as the move advances.
 //!
-//! A layer of a band is one circle, and its dashes are the cells: that is a tenth of what a path for each would take.
+//! Each layer of a band is one circle whose dashes are the cells. That takes a tenth of the markup of one path per cell.
 
 use maud::{Markup, html};
 
 use crate::model::{Cluster, Health, Located, Plan, Question, Stage};
 use crate::words::{count, grouped, percent, span};
 
-/// Width and height of the picture, in its own units.
+/// Width and height of the picture, in SVG units.
 const SIZE: f64 = 400.0;
-/// Radius of its outer edge.
 const OUTSIDE: f64 = 176.0;
-/// Room for all bands together.
+/// Radial space for all bands together.
 const DEPTH: f64 = 84.0;
-/// The thickest that a band becomes.
+/// Maximum thickness of a band.
 const THICKNESS_MAX: f64 = 34.0;
-/// Between two bands.
+/// Gap between two bands.
 const SPACE: f64 = 4.0;
-/// More zones than this would leave too little room for each: then the first copies make a band, the second ones
-/// another, and so on.
+/// With more bands than this, each would be too thin. Bands then group replicas by rank instead of by zone.
 const BANDS_MAX: usize = 6;
-/// Part of a band that a notch takes.
+/// Fraction of a band's thickness that a notch takes.
 const NOTCH: f64 = 0.7;
-/// Part of the circle that is left free at the top, for the names of the bands.
+/// Fraction of the circle that is left free at the top, for the names of the bands.
 const OPENING: f64 = 0.045;
-/// A ring of more partitions is drawn with this many cells, which is more than any screen shows.
+/// Maximum number of cells per band, which is more than any screen resolves.
 const CELLS_MAX: usize = 4096;
-/// What is rare must be seen: it is drawn at least as wide as this part of the circle.
+/// Minimum width of a rare cell as a fraction of the circle, so that it stays visible.
 const RARE_PART_MIN: f64 = 0.002;
 
-/// The copies that make a band.
+/// The replicas that form one band.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Band {
-    /// Its zone, or which copies it has.
+    /// The zone, or the rank of the replicas.
     pub name: String,
-    /// For each partition, the node that holds this copy.
+    /// For each partition, the node that holds this band's replica.
     cells: Vec<Option<usize>>,
 }
 
-/// The bands of a ring, the outermost first: one per zone, or several where a zone holds several copies.
+/// Returns the bands, outermost first: one per zone, or several if a zone holds several replicas of a partition.
 pub fn bands(cluster: &Cluster) -> Vec<Band> {
     let (nodes, partitions) = (&cluster.nodes, &cluster.partitions);
     let zone = |node: usize| nodes.get(node).map_or("", |node| node.zone.as_str());
@@ -74,22 +70,22 @@ pub fn bands(cluster: &Cluster) -> Vec<Band> {
     (0..copies).map(band).collect()
 }
 
-/// What is drawn of a band over its ground.
+/// A layer that is drawn over a band's background.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layer {
-    /// Copies that follow.
+    /// Follower replicas.
     Follows,
-    /// Copies that lead.
+    /// Leader replicas.
     Leads,
-    /// Copies on nodes that are down.
+    /// Replicas on nodes that are down.
     Missing,
-    /// Room for copies that are not there yet.
+    /// The notch for incoming replicas.
     Notch,
-    /// Copies that wait to be made.
+    /// Incoming replicas whose transfer has not started.
     Waiting,
-    /// Copies that are being made.
+    /// Incoming replicas that are being transferred or are catching up.
     Copying,
-    /// Copies that are made, and wait for the new ring.
+    /// Incoming replicas that are verified and wait for the new ring.
     Ready,
 }
 
@@ -104,7 +100,7 @@ impl Layer {
         Self::Ready,
     ];
 
-    /// Its name for the style.
+    /// Returns the CSS class.
     pub fn class(self) -> &'static str {
         match self {
             Self::Follows => "follows",
@@ -117,7 +113,7 @@ impl Layer {
         }
     }
 
-    /// What it means, for the legend.
+    /// Returns the label for the legend.
     fn meaning(self) -> Option<&'static str> {
         Some(match self {
             Self::Follows => "replica",
@@ -130,7 +126,7 @@ impl Layer {
         })
     }
 
-    /// The part of the band that it fills, from within.
+    /// Returns the fraction of the band's thickness that the layer fills, from the inner edge.
     pub fn part(self) -> f64 {
         match self {
             Self::Notch => NOTCH,
@@ -141,7 +137,7 @@ impl Layer {
         }
     }
 
-    /// How moves look that are so far.
+    /// Returns the layer for moves in `stage`.
     pub fn of(stage: Stage) -> Self {
         match stage {
             Stage::Waiting => Self::Waiting,
@@ -151,13 +147,13 @@ impl Layer {
         }
     }
 
-    /// Whether a single cell must be seen among thousands.
+    /// Whether a single cell must stay visible among thousands.
     fn is_rare(self) -> bool {
         !matches!(self, Self::Follows | Self::Leads)
     }
 }
 
-/// The copies that the plan under way makes, by partition: on which node, and how far each is.
+/// Returns the running plan's incoming replicas by partition, each with its target node and stage.
 fn moving(cluster: &Cluster) -> Vec<Vec<(usize, Stage)>> {
     let mut moving = vec![Vec::new(); cluster.partitions.len()];
     let moves = cluster.plan.iter().flat_map(|plan| &plan.moves);
@@ -171,11 +167,11 @@ fn moving(cluster: &Cluster) -> Vec<Vec<(usize, Stage)>> {
     moving
 }
 
-/// The cells of a band that belong to a layer.
+/// Computes which cells of a band belong to a layer.
 struct Cells<'a> {
     cluster: &'a Cluster,
     moving: &'a [Vec<(usize, Stage)>],
-    /// Which of the bands of one zone it is: copies that are made stand in the first.
+    /// Whether this is the zone's first band, on which incoming replicas are drawn.
     is_first: bool,
     band: &'a Band,
 }
@@ -218,15 +214,14 @@ impl Cells<'_> {
         }
     }
 
-    /// Whether copies that are made on a node are drawn on this band.
+    /// Whether the incoming replicas of `node` are drawn on this band.
     fn takes(&self, node: usize) -> bool {
         let zone = self.cluster.nodes.get(node).map(|node| &node.zone);
         self.is_first && zone == Some(&self.band.name)
     }
 }
 
-/// The cells that are drawn for partitions that have something or not. Where a cell stands for several partitions, what
-/// is rare counts if any has it.
+/// Maps a predicate on partitions to cells. If a cell covers several partitions, a rare layer sets it if any of them matches, and other layers sample the first.
 fn drawn(partitions: usize, is_rare: bool, has: impl Fn(usize) -> bool) -> Vec<bool> {
     let step = partitions.div_ceil(CELLS_MAX).max(1);
     let cell = |first: usize| match is_rare {
@@ -236,8 +231,7 @@ fn drawn(partitions: usize, is_rare: bool, has: impl Fn(usize) -> bool) -> Vec<b
     (0..partitions).step_by(step).map(cell).collect()
 }
 
-/// Lengths of dashes and of the spaces between them, in cells; none if there are no dashes. A dash is at least `least`
-/// long.
+/// Returns the `stroke-dasharray` for the cells that are set, in units of cells, or `None` if no cell is set. A dash is at least `min_length` long.
 fn dashes(cells: &[bool], least: usize) -> Option<String> {
     let mut text = String::new();
     let (mut is_dash, mut length) = (true, 0_usize);
@@ -254,7 +248,7 @@ fn dashes(cells: &[bool], least: usize) -> Option<String> {
         length += 1;
     }
     last?;
-    // What is left of the circle belongs to the opening.
+    // The final gap covers the opening at the top.
     text.push_str(&length.to_string());
     if is_dash {
         text.push_str(&format!(" {}", cells.len()));
@@ -264,7 +258,7 @@ fn dashes(cells: &[bool], least: usize) -> Option<String> {
     Some(text)
 }
 
-/// The picture with its legend.
+/// Renders the ring with its legend.
 pub fn picture(cluster: &Cluster, question: &Question) -> Markup {
     let (bands, moving) = (bands(cluster), moving(cluster));
     let picked = question.node.as_ref();
@@ -326,18 +320,17 @@ pub fn picture(cluster: &Cluster, question: &Question) -> Markup {
     }
 }
 
-/// How thick each of so many bands is.
+/// Returns the thickness of each band, given the number of bands.
 fn thickness(bands: usize) -> f64 {
     let bands = bands.max(1) as f64;
     ((DEPTH - SPACE * (bands - 1.0)) / bands).min(THICKNESS_MAX)
 }
 
-/// Radius of a band's inner edge.
 fn inside(place: usize, thickness: f64) -> f64 {
     OUTSIDE - thickness - place as f64 * (thickness + SPACE)
 }
 
-/// Partitions that nobody leads, outside of all bands.
+/// Marks the partitions without a leader, outside all bands.
 fn stopped(cluster: &Cluster, least: usize) -> Option<Markup> {
     let partitions = &cluster.partitions;
     let cells = drawn(partitions.len(), true, |it| partitions[it].leader.is_none());
@@ -349,7 +342,7 @@ fn stopped(cluster: &Cluster, least: usize) -> Option<Markup> {
     })
 }
 
-/// The names of the bands, where each begins. Long ones stand beside the nodes only.
+/// Renders the name of each band at its start. Long names appear only in the nodes panel.
 fn band_names(bands: &[Band], thickness: f64) -> Markup {
     const CHARACTERS_MAX: usize = 4;
     html! {
@@ -363,7 +356,7 @@ fn band_names(bands: &[Band], thickness: f64) -> Markup {
     }
 }
 
-/// A needle that points at the place of a key.
+/// Renders a needle that points at a key's position.
 fn needle(key: &Located, bands: usize) -> Markup {
     let part = key.hash as f64 / u64::MAX as f64;
     let degrees = short((OPENING / 2.0 + part * (1.0 - OPENING)) * 360.0);
@@ -376,7 +369,7 @@ fn needle(key: &Located, bands: usize) -> Markup {
     }
 }
 
-/// What matters most now, in the middle of the ring.
+/// Renders the most important current figure in the middle of the ring.
 fn middle(cluster: &Cluster) -> Markup {
     let stopped = cluster.partitions.iter().filter(|it| it.leader.is_none()).count();
     let copies = cluster.partitions.iter().map(|it| it.owners.len()).max().unwrap_or(0);
@@ -410,7 +403,7 @@ fn left(plan: &Plan) -> String {
     plan.left_ms.map_or_else(String::new, |left| format!("{} left", span(left)))
 }
 
-/// How much of a plan is copied, from 0 to 1; of empty partitions, how many.
+/// Returns the fraction of a plan's bytes that are transferred, or of its moves if the partitions are empty.
 fn progress(plan: &Plan) -> f64 {
     if plan.copied.1 > 0 {
         return plan.copied.0 as f64 / plan.copied.1 as f64;
@@ -419,7 +412,7 @@ fn progress(plan: &Plan) -> f64 {
     copied as f64 / plan.moves.len().max(1) as f64
 }
 
-/// A cell as it looks, for the legend.
+/// Renders a sample cell for the legend.
 pub fn swatch(layer: Layer) -> Markup {
     let height = 14.0 * layer.part();
     html! {
@@ -433,7 +426,7 @@ pub fn swatch(layer: Layer) -> Markup {
     }
 }
 
-/// Which of the bands belong to a zone, as a small ring.
+/// Renders a small ring that highlights the bands of `zone`.
 pub fn key_to_band(bands: &[Band], zone: &str) -> Option<Markup> {
     bands.iter().find(|band| band.name == zone)?;
     let step = 9.0 / bands.len() as f64;
@@ -447,7 +440,7 @@ pub fn key_to_band(bands: &[Band], zone: &str) -> Option<Markup> {
     })
 }
 
-/// The picture for those who cannot see it.
+/// Returns the ring's text alternative for screen readers.
 fn in_words(cluster: &Cluster, bands: &[Band]) -> String {
     let partitions = count(cluster.partitions.len() as u64, "partition");
     let led = cluster.partitions.iter().filter(|it| it.leader.is_some()).count();
@@ -461,7 +454,7 @@ fn in_words(cluster: &Cluster, bands: &[Band]) -> String {
     )
 }
 
-/// A number with one decimal at most.
+/// Formats a number with at most two decimals.
 fn short(number: f64) -> String {
     let text = format!("{number:.2}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()

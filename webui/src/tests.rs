@@ -1,4 +1,4 @@
-//! What must be on the page, and what must never be.
+//! Tests of what the page must and must not contain.
 
 use super::*;
 
@@ -65,7 +65,7 @@ fn nothing_that_others_chose_is_markup() {
     cluster.staged = Some(Staged { changes: vec![text()], outcome: Outcome::Plan(preview) });
     let key = Located { key: text(), hash: 1, partition: 0 };
     let page = Page::of(&cluster, &Question { node: Some(text()), key: Some(key) }).document();
-    assert_eq!(page.matches("<script").count(), 1, "there is another script than the page's own");
+    assert_eq!(page.matches("<script").count(), 1, "the page has a script other than its own");
     assert!(!page.contains("<b>"));
     assert!(!page.contains(" style="), "the content policy forbids it");
     assert!(!Page::message(EVIL, EVIL).document().contains("<b>"));

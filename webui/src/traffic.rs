@@ -1,4 +1,4 @@
-//! How much clients ask for, and how fast they are answered.
+//! The traffic panel: request rates and latencies.
 
 use maud::{Markup, html};
 
@@ -6,10 +6,9 @@ use crate::model::{Served, Step, Traffic};
 use crate::page::heading;
 use crate::words::{latency, rate};
 
-/// Height of a chart, in its own units.
+/// Height of a chart, in SVG units.
 const HEIGHT: f64 = 100.0;
 
-/// Both charts.
 pub fn panel(traffic: &Traffic) -> Markup {
     let rates = [
         Line { name: "reads", class: "reads", value: |step| Some(step.reads.per_second) },
@@ -33,7 +32,6 @@ pub fn panel(traffic: &Traffic) -> Markup {
     }
 }
 
-/// A line of a chart.
 struct Line {
     name: &'static str,
     class: &'static str,
@@ -77,7 +75,7 @@ fn chart(title: &str, traffic: &Traffic, lines: &[Line], told: fn(f64) -> String
     }
 }
 
-/// A path through what is known; it is interrupted where nothing is.
+/// Returns an SVG path through the values, with gaps where values are missing.
 fn path(values: &[Option<f64>], top: f64) -> String {
     let mut text = String::new();
     let mut is_drawing = false;
@@ -93,7 +91,7 @@ fn path(values: &[Option<f64>], top: f64) -> String {
     text
 }
 
-/// The next of 1, 2, 5, 10, 20 and so on: the top of a chart that does not change with every step.
+/// Rounds up to 1, 2, 5, 10, 20 and so on, so that a chart's scale does not change with every step.
 fn round_up(most: f64) -> f64 {
     if most <= 0.0 {
         return 1.0;

@@ -1,4 +1,4 @@
-//! Numbers, sizes, times and sentences for people.
+//! Formats numbers, sizes, times and sentences for display.
 
 use maud::{Markup, html};
 
@@ -15,7 +15,7 @@ pub fn grouped(number: u64) -> String {
     text
 }
 
-/// A number and what it counts, `1` and `copy`, or `3` and `copies`.
+/// Returns a formatted number and its noun, such as `1` and `replica`, or `3` and `replicas`.
 pub fn count(number: u64, thing: &str) -> (String, String) {
     let things = match (number, thing.strip_suffix('y')) {
         (1, _) => thing.to_owned(),
@@ -25,13 +25,13 @@ pub fn count(number: u64, thing: &str) -> (String, String) {
     (grouped(number), things)
 }
 
-/// The same as one text.
+/// Like `count`, joined into one string.
 pub fn counted(number: u64, thing: &str) -> String {
     let (number, things) = count(number, thing);
     format!("{number} {things}")
 }
 
-/// A part of one as `62%`. Only what is whole is 100%.
+/// Formats a fraction as in `62%`. Rounds down, so that only 1 is 100%.
 pub fn percent(part: f64) -> String {
     format!("{}%", (part * 100.0).floor())
 }
@@ -51,7 +51,7 @@ pub fn bytes(count: u64) -> String {
     }
 }
 
-/// Times per second: `0`, `0.3`, `1,234` or `56.7k`.
+/// Formats a rate per second: `0`, `0.3`, `1,234` or `56.7k`.
 pub fn rate(per_second: f64) -> String {
     match per_second {
         rate if rate < 0.05 => "0".to_owned(),
@@ -62,13 +62,13 @@ pub fn rate(per_second: f64) -> String {
     }
 }
 
-/// One decimal, if there is any.
+/// Formats with one decimal, omitted if it is 0.
 fn decimal(number: f64) -> String {
     let text = format!("{number:.1}");
     text.strip_suffix(".0").map_or(text.clone(), str::to_owned)
 }
 
-/// A short time: `0.4 ms`, `12 ms` or `1.5 s`.
+/// Formats a latency: `0.4 ms`, `12 ms` or `1.5 s`.
 pub fn latency(milliseconds: f64) -> String {
     match milliseconds {
         it if it < 0.095 => format!("{it:.2} ms"),
@@ -78,7 +78,7 @@ pub fn latency(milliseconds: f64) -> String {
     }
 }
 
-/// A long time: seconds, minutes, hours or days.
+/// Formats a duration in seconds, minutes, hours or days.
 pub fn span(milliseconds: u64) -> String {
     match milliseconds.div_ceil(1000) {
         seconds @ 0..120 => format!("{seconds} s"),
@@ -88,7 +88,7 @@ pub fn span(milliseconds: u64) -> String {
     }
 }
 
-/// Texts with commas between them, the first ones only if there are many.
+/// Joins texts with commas, truncating a long list.
 pub fn listed(texts: &[String]) -> String {
     const SHOWN_MAX: usize = 8;
     let mut text = texts.iter().take(SHOWN_MAX).cloned().collect::<Vec<_>>().join(", ");
@@ -98,7 +98,7 @@ pub fn listed(texts: &[String]) -> String {
     text
 }
 
-/// A sentence with its commands, which stand in backticks, as such.
+/// Renders a sentence, with the commands in backticks as `<code>`.
 pub fn sentence(text: &str) -> Markup {
     html! {
         @for (place, part) in text.split('`').enumerate() {
@@ -107,7 +107,7 @@ pub fn sentence(text: &str) -> Markup {
     }
 }
 
-/// A key as text, where it is any, and with its other bytes as `\xff`; cut if it is long.
+/// Formats a key as text, with invalid UTF-8 escaped as `\xff`. A long key is truncated.
 pub fn key(key: &[u8]) -> String {
     const CHARACTERS_MAX: usize = 60;
     let mut text = String::new();
@@ -130,12 +130,12 @@ pub fn key(key: &[u8]) -> String {
     }
 }
 
-/// Characters that change the order in which others are shown, and could make a key look like another.
+/// Whether `character` is a bidirectional control, which could make one key look like another.
 fn is_reordering(character: char) -> bool {
     matches!(character, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// A value as a part of a query.
+/// Percent-encodes a query parameter.
 fn in_query(value: &str) -> String {
     let mut text = String::with_capacity(value.len());
     for byte in value.bytes() {
@@ -149,10 +149,10 @@ fn in_query(value: &str) -> String {
     text
 }
 
-/// Longer keys are not part of links: a page with many of them would become as long as they are.
+/// Longer keys are left out of links, because they would bloat the page.
 pub const LINKED_MAX: usize = 256;
 
-/// The page that shows this node and this key.
+/// Returns the link that selects this node and this key.
 pub fn link(node: Option<&str>, key: Option<&str>) -> String {
     let node = node.map(|node| format!("node={}", in_query(node)));
     let key = key.filter(|key| key.len() <= LINKED_MAX);
@@ -161,7 +161,7 @@ pub fn link(node: Option<&str>, key: Option<&str>) -> String {
     format!("?{}", parts.join("&"))
 }
 
-/// Puts `n2` before `n10`.
+/// Returns a sort key that puts `n2` before `n10`.
 pub fn in_order(name: &str) -> (&str, usize, &str) {
     let stem = name.trim_end_matches(|it: char| it.is_ascii_digit());
     let number = name[stem.len()..].trim_start_matches('0');

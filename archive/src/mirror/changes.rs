@@ -16,13 +16,13 @@ use tokio::task::JoinHandle;
 use super::Stop;
 use crate::Error;
 
-/// Keys that may wait. With more of them nothing is heard until some are taken; the cluster keeps the events meanwhile.
+/// Maximum number of pending keys. At the limit, the task stops reading the watch until keys are taken, and the cluster retains the events meanwhile.
 const KEYS_MAX: usize = 1 << 20;
 
-/// What a watch reports, and its anchor.
+/// A watch event and its anchor.
 type Item = (Watched, Option<Arc<str>>);
 
-/// Keys that have changed in a cluster.
+/// Collects the keys that change in a cluster.
 #[derive(Debug)]
 pub struct Changes {
     shared: Arc<Shared>,
@@ -33,7 +33,7 @@ pub struct Changes {
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// All that had happened when the watch began is known, or never will be.
+    /// Set once the watch has received all events from before its start, or has stopped.
     is_caught_up: watch::Sender<bool>,
     news: Notify,
     has_capacity: Notify,
@@ -42,25 +42,24 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     news: News,
-    /// Keys with a higher hash will be read later anyway; none matter if there is none.
+    /// Keys with a higher hash are ignored, because the comparison reads them later. `None` ignores all keys.
     last_hash: Option<u64>,
-    /// Partitions that take no more writes, with the version since when.
+    /// The version at which each partition last became read-only.
     read_only: BTreeMap<u32, u64>,
-    /// The newest resume token, taken or not.
+    /// The newest resume token, whether or not it has been taken.
     token: Option<String>,
-    /// The anchor of the newest event after it.
+    /// The anchor of the newest event after `token`.
     anchor: Option<Arc<str>>,
     stop: Option<Stop>,
 }
 
-/// What has changed since it was last asked for.
+/// The changes since the last [`Changes::take`].
 #[derive(Debug, Default)]
 pub struct News {
-    /// The keys.
     pub keys: HashSet<Bytes>,
-    /// None of these changes was acknowledged before this time. None if the source has confirmed nothing yet.
+    /// A lower bound on when these changes were acknowledged. `None` if the source has not confirmed its freshness yet.
     pub since: Option<Instant>,
-    /// Once these keys are copied, a watch goes on with this token.
+    /// The token to resume from once these keys are copied.
     pub token: Option<String>,
 }
 
@@ -71,7 +70,7 @@ impl Drop for Changes {
 }
 
 impl Changes {
-    /// Listens from now on, or from where a token says. Without a token, no key matters before [`Changes::include`].
+    /// Starts watching from `token`, or from now. Without a token, all keys are ignored until [`Changes::include`] is called.
     pub async fn listen(client: &Client, token: Option<&str>) -> Result<Self, Stop> {
         let from = token.map(str::to_owned);
         let is_new = from.is_none();
@@ -84,29 +83,29 @@ impl Changes {
         let task = tokio::spawn(listen(Arc::clone(&shared), events));
         let changes = Self { shared, status, task };
         if is_new {
-            // Whatever is read from here on, changes of it will be heard of.
+            // Wait until the watch is established, so that it reports every change after any later read.
             changes.caught_up().await;
             changes.take()?;
         }
         Ok(changes)
     }
 
-    /// A resume token that is valid only while the source has all changes that were heard of, copied or not.
+    /// Returns a resume token that is valid only while the source still has every change that the watch has received, copied or not.
     pub fn seen(&self) -> Option<String> {
         self.shared.state().seen()
     }
 
-    /// How fresh the collected changes are.
+    /// Returns the freshness of the collected changes.
     pub fn status(&self) -> &WatchStatus {
         &self.status
     }
 
-    /// From now on, also keys up to this hash matter.
+    /// Starts collecting the keys with hashes up to `last_hash`.
     pub fn include(&self, last_hash: u64) {
         self.shared.state().last_hash = Some(last_hash);
     }
 
-    /// Takes what has changed.
+    /// Takes the pending changes. Fails if the watch has stopped.
     pub fn take(&self) -> Result<News, Stop> {
         let mut state = self.shared.state();
         if let Some(stop) = state.stop.take() {
@@ -116,19 +115,19 @@ impl Changes {
         Ok(std::mem::take(&mut state.news))
     }
 
-    /// Waits until something has changed, or may have.
+    /// Waits for a watch event. There may be no pending changes afterward.
     pub async fn wait(&self) {
         self.shared.news.notified().await;
     }
 
-    /// Waits until all was heard that had happened when the watch began.
+    /// Waits until the watch has received all events from before its start, or has stopped.
     pub async fn caught_up(&self) {
         let mut is_caught_up = self.shared.is_caught_up.subscribe();
-        // The sender is as old as this is.
+        // This cannot fail, because the sender lives as long as `self`.
         let _ = is_caught_up.wait_for(|is_caught_up| *is_caught_up).await;
     }
 
-    /// Whether all was heard that happened in each partition before these versions, in which they became read-only.
+    /// Returns whether the watch has received every change before `versions`, at which the partitions became read-only.
     pub fn has_all_before(&self, versions: &[u64]) -> bool {
         let state = self.shared.state();
         let seen = |partition| state.read_only.get(&partition).copied().unwrap_or_default();
@@ -165,7 +164,7 @@ impl State {
         Some(with_anchor(self.token.as_ref()?, self.anchor.as_deref()))
     }
 
-    /// Notes what was heard. Returns whether it was the last thing.
+    /// Records a watch event. Returns whether the watch must stop.
     fn note(&mut self, item: Result<Item, ClientError>, status: &WatchStatus) -> bool {
         let watched = item.map(|(watched, anchor)| {
             if watched != Watched::Restarted {

@@ -15,29 +15,28 @@ use super::{Mirror, Side};
 use crate::Error;
 use crate::restore::{reject_unfinished_restore, require_empty};
 
-/// The key.
 pub const KEY: &str = kvapi::claim::MIRROR_KEY;
-/// How often it is renewed.
+/// Minimum interval between saves of the resume token.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How a source loses writes.
+/// Causes of lost writes in the source, for error messages.
 const RECOVERED: &str = "recovered from a lost majority";
 const RESTORED: &str = "restored from disk snapshots";
 
-/// What the key says.
+/// The value of the marker key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Marker {
-    /// Id of the cluster that is followed.
+    /// ID of the source cluster.
     of: String,
-    /// The process that may write.
+    /// ID of the run that may write.
     run: u64,
-    /// With this token the watch goes on; none as long as both were not compared.
+    /// The watch's resume token. `None` until a comparison of both clusters has completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     token: Option<String>,
-    /// A token that covers all changes which may have been copied, by which a restored source is noticed.
+    /// A token that covers every change that may have been copied. Used to detect that the source was restored from disk snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     seen: Option<String>,
-    /// How many times the source and the destination had been recovered.
+    /// The recovery counts of the source and the destination when the claim was acquired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     source_recoveries: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -45,7 +44,7 @@ struct Marker {
 }
 
 impl Marker {
-    /// Whether the source has lost writes that the mirror has heard of.
+    /// Returns whether the source has lost writes that the mirror has seen.
     async fn is_ahead_of(&self, source: &Side) -> Result<bool, Error> {
         match self.seen.as_ref().or(self.token.as_ref()) {
             Some(token) => Ok(source.client().is_rolled_back(Bytes::new(), token).await?),
@@ -54,7 +53,7 @@ impl Marker {
     }
 }
 
-/// The right to write to a mirror.
+/// The exclusive right to write to a mirror's destination.
 #[derive(Debug)]
 pub struct Claim {
     client: Client,
@@ -62,12 +61,12 @@ pub struct Claim {
     marker: Marker,
     version: u64,
     saved_at: Instant,
-    /// A newer token than the key has.
+    /// A resume token that is newer than the stored token.
     unsaved: Option<String>,
 }
 
 impl Claim {
-    /// Takes a cluster that is empty, or a mirror of the same cluster already.
+    /// Claims the destination, which must be empty or already a mirror of the same source.
     pub async fn take(mirror: &Mirror) -> Result<Self, Error> {
         let &Mirror { ref from, ref to, run, after_recovery, .. } = mirror;
         let (source_recoveries, own_recoveries) = (from.recoveries(), to.recoveries());
@@ -127,8 +126,7 @@ impl Claim {
         Ok(claim)
     }
 
-    /// Fails if the source has lost writes, or another cluster has taken its addresses. Older nodes do not reject
-    /// requests for another cluster.
+    /// Fails if the source has lost writes, or another cluster has taken over its addresses. The cluster ID is checked here because older nodes do not reject requests for another cluster.
     pub async fn check_source(&self, from: &Side) -> Result<(), Error> {
         let found = from.client().status().await?.cluster_id;
         let (source, mirror, of) = (&from.name, &self.name, &self.marker.of);
@@ -143,18 +141,18 @@ impl Claim {
         }
     }
 
-    /// The token with which the watch goes on, unless both have to be compared.
+    /// Returns the watch's resume token, or `None` if the clusters must be compared first.
     pub fn token(&self) -> Option<&str> {
         self.marker.token.as_deref()
     }
 
-    /// All changes before this token are copied. Fails if somebody else has taken the cluster.
+    /// Records that all changes before `token` are copied, and saves the token if a checkpoint is due. Saving fails if another process has taken over.
     pub async fn advance(&mut self, token: String) -> Result<(), Error> {
         self.unsaved = Some(token);
         if self.saved_at.elapsed() >= CHECKPOINT_INTERVAL { self.save().await } else { Ok(()) }
     }
 
-    /// Waits until it is time to save a token.
+    /// Waits until an unsaved token is due to be saved.
     pub async fn until_due(&self) {
         match self.unsaved {
             Some(_) => sleep_until(self.saved_at + CHECKPOINT_INTERVAL).await,
@@ -162,13 +160,13 @@ impl Claim {
         }
     }
 
-    /// Writes the newest token to the key.
+    /// Writes the newest token to the marker key.
     pub async fn save(&mut self) -> Result<(), Error> {
         (self.marker.token, self.saved_at) = (self.unsaved.take(), Instant::now());
         self.put(Precondition::Version(self.version)).await
     }
 
-    /// Records which changes were heard of, before they are copied.
+    /// Records which changes the watch has received. Call it before copying them.
     pub async fn record_seen(&mut self, seen: Option<String>) -> Result<(), Error> {
         if seen == self.marker.seen {
             return Ok(());
@@ -177,14 +175,14 @@ impl Claim {
         self.put(Precondition::Version(self.version)).await
     }
 
-    /// Records that both clusters have to be compared. `seen` is the last token that was heard.
+    /// Records that both clusters must be compared again. `seen` is the last token that the watch received.
     pub async fn start_over(&mut self, seen: Option<String>) -> Result<(), Error> {
         self.marker.seen = seen.or(self.marker.seen.take()).or(self.marker.token.take());
         self.unsaved = None;
         self.put(Precondition::Version(self.version)).await
     }
 
-    /// Fails if somebody else has taken the cluster, or it is a mirror no longer.
+    /// Fails if another process has taken over, or the destination is not a mirror anymore.
     pub async fn check(&self) -> Result<(), Error> {
         match found(&self.client).await? {
             Some((marker, _)) if marker.run == self.marker.run => Ok(()),
@@ -192,13 +190,13 @@ impl Claim {
         }
     }
 
-    /// The record of the key as it is now.
+    /// Returns the marker key and its current value as a record.
     pub fn record(&self) -> Item {
         let content = Content { value: &self.value(), content_type: None, expires_at_ms: None };
         Item::new(KEY.as_bytes(), Some(content))
     }
 
-    /// The cluster is a mirror no longer.
+    /// Deletes the marker key, which makes the destination an ordinary cluster.
     pub async fn release(&self) -> Result<(), Error> {
         self.client.delete(KEY.as_bytes(), Precondition::Version(self.version)).await?;
         Ok(())
@@ -212,10 +210,10 @@ impl Claim {
     }
 
     fn value(&self) -> Bytes {
-        serde_json::to_vec(&self.marker).expect("it has only strings").into()
+        serde_json::to_vec(&self.marker).expect("a marker has only strings and numbers").into()
     }
 
-    /// Writes the key, and waits through an outage of the cluster.
+    /// Writes the marker key, and retries for as long as the cluster is unavailable.
     async fn put(&mut self, precondition: Precondition) -> Result<(), Error> {
         let mut may_be_applied = false;
         loop {
@@ -268,7 +266,7 @@ fn has_changed(before: Option<u64>, now: Option<u64>) -> bool {
     before.zip(now).is_some_and(|(before, now)| before != now)
 }
 
-/// A client whose writes count only while the key names this run.
+/// Returns a client whose writes are accepted only while the marker key names this run.
 pub fn fenced(client: &Client, run: u64) -> Client {
     client.with_claim(kvapi::claim::Claim { key: KEY, run })
 }

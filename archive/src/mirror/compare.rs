@@ -17,13 +17,13 @@ use super::copy::until;
 use super::{Mirror, Side, Stop, changes::Changes, claim};
 use crate::Error;
 
-/// Ranges that are compared at a time.
+/// Number of ranges that are compared concurrently.
 const CONCURRENT_RANGES: usize = 4;
-/// Bytes of records that are written at once, about.
+/// Approximate size in bytes of the records in one write to the destination.
 const WRITTEN_BYTES: usize = 1 << 20;
 
 impl Mirror {
-    /// Makes the second cluster like the first one, but for what has changed since it was read: that is heard of.
+    /// Makes the destination match the source. The watch covers the keys that change after they are read.
     pub(super) async fn compare(&self, changes: &Changes, claim: &mut Claim) -> Result<(), Stop> {
         let (from, to) = (partitions(&self.from).await?, partitions(&self.to).await?);
         let count = from.count().min(to.count()) as usize;
@@ -37,7 +37,7 @@ impl Mirror {
                 self.compare_range(source, Records::new(&self.to, part(to, range, count)))
             });
             try_join_all(compared).await?;
-            // What has changed meanwhile is newer than what was read.
+            // Copy the changed keys last, because their values are newer than what the comparison read.
             let keys = changes.take()?.keys;
             claim.record_seen(changes.seen()).await?;
             self.copy(keys).await?;
@@ -84,14 +84,14 @@ async fn partitions(side: &Side) -> Result<PartitionBits, Error> {
     Ok(side.client().refresh().await?.ring().partition_bits())
 }
 
-/// The partitions of one of so many ranges.
+/// Splits the partitions into `ranges` equal ranges, and returns the partitions of range number `range`.
 fn part(bits: PartitionBits, range: usize, ranges: usize) -> impl Iterator<Item = PartitionId> {
     let each = bits.count() as usize / ranges;
     bits.partitions().skip(range * each).take(each)
 }
 
 fn put(item: &Item) -> BatchOp {
-    let content = item.content().expect("a cluster tells of keys that are there");
+    let content = item.content().expect("a cluster returns only existing keys");
     BatchOp {
         value_b64: Some(encode_key64(content.value)),
         content_type: content.content_type.map(str::to_owned),

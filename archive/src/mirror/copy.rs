@@ -13,17 +13,17 @@ use tokio::time::sleep;
 use super::Mirror;
 use crate::{Error, Observer};
 
-/// Keys that are read with one request.
+/// Number of keys that are read in one request.
 const KEYS_PER_BATCH: usize = 200;
-/// Batches that are copied at a time.
+/// Number of batches that are copied concurrently.
 const CONCURRENT_BATCHES: usize = 8;
-/// Pause before something is tried again that a cluster could not do.
+/// Delay before retrying a request to an unavailable cluster.
 const PAUSE: Duration = Duration::from_millis(500);
-/// For so long, a write may take effect of which nothing was heard: as long as clusters remember its name.
+/// How long a write with an unknown outcome may still be applied. Equal to the window of its idempotency key.
 const OPEN_FOR: Duration = Duration::from_secs(60);
 
 impl Mirror {
-    /// Has the second cluster have these keys as they are in the first one now.
+    /// Copies the current state of these keys from the source to the destination.
     pub(super) async fn copy(&self, keys: HashSet<Bytes>) -> Result<(), Error> {
         let keys: Vec<Bytes> = keys.into_iter().collect();
         stream::iter(keys.chunks(KEYS_PER_BATCH).map(Ok))
@@ -35,13 +35,13 @@ impl Mirror {
             .await
     }
 
-    /// Writes to the second cluster, for as long as it takes.
+    /// Writes to the destination, and retries through any outage.
     pub(super) async fn write(&self, ops: Vec<BatchOp>) -> Result<(), Error> {
         let write = async || Ok(bulk::execute(&self.writer(), ops.clone()).await?);
         with_retries(&self.to.name, self.observer.as_ref(), write).await
     }
 
-    /// What makes the second cluster have these keys as the first one has them.
+    /// Reads these keys from the source, and returns the puts and deletes that reproduce them in the destination.
     async fn read(&self, keys: &[Bytes]) -> Result<Vec<BatchOp>, Error> {
         let client = self.from.client();
         let ops = keys.iter().map(|key| bulk::op(OpKind::Get, key)).collect();
@@ -51,7 +51,7 @@ impl Mirror {
             ops.push(match found.status {
                 200 => put(key, found),
                 404 => bulk::op(OpKind::Delete, key),
-                // The answer had no room for it.
+                // The value did not fit in the batch response, so read it separately.
                 413 => match client.get(key, GetOptions::default()).await?.into_value() {
                     None => bulk::op(OpKind::Delete, key),
                     Some(value) => BatchOp {
@@ -79,12 +79,12 @@ fn put(key: &[u8], found: OpResult) -> BatchOp {
     BatchOp { value_b64, content_type, ttl, ..bulk::op(OpKind::Put, key) }
 }
 
-/// When a value expires, as an operation says it.
+/// Converts an expiry time to the `ttl` field of an operation.
 pub fn until(expires_at_ms: Option<u64>) -> Option<TtlField> {
     expires_at_ms.map(|at_ms| TtlField::Text(Ttl::Until(at_ms).to_string()))
 }
 
-/// Tries again what a cluster cannot do for now. A mirror follows for days, in which nodes come and go.
+/// Retries transient failures indefinitely. A mirror can run for days, during which nodes fail and restart.
 async fn with_retries<T>(
     cluster: &str,
     observer: &dyn Observer,
@@ -98,7 +98,7 @@ async fn with_retries<T>(
         };
         let pause = match error.kind {
             ErrorKind::Unavailable => PAUSE,
-            // It must not overtake what is written later.
+            // Wait until the write cannot be applied anymore, so that it does not overwrite a later write.
             ErrorKind::OutcomeUnknown => OPEN_FOR,
             _ => {
                 let message = format!("{cluster}: {}", error.message);

@@ -20,20 +20,20 @@ use super::lag::Lag;
 use super::{Mirror, Stop};
 use crate::Error;
 
-/// The longest pause: after that, clients write to the first cluster again.
+/// Maximum duration of a write pause. After that, the cutover fails and the source accepts writes again.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// If this process dies, the first cluster takes writes again after this long.
+/// Expiry of a pause, so that the source accepts writes again if this process dies.
 const READ_ONLY_FOR_MS: u64 = 20_000;
-/// Before a pause, what has changed must take less than this to copy.
+/// A pause starts only when the pending changes take less than this to copy.
 const BEHIND_MAX: Duration = Duration::from_millis(300);
-/// Clocks of nodes may be ahead of this machine's by this, in milliseconds.
+/// How far the nodes' clocks may be ahead of this machine's clock.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
-/// What the first cluster does with writes, from less to more strict. It never becomes less strict than an operator has made it.
+/// The write mode of the source, ordered from least to most strict. The mirror never sets a less strict mode than the operator has set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Writes {
     Taken,
-    /// Until this time, in unix milliseconds of this machine's clock.
+    /// Read-only until this time, in Unix milliseconds on this machine's clock.
     Paused(u64),
     Stopped,
 }
@@ -44,33 +44,33 @@ impl Writes {
     }
 }
 
-/// A cut-over that is complete.
+/// A completed cutover.
 #[derive(Debug)]
 pub struct CutOver {
-    /// For how long writes were refused until the second cluster could take them.
+    /// How long writes were rejected until the destination could accept them.
     pub paused: Duration,
-    /// For how long they were refused before, for the comparison.
+    /// How long writes were rejected in the first pause, for the comparison.
     pub paused_before: Duration,
-    /// What both clusters had then.
+    /// The digest that both clusters had in the first pause.
     pub compared: ContentDigest,
-    /// What both have in the end, to be compared.
+    /// The final snapshots of both clusters, which the caller should compare.
     pub last: Snapshots,
 }
 
-/// Both clusters while nobody writes.
+/// Snapshots of both clusters, taken while no client writes.
 #[derive(Debug)]
 pub struct Snapshots {
     mirror: Mirror,
-    /// None if the first one takes no writes since.
+    /// `None` if the source has stayed read-only, so that its snapshots can be taken later.
     from: Option<Vec<Contents>>,
     to: Vec<Contents>,
-    /// What only the second one has.
+    /// The marker record, which only the destination has.
     claim: Item,
     alive_at_ms: u64,
 }
 
 impl Snapshots {
-    /// Compares what both clusters had. Returns what that was.
+    /// Compares the snapshots, and returns their common digest.
     pub async fn compare(self) -> Result<ContentDigest, Error> {
         let Self { mirror: Mirror { from: first, to: second, .. }, from, to, claim, alive_at_ms } =
             self;
@@ -117,7 +117,7 @@ impl Mirror {
         let compared = match self.copy_while(changes, claim, lag, compared).await? {
             Ok(Ok(compared)) => compared,
             Ok(Err(error)) => {
-                // The next attempt compares all keys, and writes those that differ.
+                // The next attempt compares all keys and writes the differences.
                 claim.start_over(changes.seen()).await?;
                 let hint = "another client may have written to the destination. Save the \
                     destination with `kvctl export`, then run the same command again, which \
@@ -137,7 +137,7 @@ impl Mirror {
         Ok(CutOver { paused, paused_before, compared, last })
     }
 
-    /// Pauses writes until both clusters have the same. Returns for how long that was.
+    /// Pauses writes until the destination has caught up, and takes snapshots of both clusters. Returns the snapshots and the duration of the pause.
     async fn pause(
         &self,
         changes: &Changes,
@@ -153,9 +153,7 @@ impl Mirror {
             Ok(self.from.source.snapshots(alive_at_ms).await?)
         });
         let paused = paused.await;
-        // If this fails, the pause ends by itself.
-        // An operator may have made the cluster read-only meanwhile. The clocks differ, so only a clearly longer pause
-        // is taken for one.
+        // Restore the previous mode. If that fails, the pause expires automatically. An operator may have made the cluster read-only meanwhile, and that mode must stay. Because of clock skew, only a clearly longer pause is attributed to an operator.
         let ended = match self.writes().await {
             Ok(now) if now > Writes::Paused(now_ms() + READ_ONLY_FOR_MS + CLOCK_SKEW_MS_MAX) => {
                 Ok(Vec::new())
@@ -165,13 +163,13 @@ impl Mirror {
         let from = Some(paused?);
         ended?;
         let paused = began.elapsed();
-        // Nobody else writes there.
+        // This can happen after the pause, because only this process writes to the destination.
         let to = self.to.source.snapshots(alive_at_ms).await?;
         let (mirror, claim) = (self.clone(), claim.record());
         Ok((Snapshots { mirror, from, to, claim, alive_at_ms }, paused))
     }
 
-    /// Stops writes for good once both clusters have the same. Returns how long it took until the second one can take them.
+    /// Stops writes to the source permanently once the destination has caught up. Returns the snapshots, and the time until the destination could accept writes.
     async fn stop(
         &self,
         changes: &Changes,
@@ -190,20 +188,20 @@ impl Mirror {
                 if paused.iter().map(|version| version + 1).eq(stopped.iter().copied()) {
                     return Ok(to);
                 }
-                // Something has happened: the pause may have been ended by an operator, or while this process stood still.
+                // The source has changed in between: an operator may have ended the pause, or it expired while this process was stalled.
                 drop(to);
                 self.copy_before(&stopped, changes, claim, lag).await?;
                 Ok(self.to.source.snapshots(alive_at_ms).await?)
             });
             let to = to.await?;
-            // Without it, no later mirror takes what clients write there for an old copy.
+            // Delete the marker, so that no later mirror run overwrites what clients write to the destination.
             claim.release().await?;
             Ok(to)
         };
         let to = match stopped.await {
             Ok(to) => to,
             Err(stop) => {
-                // The last step ends no pause by itself: it may have stopped writes for good.
+                // Restore the previous mode explicitly, because the failed step may have stopped writes without an expiry.
                 if self
                     .set_writes(claim, before)
                     .await
@@ -222,7 +220,7 @@ impl Mirror {
         Ok((Snapshots { mirror, from: None, to, claim, alive_at_ms }, began.elapsed()))
     }
 
-    /// Copies until hardly anything is left.
+    /// Copies changes until one round takes less than [`CATCH_UP_ROUND_MAX`].
     async fn catch_up(
         &self,
         changes: &Changes,
@@ -238,7 +236,7 @@ impl Mirror {
         }
     }
 
-    /// Copies all that was written before these versions, in which the partitions became read-only.
+    /// Copies every change before `versions`, at which the partitions became read-only.
     async fn copy_before(
         &self,
         versions: &[u64],
@@ -253,7 +251,7 @@ impl Mirror {
         self.copy_changes(changes, claim, lag).await
     }
 
-    /// What the first cluster does with writes now.
+    /// Returns the current write mode of the source.
     async fn writes(&self) -> Result<Writes, Error> {
         Ok(match self.from.client().status().await?.read_only_until_ms {
             None => Writes::Taken,
@@ -262,9 +260,9 @@ impl Mirror {
         })
     }
 
-    /// Returns the version of each partition since when that holds.
+    /// Sets the write mode of the source. Returns the version at which the mode changed in each partition.
     async fn set_writes(&self, claim: &Claim, writes: Writes) -> Result<Vec<u64>, Error> {
-        // After a cut-over, this one's or another's, the first cluster must stay as it is.
+        // After a cutover by this or another process, the source's mode must not change.
         claim.check().await?;
         let for_ms = match writes {
             Writes::Paused(until_ms) => Some(until_ms.saturating_sub(now_ms()).max(1)),
@@ -276,7 +274,7 @@ impl Mirror {
     }
 }
 
-/// Records that expire soon do not count: clocks differ.
+/// Returns the time before which expiring records are excluded from a comparison, to allow for clock skew.
 fn alive_at_ms() -> u64 {
     now_ms() + CLOCK_SKEW_MS_MAX
 }

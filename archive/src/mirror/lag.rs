@@ -1,6 +1,6 @@
 //! Tracks the replication lag and reports it periodically.
 //!
-//! The lag counts from the last time that the source's leaders have confirmed. A silent source is not up to date.
+//! The lag is measured from the last confirmation by the source's leaders. A silent source never counts as up to date.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -11,17 +11,17 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::Observer;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// With an older confirmation, the mirror does not call itself up to date.
+/// The mirror reports itself as up to date only if the last confirmation is more recent than this.
 const UP_TO_DATE_AGE_MAX: Duration = Duration::from_secs(6);
 
-/// A report waits this long for the changes that are being copied.
+/// How long a due report waits for the changes that are being copied.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
 
-/// How far the mirror was behind since the last report.
+/// The replication lag since the last report.
 #[derive(Debug)]
 pub struct Lag {
     copied: u64,
-    /// The longest delay of a copied change; none if one of the delays has no bound.
+    /// The longest delay of a copied change. `None` if any delay has no known bound.
     longest: Option<Duration>,
     /// All writes that were acknowledged before this time are copied.
     complete_at: Option<std::time::Instant>,
@@ -29,7 +29,6 @@ pub struct Lag {
 }
 
 impl Lag {
-    /// Nothing is copied yet.
     pub fn new() -> Self {
         Self {
             copied: 0,
@@ -39,7 +38,7 @@ impl Lag {
         }
     }
 
-    /// Records copied changes, none of which was acknowledged before `since`. They include all until `complete_at`.
+    /// Records copied changes. None of them was acknowledged before `since`, and all writes acknowledged before `complete_at` are now copied.
     pub fn note(
         &mut self,
         copied: usize,
@@ -59,7 +58,7 @@ impl Lag {
         sleep_until(self.report_at).await;
     }
 
-    /// Runs work that waits for a cluster, and reports the lag while it does.
+    /// Runs `work`, which may wait for a cluster, and keeps reporting the lag meanwhile.
     pub async fn report_during<T>(
         &mut self,
         mut work: Pin<Box<impl Future<Output = T>>>,
@@ -79,8 +78,7 @@ impl Lag {
         }
     }
 
-    /// Describes the lag, and starts a new interval. `age` and `problem` are those of the watch, whose changes must all
-    /// have been copied.
+    /// Describes the lag, and starts a new interval. `age` and `problem` come from the watch, whose changes must all have been copied.
     pub fn take_report(&mut self, age: Option<Duration>, problem: Option<String>) -> String {
         let next = Self { complete_at: self.complete_at, ..Self::new() };
         let Self { copied, longest, .. } = std::mem::replace(self, next);

@@ -15,12 +15,12 @@ use object_store::{ObjectStore, ObjectStoreExt, RetryConfig};
 use super::TargetFile;
 use crate::Error;
 
-/// A request that fails is not sent again after this long.
+/// How long a failed request is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(45);
 const SETTINGS: &str = "check the bucket name, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
     AWS_REGION, AWS_ENDPOINT_URL and SSL_CERT_FILE";
 
-/// The objects of a bucket whose names begin alike. Cheap to clone.
+/// The objects in a bucket that share a prefix. Cheap to clone.
 #[derive(Clone)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
@@ -28,7 +28,7 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Takes `BUCKET` or `BUCKET/PREFIX`. Nothing is asked of the service yet.
+    /// Opens `BUCKET` or `BUCKET/PREFIX`, without contacting the service.
     pub fn open(location: &str) -> Result<Self, Error> {
         let url = format!("s3://{}", location.trim_end_matches('/'));
         let unusable = |reason: &dyn fmt::Display| Error::invalid(format!("{url}: {reason}"));
@@ -38,12 +38,12 @@ impl Bucket {
             return Err(unusable(&"invalid bucket name"));
         }
         let prefix = Path::parse(prefix).map_err(|error| unusable(&error))?;
-        // It fails only if that was done before.
+        // This fails only if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        // As with other programs, an address that begins with `http://` is meant that way.
+        // Allow an explicit `http://` endpoint, as other S3 clients do.
         let builder = AmazonS3Builder::from_env().with_bucket_name(name).with_allow_http(true);
         check(&builder).map_err(|reason| unusable(&reason))?;
-        // The time alone ends the retries: the library's ten attempts last about three seconds.
+        // Limit retries by time only, because the library's default of ten attempts lasts about three seconds.
         let (max_retries, retry_timeout) = (usize::MAX, RETRY_TIMEOUT);
         let retry = RetryConfig { max_retries, retry_timeout, ..RetryConfig::default() };
         let store = builder
@@ -84,7 +84,7 @@ impl Bucket {
     fn error(&self, what: &str, name: &str, error: &object_store::Error) -> Error {
         let cause = std::iter::successors(error.source(), |it| (*it).source()).last();
         let cause = cause.map_or_else(|| error.to_string(), ToString::to_string);
-        // What the service says is a document of XML.
+        // The service returns its errors as XML.
         let reason = match (element(&cause, "Code"), element(&cause, "Message")) {
             (Some(code), Some(message)) => format!("{message} ({code})"),
             _ => cause,
@@ -99,14 +99,14 @@ impl fmt::Display for Bucket {
     }
 }
 
-/// Without the keys.
+/// Omits the credentials.
 impl fmt::Debug for Bucket {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.url)
     }
 }
 
-/// Refuses settings with which the library would panic at its first request.
+/// Rejects settings that would make the library panic on its first request.
 fn check(builder: &AmazonS3Builder) -> Result<(), String> {
     use AmazonS3ConfigKey::{AccessKeyId, Endpoint, Region, S3Endpoint, Token};
     let is_url = |text: &str| {

@@ -13,13 +13,13 @@ use kvapi::ErrorKind;
 use super::TargetFile;
 use crate::Error;
 
-/// Where files are written before they get their names.
+/// The subdirectory in which files are written before they are renamed into place.
 const UNFINISHED: &str = "unfinished";
-/// A file that gives way when the disk is full: backups cannot be deleted without leaving a lock first.
+/// A file that reserves disk space. A prune must write a lock before it can delete backups, so it deletes this file first in case the disk is full.
 pub(super) const RESERVE: &str = "reserve";
 const RESERVE_BYTES: usize = 64 << 10;
 
-/// A directory with backups. Cheap to clone.
+/// A directory that stores backups. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Directory {
     directory: Arc<PathBuf>,
@@ -27,7 +27,7 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// An existing directory.
+    /// Opens an existing directory.
     pub fn open(directory: &Path) -> Result<Self, Error> {
         let target = Self { directory: Arc::new(directory.to_owned()), last_file: Arc::default() };
         match directory.is_dir() {
@@ -38,13 +38,13 @@ impl Directory {
         }
     }
 
-    /// The same; a directory that is missing is made.
+    /// Opens a directory, and creates it and its reserve file if they are missing.
     pub fn open_or_create(directory: &Path) -> Result<Self, Error> {
         fs::create_dir_all(directory).map_err(|error| {
             Error::other(format!("cannot create {}: {error}", directory.display()))
         })?;
         if !directory.join(RESERVE).exists() {
-            // Where that fails, so will the backup, and it says why.
+            // If this fails, the backup fails too and reports the cause.
             let _ = fs::write(directory.join(RESERVE), vec![1; RESERVE_BYTES]);
         }
         Self::open(directory)
@@ -72,14 +72,14 @@ impl Directory {
                 file.sync_all()
             });
             if let Err(error) = written {
-                // What it took may be what is missing.
+                // Free the space of the partial file, because the disk may be full.
                 let _ = fs::remove_file(&temporary);
                 return Err(error);
             }
-            let parent = path.parent().expect("it is in the directory");
+            let parent = path.parent().expect("the path is inside the target directory");
             if !parent.is_dir() {
                 fs::create_dir_all(parent)?;
-                // Each new directory is an entry of the one above.
+                // Sync the ancestors, which hold the entries of the new directories.
                 let above = parent.ancestors().skip(1);
                 above.take_while(|it| it.starts_with(&*directory)).try_for_each(sync_directory)?;
             }
@@ -153,7 +153,7 @@ fn list_into(directory: &Path, files: &mut Vec<TargetFile>) -> io::Result<()> {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 files.push(TargetFile { name, bytes: metadata.len() });
             }
-            // It has just been deleted.
+            // The file was deleted after it was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }

@@ -17,24 +17,24 @@ use crate::session::Load;
 
 const CLIENTS: usize = 128;
 const SHARE_OF_PEAK: f64 = 0.2;
-/// The size of the values that make up most of the data. Clients use small ones beside them.
+/// The size of the values that make up most of the data. The measured load uses separate, small values.
 const VALUE_BYTES: usize = 16 << 10;
 const SLOT: Duration = Duration::from_millis(250);
-/// The log shows the p99 for parts of this length too, so that a cause can be found by its time.
+/// The log also shows the p99 for intervals of this length, to help locate a spike in time.
 const DETAIL: Duration = Duration::from_secs(5);
 const ROUND_MAX: Duration = Duration::from_secs(3600);
-/// The bars: p99 may rise by this factor or this time, and a move must reach this rate.
+/// Targets: p99 may rise by this factor or by this many milliseconds, whichever is more, and a move must reach this rate.
 const SLOWER_FACTOR_MAX: f64 = 1.5;
 const SLOWER_MS_MAX: f64 = 5.0;
 const MEBIBYTES_PER_SECOND_MIN: f64 = 50.0;
 const KINDS: [(Kind, &str); 2] = [(Kind::Get, "gets"), (Kind::Put, "puts")];
 
-/// A part of a round.
+/// A phase of a round.
 struct Period {
     name: &'static str,
     span: (Duration, Duration),
     moved: Option<Moved>,
-    /// In milliseconds, by [`KINDS`].
+    /// In milliseconds, in the order of [`KINDS`].
     p99: [f64; 2],
 }
 
@@ -64,7 +64,7 @@ pub fn run(run: &mut Run) -> Result<()> {
     Ok(())
 }
 
-/// Keeps the load up through all periods of a round.
+/// Runs all periods of a round under a constant load.
 fn round(run: &Run, cluster: &Cluster, load: &Load, rate: f64) -> Result<Vec<Period>> {
     let is_ended = Arc::new(AtomicBool::new(false));
     let intensity = Intensity {
@@ -106,14 +106,14 @@ fn periods(run: &Run, cluster: &Cluster) -> Result<Vec<Period>> {
     let apply = || cluster.apply_plan(|| run.session.check()).map(Some);
     let backups = Folder::create(run.session.place.folder.join("backups"))?;
     let backup = backups.path().join("backup");
-    // The clients connect, and idle partitions wake.
+    // Let the clients connect and idle partitions wake up.
     run.sleep(run.sizes.quiet)?;
-    // As long as the periods after a move, so that it has as many flushes in it.
+    // The control period is as long as the periods after a move, so it includes as many flushes.
     period("control", &|| wait(run.sizes.aftermath))?;
     period("scrub", &|| cluster.kvctl(&["scrub"]).map(|_| None))?;
     period("join", &apply)?;
     period("after the join", &|| wait(run.sizes.aftermath))?;
-    // Otherwise the drain would find its replicas in place.
+    // End the grace period, or the drain would reuse the old replicas instead of transferring data.
     period("after the grace period", &|| {
         cluster.end_grace().and_then(|()| wait(run.sizes.aftermath))
     })?;

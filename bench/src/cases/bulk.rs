@@ -21,7 +21,7 @@ use crate::{http, redis};
 
 /// Batches in flight.
 const THREADS: usize = 4;
-/// Bytes of values in a batch, at most.
+/// Maximum total size of the values in a batch.
 const BATCH_BYTES: usize = 1 << 20;
 /// How long a batch is retried, and the pause between attempts.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -31,7 +31,7 @@ const FULL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between progress lines.
 const PROGRESS: Duration = Duration::from_secs(20);
 
-/// What is done to each key.
+/// The action applied to each key.
 #[derive(Clone, Copy)]
 pub enum Action {
     /// Store the plan's value.
@@ -44,7 +44,7 @@ pub enum Action {
     Delete,
 }
 
-/// The error for writes that keep getting 507.
+/// The error returned when writes keep failing with 507.
 #[derive(Debug)]
 pub struct DiskFull;
 
@@ -113,7 +113,7 @@ impl Run<'_> {
     }
 }
 
-/// The batch operations for a range of keys.
+/// Returns the batch operations for a range of keys.
 pub fn operations(plan: &Plan, keys: Range<u64>, action: Action) -> Vec<BatchOp> {
     let operation = |number| {
         let value = value(plan, number, action);

@@ -1,7 +1,6 @@
-//! The part `cpu`: what a request costs against an earlier release and etcd, and how shards divide that.
+//! The part `cpu`: CPU time per request compared with an earlier release and etcd, and how shards divide that time.
 //!
-//! The clusters run side by side, and take turns in each round. A flush falls into one round but belongs to all, so CPU
-//! times are those of all rounds together.
+//! The clusters run side by side and take turns in each round. A flush happens in one round but is caused by all rounds, so CPU times are aggregated over all rounds.
 
 use std::path::Path;
 
@@ -16,15 +15,15 @@ use crate::results::{Part, Sample};
 use crate::session::{Load, SentTo};
 
 const CLIENTS: usize = 128;
-/// With more shards, so many clients make batches of the same size.
+/// Shard count of the sharded cluster. The case also multiplies the clients by this factor, so that each shard gets batches of the same size.
 const SHARDS: usize = 8;
-/// The bars.
+/// Targets.
 const PUT_RATIO_MAX: f64 = 0.7;
 const GET_RATIO_MAX: f64 = 0.8;
 const BUSIEST_RATIO_MAX: f64 = 0.25;
 const SHARDED_RATIO_MAX: f64 = 1.3;
 
-/// The case `baseline`.
+/// Runs the case `baseline`.
 pub fn baseline(run: &mut Run, programs: Option<&Path>) -> Result<()> {
     let programs = programs.context("pass --baseline with the programs of an earlier release")?;
     let keys = run.session.results.effort.keys;
@@ -88,7 +87,7 @@ fn judge_latency(run: &mut Run, load: &Load, now: &[Sample], baseline: &[Sample]
     }
 }
 
-/// The case `shards`.
+/// Runs the case `shards`.
 pub fn shards(run: &mut Run) -> Result<()> {
     let here = run.session.place.clone();
     let beside = Place { port: here.port + 100, ..here.clone() };
@@ -136,7 +135,7 @@ fn rates(samples: &[Sample]) -> f64 {
     samples.iter().map(|it| it.per_second).sum()
 }
 
-/// Microseconds of all servers for each operation of all rounds.
+/// Returns the CPU time of all servers per operation in microseconds, aggregated over all rounds.
 fn cpu(samples: &[Sample]) -> f64 {
     samples.iter().map(|it| it.cost.server_micros * it.per_second).sum::<f64>() / rates(samples)
 }

@@ -14,16 +14,16 @@ use crate::session::Load;
 
 /// Many deletions of small values, and few deletions that hide large values.
 const VALUE_BYTES: [usize; 2] = [1000, 64 << 10];
-/// Runs of `kvctl del`. A failed run is reported, and the next one continues its work.
+/// Maximum number of `kvctl del` runs. A failed run is reported, and the next run deletes the remaining keys.
 const DELETE_ATTEMPTS: usize = 5;
 /// Small puts that must all succeed for writes to count as accepted. They reach the leaders on all nodes.
 const PROBE_KEYS: u64 = 32;
 const POLL: Duration = Duration::from_millis(250);
-/// The bars, from the end of the deletion.
+/// Targets, measured from the end of the deletion.
 const WRITABLE_MAX: Duration = Duration::from_secs(20);
 const RECLAIMED_MAX: Duration = Duration::from_secs(60);
 const RECLAIMED_SHARE: f64 = 0.9;
-/// How long the nodes are watched: longer than the bars, to show a near miss.
+/// How long the nodes are watched. Longer than the targets, to show a near miss.
 const WATCH_MAX: Duration = Duration::from_secs(75);
 
 pub fn run(run: &mut Run) -> Result<()> {

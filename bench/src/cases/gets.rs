@@ -15,7 +15,7 @@ const RINGKV: [&str; 9] =
 const KVROCKS: [&str; 2] = ["--rocksdb.block_cache_size", "8"];
 const VALUE_BYTES: usize = 60;
 const CLIENTS: usize = 64;
-/// The bars at ten times the keys.
+/// Targets for the tenfold data set.
 const CPU_RATIO_MAX: f64 = 1.3;
 const READ_KIB_MAX: f64 = 24.0;
 
@@ -67,7 +67,7 @@ fn grow(run: &mut Run, mut cluster: Cluster, arguments: &[&str]) -> Result<(f64,
 
 fn measure(run: &mut Run, cluster: &Cluster, load: &Load) -> Result<Cost> {
     let intensity = run.session.intensity(load.clients);
-    // Otherwise only the larger size would pay for reads from the device.
+    // Otherwise only the larger data set would need reads from the disk.
     cluster.fill_page_cache()?;
     // The first load warms the cache and opens the files.
     cluster.load(load, 1, Schedule::Closed(run.sizes.load / 4), &intensity)?;

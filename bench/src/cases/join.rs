@@ -9,9 +9,9 @@ use crate::session::Load;
 
 const LARGE_BYTES: usize = 16 << 10;
 const SMALL_BYTES: usize = 256;
-/// Small values take long to load, so there are fewer bytes of them.
+/// Small values are slow to load, so their data set is smaller by this factor.
 const SMALL_DIVISOR: u64 = 16;
-/// The bars: a rate, or this share of the disk's if that is less, and the temporary space.
+/// Targets: the minimum rate, which is capped at a share of the disk's write speed, and the maximum temporary space.
 const MEBIBYTES_PER_SECOND_MIN: f64 = 200.0;
 const DISK_SHARE_MIN: f64 = 0.4;
 const TEMPORARY_PERCENT_MAX: f64 = 10.0;

@@ -1,4 +1,4 @@
-//! The case `listing`: the time to list a prefix before many keys were written, and 15 s after they are gone.
+//! The case `listing`: the time to list a prefix before many keys are written, and 15 s after they are removed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use super::writes::Errors;
 use crate::cluster::{Cluster, System};
 use crate::{http, redis};
 
-/// A prefix that is listed, and the number of keys that it has before and afterwards.
+/// A prefix to list, and its expected number of keys before the writes and after the removal.
 struct Prefix {
     name: &'static str,
     text: &'static str,
@@ -32,9 +32,9 @@ const DELAY: Duration = Duration::from_secs(15);
 const EXPIRY_QUIET: Duration = Duration::from_secs(6);
 /// Pause between the listings that probe for errors.
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
-/// Listings whose median is taken.
+/// Number of listings per measurement. The median is reported.
 const LISTINGS: usize = 5;
-/// The bar: either is enough.
+/// Targets. Meeting either is enough.
 const RATIO_MAX: f64 = 3.0;
 const MILLIS_MAX: f64 = 10.0;
 
@@ -101,7 +101,7 @@ fn measure(run: &mut Run, system: System, removal: Removal) -> Result<()> {
     Ok(())
 }
 
-/// Returns [`DELAY`] after the last key was removed, with the time that the removal took.
+/// Removes the keys and waits until [`DELAY`] after the last removal. Returns how long the removal took.
 fn remove(run: &Run, cluster: &Cluster, removal: Removal) -> Result<Duration> {
     let started = Instant::now();
     let ended = match removal {
@@ -144,7 +144,7 @@ fn median_millis(cluster: &Cluster, prefix: &Prefix) -> Result<f64> {
     Ok(times[LISTINGS / 2].as_secs_f64() * 1e3)
 }
 
-/// Lists the first 100 keys. Returns their number for ringkv.
+/// Lists the first 100 keys. Returns the number of keys for ringkv, and `None` for other systems.
 fn list(cluster: &Cluster, prefix: &Prefix) -> Result<Option<u64>> {
     let (address, prefix) = (&cluster.addresses()[0], prefix.text);
     if cluster.system != System::Ringkv {

@@ -27,8 +27,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Waits until a counter has grown by at most `slack` per sample for the time `quiet`. Returns when it last
-    /// grew by more.
+    /// Waits until `counter` has changed by at most `slack` per sample for the duration `quiet`. Returns the time of the last larger change.
     pub(super) fn last_change(
         &self,
         counter: impl Fn() -> Result<u64>,
@@ -49,24 +48,24 @@ impl Run<'_> {
         Ok(changed)
     }
 
-    /// Waits until leadership has stopped moving, as it does after a start. Returns [`terms`].
+    /// Waits for the leadership changes that follow a start to end. Returns [`terms`].
     pub(super) fn stable_terms(&self, cluster: &Cluster) -> Result<u64> {
         self.last_change(|| terms(cluster), 0, self.sizes.quiet).context("elections do not end")?;
         terms(cluster)
     }
 }
 
-/// The sum of all partitions' Raft terms. Each election or leadership transfer raises it.
+/// Returns the sum of all partitions' Raft terms. Each election or leadership transfer increases the sum.
 pub fn terms(cluster: &Cluster) -> Result<u64> {
     sum_over_partitions(cluster, |replica| replica.term)
 }
 
-/// The sum of all partitions' commit indexes.
+/// Returns the sum of all partitions' commit indexes.
 pub fn commits(cluster: &Cluster) -> Result<u64> {
     sum_over_partitions(cluster, |replica| replica.commit_index)
 }
 
-/// Each partition counts with the highest value among its replicas.
+/// Sums `value` over all partitions, using the highest value among each partition's replicas.
 fn sum_over_partitions(cluster: &Cluster, value: fn(&ReplicaInfo) -> u64) -> Result<u64> {
     let (path, mut highest) = (format!("{NODE_PATH}?replicas=true"), BTreeMap::new());
     for address in cluster.addresses() {

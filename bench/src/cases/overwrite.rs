@@ -81,7 +81,7 @@ pub fn run(run: &mut Run, limit: &str) -> Result<()> {
     Ok(())
 }
 
-/// Samples the nodes for a while, and returns the most memory that one of them had.
+/// Samples the nodes for `duration` and returns the highest resident memory of any node.
 fn peak_resident_bytes(run: &Run, cluster: &Cluster, duration: Duration) -> u64 {
     let (started, mut reported, mut peak) = (Instant::now(), Instant::now(), 0);
     while started.elapsed() < duration && run.sleep(POLL).is_ok() {
@@ -95,7 +95,7 @@ fn peak_resident_bytes(run: &Run, cluster: &Cluster, duration: Duration) -> u64 
     peak
 }
 
-/// Shows whether compaction really fell behind. If it did not, the bars mean little: lower the limit.
+/// Describes the compaction backlog. Without a backlog the targets mean little, and the limit should be lowered.
 fn backlog(cluster: &Cluster) -> String {
     let pages: Vec<_> =
         cluster.addresses().iter().flat_map(|it| http::get(it, "/metrics")).collect();

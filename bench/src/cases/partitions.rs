@@ -1,6 +1,6 @@
-//! The case `many-partitions`: what 4,096 partitions cost against 256, idle, for puts and for a listing.
+//! The case `many-partitions`: compares 4,096 partitions with 256 for puts and a listing, and measures idle CPU time at 4,096.
 //!
-//! Both clusters run side by side, and take turns in each round.
+//! Both clusters run side by side and take turns in each round.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::session::Load;
 
 const PARTITIONS: [&str; 2] = ["256", "4096"];
 const CLIENTS: usize = 128;
-/// The bars.
+/// Targets.
 const IDLE_PERCENT_MAX: f64 = 1.0;
 const PUT_RATIO_MAX: f64 = 1.25;
 const LISTING_RATIO_MAX: f64 = 2.0;
@@ -54,7 +54,7 @@ pub fn run(run: &mut Run) -> Result<()> {
     Ok(())
 }
 
-/// Measures each cluster once a round, when it has become quiet.
+/// Measures each cluster once per round, after its compactions have settled.
 fn alternate(
     run: &Run,
     clusters: &[Cluster],

@@ -19,7 +19,7 @@ pub struct Shim {
     control: File,
 }
 
-/// Calls of all nodes together.
+/// System call counts, summed over all nodes.
 #[derive(Clone, Copy, Debug)]
 pub struct Calls {
     /// `pread` calls of all threads.
@@ -35,7 +35,7 @@ pub struct Calls {
 impl Shim {
     /// Compiles the library in a new subdirectory.
     pub fn build(parent: &Path) -> Result<Self> {
-        // The nodes have another working directory.
+        // Use an absolute path, because the nodes have a different working directory.
         let folder = Folder::create(fs::canonicalize(parent)?.join("shim"))?;
         fs::write(folder.path().join("shim.c"), include_str!("shim.c"))?;
         let output = Command::new("cc")
@@ -50,7 +50,7 @@ impl Shim {
         Ok(Self { folder, control })
     }
 
-    /// The environment variables that load the library into a process.
+    /// Returns the environment variables that load the library into a process.
     pub fn environment(&self) -> Vec<(&'static str, PathBuf)> {
         let path = |name| self.folder.path().join(name);
         vec![("LD_PRELOAD", path("shim.so")), ("RINGKV_READS_CONTROL", path("control"))]
@@ -63,7 +63,7 @@ impl Shim {
         Ok(self.control.write_all_at(fields.as_flattened(), 0)?)
     }
 
-    /// Removes the delay. Returns the calls since the start.
+    /// Removes the delay. Returns the calls counted since `start`.
     pub fn stop(&self) -> Result<Calls> {
         let mut fields = [[0; 8]; FIELDS];
         self.control.read_exact_at(fields.as_flattened_mut(), 0)?;

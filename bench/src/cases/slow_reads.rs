@@ -23,19 +23,19 @@ use crate::session::Load;
 const NODE_ARGUMENTS: [&str; 3] = ["--", "--block-cache-bytes", "16MiB"];
 const READ_DELAY: Duration = Duration::from_millis(1);
 const CLIENTS: usize = 128;
-/// Other keys that get a TTL: enough for each partition to have some.
+/// Number of additional keys with a TTL, enough for every partition to have some.
 const EXPIRING_KEYS: u64 = 3000;
-/// Their TTL is longer than the case.
+/// Longer than the case runs, so no key expires.
 const TTL: Duration = Duration::from_secs(3600);
-/// The bar, as a share of the rate of plain puts.
+/// Target: the minimum rate as a fraction of the plain put rate.
 const SHARE_MIN: f64 = 0.5;
 
-/// The cluster and what all loads share.
+/// The state shared by all loads.
 struct Setup {
     cluster: Cluster,
     shim: Shim,
     load: Load,
-    /// Keys that the loads so far have written.
+    /// Number of keys written by the previous loads.
     written: u64,
 }
 
@@ -71,7 +71,7 @@ pub fn run(run: &mut Run) -> Result<()> {
     }
     ensure!(others[0].1.calls.reads > 0, "the shim saw no disk reads");
     plain.push(measure(run, &mut setup, Write::Put)?);
-    // Last, because every later put has to read its key.
+    // This load runs last: once a partition has expiring rows, every put must read its key.
     run.bulk(&setup.cluster, &plan, expiring, Action::PutFor(TTL))?;
     others.push(("puts beside expiring keys", measure(run, &mut setup, Write::Put)?));
 

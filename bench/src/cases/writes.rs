@@ -16,18 +16,16 @@ use crate::cluster::Cluster;
 use crate::http;
 use crate::session::{Load, Session};
 
-/// A prime above any number of keys: multiplying by it visits each key once, in scattered order.
+/// A prime larger than any key count, so multiplying by it modulo the count visits each key once, in scattered order.
 const STRIDE: u64 = 2_654_435_761;
 
 /// A closed loop of writes.
 pub struct Writes<'a> {
     /// Clients, keys and values.
     pub load: &'a Load,
-    /// The kind of request.
     pub write: Write,
-    /// Which keys are written.
     pub keys: Keys,
-    /// How long the loop runs, at most.
+    /// Maximum duration of the loop.
     pub duration: Duration,
 }
 
@@ -50,7 +48,6 @@ pub enum Keys {
 pub struct Errors(pub BTreeMap<String, u64>);
 
 impl Errors {
-    /// Counts one failure.
     pub fn count(&mut self, error: String) {
         *self.0.entry(error).or_default() += 1;
     }
@@ -65,7 +62,7 @@ impl fmt::Display for Errors {
 }
 
 impl Writes<'_> {
-    /// Runs the loop.
+    /// Runs the loop. Returns the report and the errors by kind.
     pub fn run(&self, session: &Session, cluster: &Cluster) -> Result<(Report, Errors)> {
         let target = cluster.ringkv_target().context("the cluster is not ringkv")?;
         let target = Arc::new(Target { timeout: http::TIMEOUT, ..target.clone() });

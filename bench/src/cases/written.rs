@@ -12,7 +12,7 @@ use crate::session::Load;
 const KVROCKS: [&str; 2] = ["--rocksdb.enable_blob_files", "yes"];
 const VALUE_BYTES: usize = 16 << 10;
 const CLIENTS: usize = 64;
-/// The bar. Three is the floor: a value is written to the WAL twice, and once to a data file.
+/// Target. The lower bound is 3: a value is written twice to the WAL and once to a data file.
 const AMPLIFICATION_MAX: f64 = 3.5;
 
 pub fn run(run: &mut Run) -> Result<()> {

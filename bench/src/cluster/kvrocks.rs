@@ -10,7 +10,7 @@ use super::{Access, Cluster, Place, Processes, System, TIMEOUT, wait};
 use crate::folder::Folder;
 use crate::redis;
 
-/// Distance from the first port of the benchmark; Redis Cluster uses lower ones.
+/// Offset from the benchmark's first port. Redis Cluster uses lower ports.
 const PORT_OFFSET: u16 = 250;
 
 impl Cluster {

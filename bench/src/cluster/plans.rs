@@ -1,4 +1,4 @@
-//! Plans of a ringkv cluster: applies them and waits for their stages.
+//! Applies membership plans to a ringkv cluster and waits for their stages.
 
 use std::time::{Duration, Instant};
 
@@ -7,27 +7,26 @@ use kvapi::plans::{MIGRATIONS_PATH, Migrations, MoveStage, PlanPhase, PlanRecord
 
 use super::{Cluster, wait};
 
-/// Pause between two looks at a plan.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// What a plan has transferred.
+/// The size and duration of a plan's data transfer.
 #[derive(Clone, Copy, Debug)]
 pub struct Moved {
-    /// The size of its snapshots.
+    /// Total size of the snapshots.
     pub bytes: u64,
     /// The time from `plan apply` until the new ring was published.
     pub until_cutover: Duration,
 }
 
 impl Moved {
-    /// The rate up to the cutover.
+    /// Returns the transfer rate up to the cutover.
     pub fn mebibytes_per_second(self) -> f64 {
         self.bytes as f64 / f64::from(1 << 20) / self.until_cutover.as_secs_f64()
     }
 }
 
 impl Cluster {
-    /// Applies the staged changes and waits until the new replicas serve. Calls `look` meanwhile, and stops if it fails.
+    /// Applies the staged changes and waits until the new replicas serve. Calls `on_poll` before each poll and returns early if it fails.
     pub fn apply_plan(&self, mut look: impl FnMut() -> Result<()>) -> Result<Moved> {
         let previous = self.newest_plan()?.map_or(0, |plan| plan.id);
         let (started, mut until_cutover) = (Instant::now(), None);
@@ -54,7 +53,7 @@ impl Cluster {
         }
     }
 
-    /// Deletes the old replicas, and waits for the end of the plan.
+    /// Ends the grace period, which deletes the old replicas, and waits for the plan to finish.
     pub fn end_grace(&self) -> Result<()> {
         self.kvctl(&["migrate", "end-grace", "--yes"])?;
         let is_finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
@@ -62,10 +61,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Stages the join of a node. One that was drained exits first, and is started again.
+    /// Stages the join of a node. A drained node exits, so it is restarted first.
     pub fn stage_join(&self, node: &str) -> Result<()> {
         wait("the spare", || {
-            // This does nothing or fails while the node runs.
+            // This fails or has no effect while the node is running.
             let _ = self.kvctl(&["dev", "start", node]);
             self.kvctl(&["join", node]).ok()
         })?;

@@ -1,4 +1,4 @@
-//! The sections of the cases: each figure beside its bar.
+//! The page sections for the cases, which show each figure next to its target.
 
 use clap::ValueEnum;
 use studies::{Cell, Sheet, Study};
@@ -54,7 +54,7 @@ fn sheet(results: &Results, case: Case) -> Sheet {
     sheet
 }
 
-/// One line for each case, for the terminal.
+/// Returns one summary line per case for the terminal.
 pub fn summary(results: &Results) -> String {
     let line = |case: &Case| {
         let figures = results.figures.iter().filter(|it| it.case == *case);

@@ -1,4 +1,4 @@
-//! The section on nodes that join, leave and fail.
+//! The page section on nodes that join, leave and fail.
 
 use loadgen::Moment;
 use studies::chart::{self, Axis, Plot, Series};
@@ -73,7 +73,7 @@ fn work(changes: &[Change]) -> Sheet {
     sheet
 }
 
-/// Latency over time, with the change marked.
+/// Plots latency over time, with the period of the change shaded.
 fn course(change: &Change) -> String {
     let series = |name: &str, value: fn(&Moment) -> f64| Series {
         name: name.to_owned(),

@@ -1,4 +1,4 @@
-//! The sections in which one thing varies.
+//! The page sections for the parameter sweeps.
 
 use studies::chart::{self, Axis, Plot, Series, Show};
 use studies::{Cell, Sheet, Study, in_bytes};
@@ -7,7 +7,7 @@ use super::{micros, samples, thousands};
 use crate::cluster::System;
 use crate::results::{Part, Results, Sample, Spread};
 
-/// Two charts of a part that varies one thing: throughput and latency of puts and gets.
+/// Renders the two charts of a sweep: the throughput and the p99 latency of puts and gets.
 fn sweep(
     results: &Results,
     part: Part,
@@ -19,7 +19,7 @@ fn sweep(
     if varied.is_empty() {
         return None;
     }
-    // Each is a multiple of the one before, so equal steps are right.
+    // The swept values form a geometric series, so they are spaced evenly on the x axis.
     let series = |name: &str, load: &str, value: &dyn Fn(&Sample) -> Option<f64>| {
         let point = |(place, varied): (usize, &f64)| {
             let samples = samples(results, part, System::Ringkv, load);
@@ -112,7 +112,7 @@ pub fn caches(results: &Results) -> Option<Study> {
     })
 }
 
-/// What a request costs at each step of a part.
+/// Returns a table with the cost per request at each step of a sweep.
 fn costs(results: &Results, part: Part, x_name: &'static str, show_x: Show) -> Sheet {
     let columns = [
         "load",
@@ -151,7 +151,7 @@ fn costs(results: &Results, part: Part, x_name: &'static str, show_x: Show) -> S
     sheet
 }
 
-/// The values that a part went through, rising.
+/// Returns the distinct values of the swept parameter, in ascending order.
 fn steps(results: &Results, part: Part) -> Vec<f64> {
     let samples = results.samples.iter().filter(|it| it.part == part);
     let mut steps: Vec<f64> = samples.map(|it| it.varied).collect();

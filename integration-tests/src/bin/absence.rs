@@ -1,12 +1,12 @@
-//! A node that was away for too long, with much data: `absence --mebibytes 256`.
+//! Measures catch-up from a large snapshot: `absence --mebibytes 256`.
 
 use clap::Parser;
 use integration_tests::absence::{AbsenceOptions, Midway, run};
 
-/// Takes a node of a local cluster away, writes, and lets it come back by snapshot, killed midway.
+/// Kills a node of a local cluster, writes data, and restarts the node. Kills it again during the snapshot transfer.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Data that the snapshot carries.
+    /// Size of the snapshot in MiB.
     #[arg(long, default_value_t = 256)]
     mebibytes: u64,
 }

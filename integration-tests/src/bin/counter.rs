@@ -1,4 +1,4 @@
-//! Counts under faults: `counter --increments 100000`.
+//! Increments a counter under faults: `counter --increments 100000`.
 
 use clap::Parser;
 use integration_tests::counter::{CounterOptions, run};
@@ -6,10 +6,10 @@ use integration_tests::counter::{CounterOptions, run};
 /// Increments a counter of a local cluster while its leaders are killed and paused.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Increments in all.
+    /// Total number of increments.
     #[arg(long, default_value_t = 100_000)]
     increments: u64,
-    /// Clients that make them.
+    /// Number of concurrent clients.
     #[arg(long, default_value_t = 32)]
     clients: u64,
 }

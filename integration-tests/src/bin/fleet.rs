@@ -1,4 +1,4 @@
-//! 120 real nodes grow to 121, lose a zone and get it back: `fleet --nodes 120 --partitions 4096`.
+//! Grows a cluster of 120 real nodes to 121, then kills and restarts a zone: `fleet --nodes 120 --partitions 4096`.
 
 use clap::Parser;
 use integration_tests::fleet::{Options, run};

@@ -4,25 +4,25 @@ use clap::Parser;
 use integration_tests::linearizability::{RunOptions, run};
 use integration_tests::nemesis::{Cut, Fault};
 
-/// Runs clients and faults against a cluster of real processes and checks what the clients saw.
+/// Runs clients and faults against a cluster of real processes, and checks the history for linearizability.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Where all choices come from.
+    /// Seed for all random choices.
     #[arg(long, env = "RINGKV_SEED")]
     seed: u64,
-    /// Operations to reach; further ones follow until there were enough faults.
+    /// Minimum number of operations. The run continues until it has also injected enough faults.
     #[arg(long, default_value_t = 20_000)]
     operations: usize,
-    /// Lets nodes join, drain and be given up meanwhile.
+    /// Join, drain and evict nodes during the run.
     #[arg(long)]
     plans: bool,
-    /// Cuts the network instead of pausing processes; see `scripts/cuts`.
+    /// Inject network faults instead of pausing processes; see `scripts/cuts`.
     #[arg(long)]
     cuts: bool,
-    /// Runs the containers of `docker-compose.yml`.
+    /// Use the containers of `docker-compose.yml`.
     #[arg(long, requires = "cuts")]
     compose: bool,
-    /// How often each kind of fault strikes at the least.
+    /// Minimum number of times that each kind of fault is injected.
     #[arg(long, default_value_t = 6)]
     rounds: usize,
 }
@@ -33,7 +33,7 @@ async fn main() -> anyhow::Result<()> {
     println!("RINGKV_SEED={}", arguments.seed);
     let mut options = RunOptions::full(arguments.seed, arguments.operations);
     if arguments.cuts {
-        // Packets cost more where they pass a switch.
+        // Lower the load, because packets cost more CPU time when they pass through the virtual switch.
         options.pace *= 4;
         options.batch_clients = 1;
         options.kinds = Cut::ALL.map(Fault::Network).to_vec();

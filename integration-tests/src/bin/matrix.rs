@@ -8,19 +8,19 @@ use integration_tests::matrix::{Older, cells, part_of, run};
 /// Runs the kill matrix on a local cluster and prints a line for each cell.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Runs one of this many parts only.
+    /// Split the matrix into this many parts, and run only one.
     #[arg(long, default_value_t = 1)]
     parts: usize,
-    /// Which of them, from 0.
+    /// The part to run, counting from 0.
     #[arg(long, default_value_t = 0)]
     part: usize,
-    /// Runs the cells whose name contains this.
+    /// Run only the cells whose name contains this text.
     #[arg(long, default_value = "")]
     only: String,
-    /// `kvnode-faults` of an earlier release, to run beside the current one.
+    /// Path of `kvnode-faults` from an earlier release, for a mixed-version cluster.
     #[arg(long)]
     old: Option<PathBuf>,
-    /// The nodes that run it. Replicas move between nodes 1 and 4.
+    /// The nodes that run the earlier release. Replicas move between nodes 1 and 4.
     #[arg(long, value_delimiter = ',', default_value = "1,2", requires = "old")]
     old_nodes: Vec<usize>,
 }

@@ -1,4 +1,4 @@
-//! The soak: one cluster after another under every kind of fault, with a line of CSV about each.
+//! The soak test: runs one cluster after another under every kind of fault, and prints a CSV line for each.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -6,16 +6,16 @@ use std::time::Duration;
 use clap::Parser;
 use integration_tests::linearizability::{RunOptions, run};
 
-/// Runs pieces of a soak, and goes on after one that fails. Under `scripts/own-network` it cuts the network as well.
+/// Runs a soak test as a series of runs, and continues after a failed run. Under `scripts/own-network` it also injects network faults.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// The seed of the first piece; the others count up from it.
+    /// Seed of the first run. Each further run adds 1.
     #[arg(long, env = "RINGKV_SEED")]
     seed: u64,
-    /// Number of pieces.
+    /// Number of runs.
     #[arg(long, default_value_t = 72)]
     pieces: u64,
-    /// How long faults strike in each at the least.
+    /// Minimum duration of fault injection in each run.
     #[arg(long, default_value_t = 300)]
     seconds: u64,
     /// Clients that send batches, each with up to 2,000 operations a second.

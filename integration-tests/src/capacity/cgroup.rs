@@ -27,7 +27,7 @@ pub struct Cgroups {
     created: Vec<PathBuf>,
     /// Whether this process has moved to [`RUNNER`].
     has_moved: bool,
-    /// Holds the launcher.
+    /// Holds the launcher script.
     directory: TempDir,
 }
 
@@ -85,7 +85,7 @@ exec {} "$@"
         Ok(path)
     }
 
-    /// How many processes the kernel has killed in a node's cgroup for lack of memory.
+    /// Returns the number of OOM kills in a node's cgroup.
     pub fn oom_kills(&self, node: &str) -> Option<u64> {
         let file = match self.version {
             Version::V1 => "memory.oom_control",
@@ -137,8 +137,7 @@ fn write(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// The directory of a process's memory cgroup, from its `cgroup` and `mountinfo` files. Where both versions are
-/// mounted, the controller belongs to v1 if v1 names it.
+/// Finds the directory of a process's memory cgroup from its `cgroup` and `mountinfo` files. If both versions are mounted, the controller belongs to v1 if v1 lists it.
 fn locate(own: &str, mounts: &str) -> Option<(Version, PathBuf)> {
     let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
     let entries = || own.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));

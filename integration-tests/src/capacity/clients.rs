@@ -1,7 +1,6 @@
-//! The clients of the data set: they load it, run a mix of operations on it, and read it back.
+//! The clients that load the data set, run a mix of operations on it, and read it back.
 //!
-//! Every value that is read is compared. A wrong result is noted and fails the run at its end, so that the
-//! remaining phases are still measured.
+//! Every value that is read is verified. A wrong result fails the run only at its end, so that the remaining phases are still measured.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -31,12 +30,11 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// TTL of the additional keys that expire during the run.
 const SHORT_TTL: Ttl = Ttl::Millis(5000);
-/// Wrong results that are printed.
+/// Maximum number of wrong results that are printed.
 const WRONG_SHOWN: u64 = 20;
 
-/// What all workers share.
+/// The state that all workers share.
 pub struct Clients {
-    /// Their measurements.
     pub meter: Meter,
     client: Client,
     data: Data,
@@ -53,7 +51,6 @@ enum Pass {
 }
 
 impl Clients {
-    /// Clients that have not written anything yet.
     pub fn new(client: Client, data: Data) -> Self {
         let (meter, uncertain, wrong, read_back) = Default::default();
         Self { meter, client, data, uncertain, wrong, read_back }
@@ -197,7 +194,7 @@ impl Clients {
         Ok(())
     }
 
-    /// One worker of the mix. Workers have disjoint keys, so that the result of each condition is known.
+    /// Runs one worker of the mix. Workers have disjoint keys, so that the result of each condition is predictable.
     async fn mix(&self, worker: u64, period: Option<Duration>, is_over: &AtomicBool) {
         let mut random = SmallRng::from_rng(&mut rand::rng());
         hold(period.unwrap_or_default().mul_f64(worker as f64 / WORKERS as f64)).await;
@@ -284,7 +281,7 @@ impl Clients {
         match value {
             None => self.note_wrong(number, "is missing"),
             Some(value) if value != self.data.value(number) => {
-                self.note_wrong(number, "has another value")
+                self.note_wrong(number, "has a wrong value")
             }
             Some(_) if expires_at_ms.is_some() != self.data.ttl(number).is_some() => {
                 self.note_wrong(number, "has gained or lost a TTL");
@@ -312,7 +309,7 @@ fn value_of(result: &OpResult) -> Option<Vec<u8>> {
         .or_else(|| decode_base64(result.value_b64.as_ref()?))
 }
 
-/// The kind of an error, without what differs between requests.
+/// Returns the kind of an error, without request-specific details.
 fn describe(error: &ClientError) -> String {
     match (error.problem(), error.outcome()) {
         (Some(problem), _) => format!("{} {}", problem.status, problem.code.as_str()),

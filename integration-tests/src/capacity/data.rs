@@ -16,18 +16,18 @@ const LARGE_BYTES: Range<f64> = 4096.0..262_144.0;
 const TTL_EVERY: u64 = 10;
 const TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Keys numbered from 0, those with small values first.
+/// The data set. Keys are numbered from 0, and keys with small values come first.
 #[derive(Clone, Copy, Debug)]
 pub struct Data {
-    /// Keys with small values.
+    /// Number of keys with small values.
     pub small_keys: u64,
-    /// Keys with large values.
+    /// Number of keys with large values.
     pub large_keys: u64,
     bytes: u64,
 }
 
 impl Data {
-    /// So many small values, and as many large values as are needed to reach `bytes_min`.
+    /// Creates a data set with `small_keys` small values, and enough large values to reach `bytes_min`.
     pub fn new(small_keys: u64, bytes_min: u64) -> anyhow::Result<Self> {
         let mut data = Self { small_keys, large_keys: 0, bytes: 0 };
         data.bytes = (0..small_keys).map(|number| data.length(number) as u64).sum();
@@ -42,29 +42,27 @@ impl Data {
         Ok(data)
     }
 
-    /// The number of keys.
     pub fn keys(&self) -> u64 {
         self.small_keys + self.large_keys
     }
 
-    /// A key's name. The hash makes keys arrive out of order, with both sizes mixed.
+    /// Returns a key's name. The hash makes keys arrive out of order, with both sizes mixed.
     pub fn key(&self, number: u64) -> String {
         format!("data-{:08x}-{number}", hash(number) as u32)
     }
 
-    /// A key's value, which is incompressible.
+    /// Returns a key's value, which is incompressible.
     pub fn value(&self, number: u64) -> Vec<u8> {
         let mut value = vec![0; self.length(number)];
         SmallRng::seed_from_u64(number).fill_bytes(&mut value);
         value
     }
 
-    /// A key's TTL.
     pub fn ttl(&self, number: u64) -> Option<Duration> {
         number.is_multiple_of(TTL_EVERY).then_some(TTL)
     }
 
-    /// The length of a key's value.
+    /// Returns the length of a key's value.
     pub fn length(&self, number: u64) -> usize {
         let Range { start, end } = if number < self.small_keys { SMALL_BYTES } else { LARGE_BYTES };
         (start * (end / start).powf(hash(number) as f64 / u64::MAX as f64)) as usize

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::measure::Times;
 
-/// Collects what the clients report.
+/// Collects the clients' measurements.
 #[derive(Default)]
 pub struct Meter(Mutex<Option<Phase>>);
 
@@ -41,14 +41,13 @@ impl Meter {
         }
     }
 
-    /// Counts an error.
     pub fn record_error(&self, error: String) {
         if let Some(phase) = &mut *self.current() {
             *phase.errors.entry(error).or_default() += 1;
         }
     }
 
-    /// The totals of the current phase so far.
+    /// Returns the totals of the current phase so far.
     pub fn progress(&self) -> Option<String> {
         self.current().as_ref().map(Phase::totals)
     }

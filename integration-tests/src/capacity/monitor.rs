@@ -1,4 +1,4 @@
-//! Watches the nodes' processes during a run: their memory, and that none exits.
+//! Monitors the node processes during a run: samples their memory, and detects exits.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ pub struct Monitor<'a> {
 }
 
 impl<'a> Monitor<'a> {
-    /// A monitor of all nodes that the cluster has now.
+    /// Creates a monitor for the cluster's current nodes.
     pub fn new(cluster: &'a Cluster, cgroups: &'a Cgroups) -> Self {
         Self { nodes: cluster.nodes(), cgroups, peak_mebibytes: vec![0; cluster.nodes().len()] }
     }

@@ -1,9 +1,6 @@
-//! An outage at real size. Three nodes run with default settings, each in a memory cgroup and on a disk of the size
-//! that `docs/sizing.md` asks for. One node is away while all data is overwritten, and returns. Later its disk is
-//! replaced.
+//! An outage at full size. Three nodes run with default settings, each in a memory cgroup and on a disk of the size that `docs/sizing.md` recommends. One node is down while all data is overwritten, and then restarts. Later its disk is replaced.
 //!
-//! The run fails if a node exits, a value is wrong, a request fails, or the disks stay too full. Only the bulk load may
-//! be rejected by flow control; a [probe](super::probe) on each of the other nodes must see no error at all.
+//! The run fails if a node exits, a value is wrong, a request fails, or the disks stay too full. Only the bulk load may be rejected by flow control; a [probe](super::probe) on each of the other nodes must see no errors.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -31,22 +28,22 @@ const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const OTHERS: [usize; 2] = [0, 1];
 const AWAY: usize = 2;
 const GIBIBYTES_DEFAULT: f64 = 4.0;
-/// Time for the disks to shrink to their limit after the node is back.
+/// Timeout for disk usage to fall to its limit after the node has returned.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Time between two samples of the disks.
+/// Interval between samples of disk usage.
 const DISK_POLL: Duration = Duration::from_millis(100);
-/// A sample has one key in so many.
+/// A sample consists of every n-th key.
 const SAMPLE_STEP: usize = 16;
 /// Time for the other nodes to see that a killed node's connections are closed.
 const DISCONNECT_TIME: Duration = Duration::from_millis(200);
 
-/// What the phases share.
+/// The state that the phases share.
 struct Run<'a> {
     cluster: &'a Cluster,
     bulk: &'a Bulk,
-    /// The size of a disk.
+    /// The size of each disk.
     disk_bytes: u64,
-    /// What a disk may hold in the end.
+    /// The limit on each disk's usage after space has been reclaimed.
     used_bytes_max: u64,
     throttled: Cell<u64>,
     failures: Cell<u64>,
@@ -116,7 +113,7 @@ impl Run<'_> {
         self.phase("a sample is read from n3", Box::pin(sample)).await?;
 
         self.kill().await?;
-        // The old disk goes first, so that the machine needs space for only three.
+        // Drop the old disk first, so that the machine needs space for only three.
         volumes.truncate(AWAY);
         volumes.push(Volume::ext4(self.disk_bytes)?);
         volumes[AWAY].attach(cluster.node(AWAY))?;
@@ -125,7 +122,7 @@ impl Run<'_> {
         self.phase("read back", Box::pin(self.read_back())).await
     }
 
-    /// Runs `work` beside the probes, and prints what was measured, also if `work` fails.
+    /// Runs `work` concurrently with the probes, and prints the measurements even if `work` fails.
     async fn phase(
         &self,
         name: &str,
@@ -178,8 +175,7 @@ impl Run<'_> {
         Ok(peaks)
     }
 
-    /// Kills the node between two phases. A write that is in flight to a dying leader has an unknown outcome by
-    /// contract, so none may be. The elections fall into the next phase.
+    /// Kills the node between two phases, when no write is in flight: such a write would legitimately have an unknown outcome. The elections happen in the next phase.
     async fn kill(&self) -> anyhow::Result<()> {
         self.cluster.node(AWAY).kill()?;
         hold(DISCONNECT_TIME).await;
@@ -234,7 +230,7 @@ impl Run<'_> {
     }
 }
 
-/// The default of a size setting, for a node with so much memory.
+/// Returns the default of a size setting for a node with `memory_mebibytes` of memory.
 fn default_bytes(kvnode: &Path, memory_mebibytes: u64, setting: &str) -> anyhow::Result<u64> {
     let memory = format!("{memory_mebibytes}MiB");
     let printed =

@@ -17,9 +17,9 @@ const PACE: Duration = Duration::from_millis(50);
 /// Enough keys to reach most partitions.
 const KEYS: u64 = 1024;
 
-/// What a probe has seen.
+/// The results of one probe.
 pub struct Probe {
-    /// Its failed requests, including those that flow control rejected.
+    /// Failed requests, including those that flow control rejected.
     pub errors: Errors,
     node: String,
     wire: Wire,
@@ -30,7 +30,7 @@ impl Probe {
     /// Writes and reads small values until `is_over` is set.
     ///
     /// # Errors
-    /// If a read does not return the value that was just written.
+    /// Fails if a read does not return the value that was just written.
     pub async fn run(node: &Node, is_over: &Cell<bool>) -> anyhow::Result<Self> {
         let mut probe = Self {
             errors: Errors::default(),

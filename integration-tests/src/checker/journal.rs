@@ -1,57 +1,57 @@
-//! Journals: keys with one tag that clients only write together, by atomic batches. An entry is appended to two lists
-//! and counted; so whoever reads any of them knows which entries took effect, in what order, and how often.
+//! Checks the atomicity of batches.
+//!
+//! A journal is a set of keys with one tag that clients write only together, in atomic batches. Each batch appends an entry to two lists and increments a counter. The keys therefore show which entries took effect, in what order, and how many times.
 
 use bytes::Bytes;
 use kvcore::Version;
 
 use super::versioned::{self, Did, Expected, Operation};
 
-/// Keys of a journal that are read: two lists, and the number of their entries.
+/// Number of keys in a journal: two lists and a counter of their entries.
 pub const PARTS: usize = 3;
-/// The one of them that is the number.
+/// Index of the counter among these keys.
 pub const COUNT: usize = 2;
 
-/// One of the keys of a journal.
+/// Returns the key of one part of a journal.
 pub fn key(tag: &[u8], part: usize) -> Bytes {
     [tag, format!("/{part}").as_bytes()].concat().into()
 }
 
-/// What is appended for an entry.
+/// Returns the bytes to append for an entry.
 pub fn entry(number: u64) -> Bytes {
     Bytes::from(format!("{number},"))
 }
 
-/// A journal as it was in the end.
+/// The final state of a journal.
 #[derive(Clone, Debug)]
 pub struct Journal {
     entries: Vec<Bytes>,
 }
 
-/// What was done to a journal.
+/// An operation on a journal.
 #[derive(Clone, Debug)]
 pub enum Call {
-    /// This entry was written; none if it is known that it never took effect.
+    /// An attempt to append this entry.
     Enter(Bytes, Outcome),
-    /// One of its keys had this value; an absent one is empty.
+    /// A read of one part that returned this value. An absent key reads as empty.
     Saw(usize, Bytes),
 }
 
-/// What became of an entry.
+/// The outcome of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It took effect.
+    /// The entry was appended.
     Entered,
-    /// It did not and will not.
+    /// The entry was not appended, and never will be.
     Refused,
-    /// Nobody knows.
     Unknown,
 }
 
 impl Journal {
-    /// The journal whose keys have these values.
+    /// Builds a journal from the final values of its keys.
     ///
     /// # Errors
-    /// If the values contradict each other, or an entry took effect twice.
+    /// Fails if the values contradict each other, or if an entry took effect twice.
     pub fn of(values: &[Bytes; PARTS]) -> Result<Self, String> {
         let [list, copy, count] = values;
         let entries = entries(list);
@@ -67,18 +67,17 @@ impl Journal {
         Ok(Self { entries })
     }
 
-    /// The place of an entry, from 1.
+    /// Returns the position of an entry, counting from 1.
     #[must_use]
     pub fn place(&self, entry: &Bytes) -> Option<u64> {
         let place = self.entries.iter().position(|other| other == entry)?;
         Some(place as u64 + 1)
     }
 
-    /// Whether there is an order of all calls that explains what was seen. Each comes with the times of its invocation
-    /// and its return.
+    /// Checks that the calls are linearizable. Each item is `(invocation time, return time, call)`.
     ///
     /// # Errors
-    /// What contradicts.
+    /// Returns a description of the first violation.
     pub fn check(&self, calls: impl IntoIterator<Item = (u64, u64, Call)>) -> Result<(), String> {
         let mut history = Vec::new();
         for (invoked, returned, call) in calls {
@@ -123,7 +122,7 @@ fn entries(list: &[u8]) -> Vec<Bytes> {
     list.split_inclusive(|byte| *byte == b',').map(Bytes::copy_from_slice).collect()
 }
 
-/// A number as it is stored; an absent one counts as none.
+/// Parses the stored counter. An absent key counts as 0.
 fn counted(number: &[u8]) -> Option<usize> {
     if number.is_empty() {
         return Some(0);
@@ -175,7 +174,7 @@ mod tests {
         ] {
             let calls = right.iter().cloned().chain([(60, 70, wrong)]);
             let seen = journal.check(calls).unwrap_err();
-            assert!(seen.contains(because), "{seen} is not for {because:?}");
+            assert!(seen.contains(because), "{seen} does not contain {because:?}");
         }
     }
 }

@@ -1,48 +1,44 @@
-//! One key as a sequential object.
+//! The sequential specification of one key.
 
 use std::collections::{HashMap, HashSet};
 
 use super::Seen;
 use crate::history::{Call, Operation, Outcome};
 
-/// The model of one key.
 #[derive(Clone, Debug)]
 pub(super) struct KeyModel;
 
-/// A key between two operations.
+/// The state of a key between two operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct KeyState {
     content: Option<Content>,
-    /// The highest version known to have been given.
+    /// The highest version known to have been assigned.
     version_floor: u64,
 }
 
-/// What a key holds.
+/// The value and version of a key that exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Content {
     value: u64,
-    /// Not known for a write of unknown outcome whose value nobody saw.
+    /// `None` until a client has observed the version.
     version: Option<u64>,
 }
 
-/// By how many nanoseconds a value may live shorter or longer than was asked for: half of the longest round trip by
-/// which nodes compare their clocks, and what passes between two readings of them.
+/// How many nanoseconds early or late a value may expire: half of the longest round trip with which nodes compare their clocks, plus the time between two clock readings.
 const CLOCK_ERROR: i64 = 300_000_000;
 
-/// An operation as the model takes it.
+/// An operation of the model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// A client's call.
     Call { call: Call, outcome: Outcome },
-    /// The time of this value is over.
+    /// The TTL of this value elapses.
     Expiry { value: u64 },
 }
 
-/// The operations that say something about the key's state. Unknown outcomes that somebody saw become
-/// known ones; they may still take effect at any time after their call.
+/// Converts the operations that constrain the key's state into model steps. A write with an unknown outcome whose version was observed becomes a successful write, which may take effect at any time after its call.
 ///
-/// A value that nobody saw, neither by itself nor by its version, may as well never have been written, unless it
-/// expires: then it may be why the key is absent. Many of them in every order are more than can be searched.
+/// A write with an unknown outcome is dropped if no client can have observed its value or its version, because searching all orders of many such writes is infeasible. A write with a TTL is kept, because its expiry may explain why the key is absent.
 pub(super) fn operations(
     operations: &[&Operation],
     seen: &Seen,
@@ -92,8 +88,7 @@ pub(super) fn operations(
     steps
 }
 
-/// Reads at the same time that saw the same become one, at a time within all of them. Many of them in
-/// every order are what a search gets lost in.
+/// Merges concurrent reads with the same result into one read over the intersection of their intervals. Otherwise the search explodes on their permutations.
 pub(super) fn merge_reads(
     steps: &[porcupine_rs::Operation<KeyModel>],
 ) -> Vec<porcupine_rs::Operation<KeyModel>> {
@@ -128,7 +123,7 @@ impl KeyState {
         Self { content: None, ..self }
     }
 
-    /// Whether the key can have this version now; if its version is not known, it is known then.
+    /// Returns the state if the key can have `version`. An unknown version is bound to `version`.
     fn at_version(self, version: u64) -> Option<Self> {
         let content = self.content?;
         match content.version {
@@ -139,7 +134,7 @@ impl KeyState {
         }
     }
 
-    /// A version that nobody saw is none that a client could name.
+    /// An unknown version never matches, because a client can only name a version that it has observed.
     fn has_version(self, version: u64) -> bool {
         self.content.is_some_and(|content| content.version == Some(version))
     }
@@ -175,7 +170,7 @@ impl KeyState {
             }
             Outcome::Stored if !self.meets_condition(call) => None,
             Outcome::Stored => call.value().map(|value| self.written(value, None)),
-            // Deleting what is not there succeeds, unless a version was asked for.
+            // Deleting an absent key succeeds, unless the deletion is conditional on a version.
             Outcome::Deleted => self.meets_condition(call).then(|| self.deleted()),
             Outcome::Refused(Some(version)) => {
                 let state = self.at_version(version)?;

@@ -1,9 +1,8 @@
-//! Histories that are right and histories that are wrong, each in a few lines.
+//! Tests of the checker on short valid and invalid histories.
 
 use super::*;
 
-/// A history of one key in the making: every line is called and answered after the one before, unless
-/// times are given.
+/// Builds the history of one key. `then` adds an operation after the previous one has returned, and `during` takes explicit times.
 #[derive(Default)]
 struct Story {
     operations: Vec<Operation>,
@@ -22,7 +21,7 @@ impl Story {
     }
 
     fn push(mut self, call: Call, outcome: Outcome, called: i64, returned: i64) -> Self {
-        let client = u32::try_from(self.operations.len()).expect("a short story");
+        let client = u32::try_from(self.operations.len()).expect("the history is short");
         let key = "k".to_owned();
         self.operations.push(Operation { client, node: 0, key, call, outcome, called, returned });
         self
@@ -36,16 +35,16 @@ impl Story {
 
     fn must_be_taken(self) {
         if let Err(error) = self.check() {
-            panic!("refused although it is right: {error:#}\n{:#?}", self.operations);
+            panic!("a valid history was rejected: {error:#}\n{:#?}", self.operations);
         }
     }
 
     fn must_be_refused(self, because: &str) {
         match self.check() {
-            Ok(verdict) => panic!("taken although it is wrong ({because}): {verdict:?}"),
+            Ok(verdict) => panic!("an invalid history was accepted ({because}): {verdict:?}"),
             Err(error) => assert!(
                 error.to_string().contains(because),
-                "it was to be refused because of {because:?}, not because of: {error:#}"
+                "expected a rejection with {because:?}, got: {error:#}"
             ),
         }
     }
@@ -245,7 +244,7 @@ fn a_value_is_gone_when_its_time_is_over_and_not_before() {
         .must_be_taken();
     start().during(early.0, early.1, Call::Get, Outcome::Absent).must_be_refused(NO_ORDER);
     start().during(late.0, late.1, Call::Get, found(1, 1)).must_be_refused(NO_ORDER);
-    // What was written after it does not go with it, and it does not come back.
+    // The expiry does not remove a later value, and an expired value does not reappear.
     start()
         .during(early.0, early.1, Call::Put(2), Outcome::Written(2))
         .during(late.0, late.1, Call::Get, found(2, 2))
@@ -289,7 +288,7 @@ fn values_without_versions_are_held_against_those_with_versions() {
         .then(Call::Delete, Outcome::Deleted)
         .then(Call::Create(2), Outcome::Exists)
         .must_be_refused(NO_ORDER);
-    // Nobody saw the value itself, but that there is one.
+    // No client observed the value, only that the key exists.
     Story::default()
         .then(Call::Put(1), Outcome::Unknown)
         .then(Call::Create(2), Outcome::Exists)
@@ -310,7 +309,7 @@ fn a_violation_is_written_down_with_a_picture() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let story =
         Story::default().then(Call::Put(1), Outcome::Written(1)).then(Call::Get, Outcome::Absent);
-    check(&story.operations, directory.path()).expect_err("it is wrong");
+    check(&story.operations, directory.path()).expect_err("the history is invalid");
     assert!(directory.path().join("violation-k.json").is_file());
     assert!(directory.path().join("violation-k.html").is_file());
     Ok(())
@@ -339,7 +338,7 @@ fn long_histories_with_many_unknown_outcomes_are_searched_fast() -> anyhow::Resu
     Ok(())
 }
 
-/// As happens when a partition has no leader for a while: nothing that is written meanwhile is seen.
+/// This happens when a partition has no leader for a while: none of the writes of that period is observed.
 #[test]
 fn many_writes_without_an_answer_at_the_same_time_are_searched_fast() {
     let mut story = Story::default().then(Call::Put(1), Outcome::Written(1));
@@ -358,7 +357,7 @@ fn many_writes_without_an_answer_at_the_same_time_are_searched_fast() {
     assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
 }
 
-/// As happens when many reads wait for a node that was stopped, among writes without an answer.
+/// This happens when many reads wait for a paused node, among writes without a response.
 #[test]
 fn many_equal_reads_at_the_same_time_are_searched_fast() {
     let mut story = Story::default()
@@ -387,7 +386,7 @@ fn reads_are_not_merged_over_a_change_that_lies_between_them() {
     };
     start().during(50, 70, Call::Get, found(2, 2)).must_be_taken();
     start().during(50, 70, Call::Get, found(1, 1)).must_be_refused("after version 2 was known");
-    // Both saw the same and overlap, but what they saw was written again between.
+    // The reads overlap and have the same result, but the key was written and deleted between them.
     Story::default()
         .during(0, 100, Call::Get, Outcome::Absent)
         .during(10, 20, Call::Put(1), Outcome::Written(1))
@@ -396,7 +395,7 @@ fn reads_are_not_merged_over_a_change_that_lies_between_them() {
         .must_be_taken();
 }
 
-/// As happens when a key cannot be reached for long, and one of the writes of that time arrives late.
+/// This happens when a key is unreachable for a long time, and one write of that period arrives late.
 #[test]
 fn one_late_write_is_found_among_many_without_an_answer() {
     let unanswered = |story: Story, value| story.then(Call::Put(value), Outcome::Unknown);

@@ -1,76 +1,53 @@
-//! Linearizability of one key's history, exactly and in O(n log n).
+//! An exact O(n log n) linearizability check for the history of one key.
 //!
-//! A general checker searches; this one need not, since the answers carry versions and the versions
-//! of a key strictly increase in the order in which its writes took effect (I3). So any legal order
-//! of the writes is their order by version, and a read that saw version v must stand after the
-//! write of v and before the next one. Call a write together with the reads that saw it a *slot*;
-//! slot 0 is the absent key before its first write. What is left to check is real time: if `a`
-//! returned before `b` was invoked, then `a` may not stand after `b`.
+//! This checker needs no search, because responses carry versions, and a key's versions strictly increase in the order in which its writes took effect (I3). Any legal order therefore sorts the writes by version, and puts a read of version v after the write of v and before the next write. A write together with the reads that observed it is a *slot*; slot 0 is the absent key before its first write. Only real time remains to be checked: if `a` returned before `b` was invoked, `a` must not be ordered after `b`.
 //!
-//! *Why pairs suffice.* Take the relation "before in slot order, or before in real time". If it has
-//! no cycle it extends to a total order, which is a linearization. Suppose no pair contradicts: no
-//! real-time edge leads from a later slot to an earlier one, nor from a read to the write of its
-//! own slot. Then along any cycle the slot never decreases, so the cycle lies within one slot; there
-//! the write is before all reads, and the reads are ordered by real time alone, which is an order of
-//! intervals and has no cycle. So the history is linearizable exactly if no pair contradicts, and
-//! one sweep finds such a pair: in slot order, an operation contradicts if it returned before the
-//! latest invocation seen so far.
+//! *Why pairs suffice.* Take the relation "before in slot order, or before in real time". If it is acyclic, it extends to a total order, which is a linearization. Suppose that no pair conflicts: no real-time edge leads from a later slot to an earlier one, or from a read to the write of its own slot. Then the slot never decreases along a cycle, so the cycle lies within one slot. There the write precedes all reads, and the reads are ordered only by real time, which is an interval order and acyclic. So the history is linearizable if and only if no pair conflicts. One sweep in slot order finds such a pair: an operation conflicts if it returned before the latest invocation so far.
 //!
-//! *Absence.* A read that found nothing carries no version: it may stand in any slot whose write was
-//! a deletion, or in slot 0. Taking such reads by time of invocation and giving each the earliest
-//! slot that real time allows is optimal, since an earlier choice never forbids a later one.
+//! *Absence.* A read of an absent key has no version. It may belong to slot 0 or to any slot whose write was a deletion. It is optimal to process such reads by invocation time and assign each the earliest slot that real time allows, because an earlier slot never restricts later choices.
 //!
-//! *Unknown outcomes.* A write without an answer may take effect at any time after its invocation.
-//! If it is known to have taken effect, by its value in a read or in the log, it is given its
-//! version and never returns. If nobody ever saw an effect of it, leaving it out is legal.
+//! *Unknown outcomes.* A write without a response may take effect at any time after its invocation. If a read or the log shows that it took effect, the caller passes it with its version, as an operation that never returns. If no effect was observed, the caller may omit it.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use kvcore::Version;
 
-/// Nanoseconds of any one clock.
+/// Nanoseconds on a clock that all operations share.
 pub type Instant = u64;
 
-/// An operation that never returned.
+/// The return time of an operation that never returned.
 pub const NEVER: Instant = Instant::MAX;
 
-/// What had to hold of the key for a conditional write to take effect.
+/// The precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expected {
-    /// Nothing.
+    /// The write is unconditional.
     Anything,
-    /// The key was absent.
     Absent,
-    /// The key was present.
     Present,
-    /// The key had this version.
     Version(Version),
 }
 
-/// One operation on the key, as far as its outcome is known.
+/// An operation on the key whose effect is known.
 #[derive(Clone, Copy, Debug)]
 pub struct Operation {
-    /// When it was invoked.
     pub invoked: Instant,
-    /// When it returned; [`NEVER`] if it did not.
+    /// [`NEVER`] if the operation did not return.
     pub returned: Instant,
-    /// What it did.
     pub did: Did,
 }
 
-/// What an operation did.
+/// The effect of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Did {
-    /// It stored a value.
     Put(Version, Expected),
-    /// It made the key absent.
     Delete(Version, Expected),
-    /// It saw this version, or that the key is absent. A refused condition is a read too.
+    /// Observed this version, or `None` if the key was absent. A failed condition also counts as a read.
     Read(Option<Version>),
 }
 
-/// Why a history is not linearizable.
+/// The reason why a history is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Contradiction(pub String);
 
@@ -88,7 +65,7 @@ struct Slot {
 /// Checks the history of one key that was absent before its first write.
 ///
 /// # Errors
-/// The first contradiction found.
+/// Returns the first violation.
 pub fn check(history: &[Operation]) -> Result<(), Contradiction> {
     let slots = slots(history)?;
     let versions: Vec<Version> = slots.keys().copied().collect();
@@ -96,7 +73,7 @@ pub fn check(history: &[Operation]) -> Result<(), Contradiction> {
     check_conditions(&versions, &slots)?;
     let place_of = |version: Version| versions.binary_search(&version).ok();
 
-    // Every operation with its slot; within a slot the write comes first.
+    // `(slot, is_read, operation)`, so that the write sorts first within its slot.
     let mut placed: Vec<(usize, bool, Operation)> = Vec::with_capacity(history.len());
     let mut absent_reads = Vec::new();
     for operation in history {
@@ -137,7 +114,7 @@ fn slots(history: &[Operation]) -> Result<BTreeMap<Version, Slot>, Contradiction
     Ok(slots)
 }
 
-/// A conditional write that took effect shows what stood directly before it.
+/// Checks the condition of each successful write against the preceding slot.
 fn check_conditions(versions: &[Version], slots: &[Slot]) -> Result<(), Contradiction> {
     for (place, slot) in slots.iter().enumerate().skip(1) {
         let Some(write) = slot.write else { continue };
@@ -159,7 +136,7 @@ fn check_conditions(versions: &[Version], slots: &[Slot]) -> Result<(), Contradi
     Ok(())
 }
 
-/// Gives each read that found nothing the earliest slot that real time allows.
+/// Assigns each read of an absent key the earliest slot that real time allows.
 fn place_absent_reads(
     mut reads: Vec<Operation>,
     slots: &[Slot],
@@ -170,7 +147,7 @@ fn place_absent_reads(
         placed.iter().map(|(place, _, operation)| (operation.returned, *place)).collect();
     returned.sort_unstable();
     let mut returned = returned.into_iter().peekable();
-    // Reads placed here that have not returned before the present invocation yet.
+    // The slots of assigned reads that had not returned by the current invocation, by return time.
     let mut open: BTreeMap<Instant, usize> = BTreeMap::new();
     let mut floor = 0;
     for read in reads {
@@ -195,7 +172,7 @@ fn sweep(mut placed: Vec<(usize, bool, Operation)>) -> Result<(), Contradiction>
     let mut latest: Option<Operation> = None;
     let mut start = 0;
     while start < placed.len() {
-        // Reads of one slot are free among themselves: they are compared with what came before.
+        // Reads of one slot may be in any order, so they are compared only with the preceding operations.
         let same =
             |it: &&(usize, bool, Operation)| (it.0, it.1) == (placed[start].0, placed[start].1);
         let end = start + placed[start..].iter().take_while(same).count();

@@ -1,4 +1,4 @@
-//! The containers of `docker-compose.yml`, and three spares, as a test cluster. It runs in the repository's root.
+//! A test cluster of the containers in `docker-compose.yml` and three spares. The working directory must be the repository root.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -17,11 +17,11 @@ const FILES: [&str; 2] = ["docker-compose.yml", "integration-tests/docker-compos
 const NODES: usize = 6;
 const FOUNDERS: usize = 3;
 const PEER_PORT: u16 = 7401;
-/// Time for Docker to start a container.
+/// Timeout for Docker to start a container.
 const START_DEADLINE: Duration = Duration::from_secs(30);
 
 impl Cluster {
-    /// Starts the containers, lets the service `init` found the cluster, and waits until every node serves.
+    /// Starts the containers, bootstraps the cluster with the `init` service, and waits until every node is ready.
     pub async fn compose() -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new().prefix("ringkv-it-").tempdir()?;
         let project = Project(format!("ringkv-it-{}", std::process::id()));
@@ -64,7 +64,7 @@ impl Cluster {
     }
 }
 
-/// A project of Compose. Its containers, volumes and network go when it is dropped.
+/// A Compose project. Dropping it removes its containers, volumes and network.
 #[derive(Debug)]
 pub(super) struct Project(String);
 
@@ -91,19 +91,18 @@ impl Drop for Project {
     }
 }
 
-/// A container, by its id.
+/// A container ID.
 #[derive(Debug)]
 pub(super) struct Container(String);
 
 impl Container {
-    /// A command that starts it, prints what it prints and ends as it does.
+    /// Returns a command that starts the container and attaches to it, forwarding its output and exit status.
     pub(super) fn start_command(&self) -> Command {
         let mut command = Command::new("docker");
         command.args(["start", "--attach", &self.0]);
         command
     }
 
-    /// Waits until it runs.
     pub(super) fn wait_running(&self) -> anyhow::Result<()> {
         let since = Instant::now();
         while self.inspect("{{.State.Running}}")? != "true" {
@@ -112,13 +111,13 @@ impl Container {
         Ok(())
     }
 
-    /// Sends its node a signal.
+    /// Sends a signal to the container's node.
     pub(super) fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         let signal = signal.as_raw().to_string();
         output_of(Command::new("docker").args(["kill", "--signal", &signal, &self.0])).map(drop)
     }
 
-    /// Its place in the network, which is another after each start.
+    /// Returns the container's network host, which changes with each start.
     pub(super) fn host(&self) -> anyhow::Result<Host> {
         let told = self
             .inspect("{{.State.Pid}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}")?;

@@ -1,4 +1,4 @@
-//! Credentials of a test cluster, made by `kvctl` as operators make them.
+//! Credentials for a test cluster, created with `kvctl` as an operator would create them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,24 +10,23 @@ use kvapi::{ClientCredentials, Security};
 use super::{Node, find_program};
 use crate::wire;
 
-/// The directory, and how an administrator reaches the cluster.
+/// A credentials directory, and an administrator's client settings.
 #[derive(Clone, Debug)]
 pub struct Credentials {
-    /// Where they are.
     pub directory: PathBuf,
-    /// An administrator's.
+    /// TLS settings with the admin token.
     pub security: Security,
 }
 
 impl Credentials {
-    /// Makes the credentials of these nodes below `root`, and gives them to the nodes.
+    /// Generates credentials for `nodes` below `root`, and configures the nodes to use them.
     pub(super) fn create(root: &Path, nodes: &mut [Node]) -> anyhow::Result<Self> {
         let made = Self::make(root, nodes)?;
         nodes.iter_mut().for_each(|node| made.give(node));
         Ok(made)
     }
 
-    /// Makes the credentials of these nodes below `root`.
+    /// Generates credentials for `nodes` below `root`.
     pub fn make(root: &Path, nodes: &[Node]) -> anyhow::Result<Self> {
         let directory = root.join("credentials");
         let specs: Vec<String> = nodes.iter().map(spec).collect();
@@ -41,7 +40,7 @@ impl Credentials {
         Ok(Self { directory, security })
     }
 
-    /// Makes the credentials of one more node.
+    /// Generates credentials for another node, and configures the node to use them.
     pub(super) fn add(&self, node: &mut Node) -> anyhow::Result<()> {
         run(&self.directory, &["add", &spec(node)])?;
         self.give(node);
@@ -53,7 +52,7 @@ impl Credentials {
         run(&self.directory, arguments)
     }
 
-    /// How whoever has a token reaches the cluster.
+    /// Returns the security settings for a client with `token`.
     pub fn client(&self, token: &str) -> anyhow::Result<Security> {
         client(&self.directory, token)
     }

@@ -1,8 +1,6 @@
-//! Loopback ports that no other test takes, in this process or another.
+//! Reserves loopback ports across tests and processes.
 //!
-//! A port is reserved by a lock on a file named after it, so that a node which is down for a while
-//! finds its port free when it comes back. The range lies below the one from which the system takes
-//! the ports of outgoing connections.
+//! A port is reserved by locking a file named after it, so the port stays free while its node is down. The range is below the system's ephemeral ports.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -13,7 +11,7 @@ use anyhow::{Context, bail};
 const FIRST: u16 = 17_000;
 const COUNT: u16 = 12_000;
 
-/// A port that is this process's until dropped.
+/// A port that is reserved for this process until dropped.
 #[derive(Debug)]
 pub struct Reservation {
     port: u16,
@@ -21,12 +19,11 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// The port.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// `127.0.0.1:port`.
+    /// Returns `127.0.0.1:port`.
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
@@ -37,7 +34,7 @@ pub fn reserve() -> anyhow::Result<Reservation> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let directory = std::env::temp_dir().join("ringkv-test-ports");
     fs::create_dir_all(&directory).context("cannot make the directory of port reservations")?;
-    // Processes that start together begin to search at different places.
+    // Processes that start together search from different offsets.
     let start = u16::try_from(u64::from(std::process::id()) * 97 % u64::from(COUNT))?;
     for _ in 0..COUNT {
         let offset = NEXT.fetch_add(1, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! One node as a process: started, signalled, ended, and never lost sight of.
+//! Starts, signals and stops the process of one node, and tracks its state.
 
 use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
@@ -22,40 +22,39 @@ const NODES_PER_MACHINE: &str = "12";
 /// Where a node runs.
 #[derive(Debug)]
 pub(super) enum Place {
-    /// Beside the test.
+    /// On the test's own loopback interface.
     Loopback,
     /// In a network namespace.
     Host(Host),
-    /// In a container, which has its own program and arguments. The child process is Docker's client.
+    /// In a container, which defines its own binary and arguments. The child process is the Docker client.
     Container(Container),
 }
 
-/// A node of a test cluster. Its process may be there or not; its name, ports and directory stay.
+/// A node of a test cluster. Its name, ports and directory persist across restarts of its process.
 #[derive(Debug)]
 pub struct Node {
     /// `n1`, `n2`, ...
     pub name: String,
     /// `z1`, `z2`, ...
     pub zone: String,
-    /// Where its data is.
     pub data_dir: PathBuf,
-    /// Where its output goes.
+    /// The file that receives the node's stdout and stderr.
     pub log_path: PathBuf,
     pub(super) place: Place,
     client: Reservation,
     pub(super) peer: Reservation,
     program: Mutex<PathBuf>,
     arguments: Vec<String>,
-    /// Those that the other nodes do not have.
+    /// Arguments for this node only.
     own_arguments: Vec<String>,
     environment: Vec<(String, String)>,
-    /// Where the cluster's credentials are, if it is secure.
+    /// The cluster's credentials directory, if it is secure.
     credentials: Option<PathBuf>,
     child: Mutex<Option<Child>>,
 }
 
 impl Node {
-    /// A node that does not run yet, with its own directory below `root`.
+    /// Creates a node with its own directory below `root`, without starting it.
     pub(super) fn new(
         root: &Path,
         name: String,
@@ -90,12 +89,11 @@ impl Node {
         self.arguments = arguments;
     }
 
-    /// Gives the node another program, from its next start on.
+    /// Changes the node's binary. Takes effect at its next start.
     pub fn set_program(&self, program: &Path) {
         program.clone_into(&mut self.program.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// The program that it runs.
     pub fn program(&self) -> PathBuf {
         self.program.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -112,17 +110,17 @@ impl Node {
         self.credentials = Some(directory.to_owned());
     }
 
-    /// Where the cluster's credentials are, if it is secure.
+    /// Returns the cluster's credentials directory, if it is secure.
     pub fn credentials(&self) -> Option<&Path> {
         self.credentials.as_deref()
     }
 
-    /// `host:port` of the HTTP API.
+    /// Returns the `host:port` of the HTTP API.
     pub fn client_address(&self) -> String {
         self.address(&self.client)
     }
 
-    /// `host:port` where nodes talk to each other.
+    /// Returns the `host:port` for traffic between nodes.
     pub fn peer_address(&self) -> String {
         self.address(&self.peer)
     }
@@ -138,7 +136,7 @@ impl Node {
         }
     }
 
-    /// Its place in a network that can be cut.
+    /// Returns the node's network host, for injecting network faults.
     pub fn host(&self) -> anyhow::Result<Host> {
         match &self.place {
             Place::Loopback => bail!("networks are cut only under scripts/own-network"),
@@ -151,7 +149,7 @@ impl Node {
     pub fn start(&self) -> anyhow::Result<()> {
         let mut child = self.child();
         if child.is_some() {
-            bail!("{} runs already", self.name);
+            bail!("{} is already running", self.name);
         }
         fs::create_dir_all(&self.data_dir).context("cannot make the data directory")?;
         let log = File::options().create(true).append(true).open(&self.log_path);
@@ -188,46 +186,45 @@ impl Node {
                     .flat_map(|all| [PathBuf::from("--credentials"), all.join(&self.name)]),
             )
             .args(&self.own_arguments)
-            // A variable, because the previous release rejects an unknown flag.
+            // An environment variable, because the previous release rejects unknown flags.
             .env("KVNODE_NODES_PER_MACHINE", NODES_PER_MACHINE)
             .envs(self.environment.iter().map(|(name, value)| (name, value)));
         command
     }
 
-    /// Its process id, while it runs.
+    /// Returns the process ID, if the node is started.
     pub fn pid(&self) -> Option<u32> {
         self.child().as_ref().map(Child::id)
     }
 
-    /// Whether a process was started and not ended by the test since. It may have ended by itself.
+    /// Returns whether the test has started the process and not stopped it since. The process may have exited.
     pub fn is_started(&self) -> bool {
         self.child().is_some()
     }
 
-    /// Fails if the process ended although nobody ended it.
+    /// Fails if the process has exited unexpectedly.
     pub fn check_running(&self) -> anyhow::Result<()> {
         match self.child().as_mut().map(Child::try_wait).transpose()?.flatten() {
-            Some(status) => bail!("{} ended by itself with {}", self.name, describe(status)),
+            Some(status) => bail!("{} exited unexpectedly with {}", self.name, describe(status)),
             None => Ok(()),
         }
     }
 
-    /// Sends a signal.
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         let child = self.child();
-        let Some(child) = child.as_ref() else { bail!("{} does not run", self.name) };
+        let Some(child) = child.as_ref() else { bail!("{} is not running", self.name) };
         if let Place::Container(container) = &self.place {
             return container.signal(signal);
         }
-        // The child was not reaped, so the number cannot belong to another process.
+        // The child has not been reaped, so its PID cannot have been reused.
         let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
         kill_process(pid.context("a process id is positive")?, signal)
             .with_context(|| format!("cannot send {signal:?} to {}", self.name))
     }
 
-    /// Ends the process with SIGKILL, also if it is stopped, and waits until it is gone.
+    /// Sends SIGKILL, which also works on a paused process, and waits for the exit.
     pub fn kill(&self) -> anyhow::Result<()> {
-        let Some(mut child) = self.child().take() else { bail!("{} does not run", self.name) };
+        let Some(mut child) = self.child().take() else { bail!("{} is not running", self.name) };
         match &self.place {
             Place::Container(container) => container.signal(Signal::KILL)?,
             Place::Loopback | Place::Host(_) => {
@@ -238,17 +235,17 @@ impl Node {
         Ok(())
     }
 
-    /// Stops the process where it stands (SIGSTOP).
+    /// Pauses the process with SIGSTOP.
     pub fn pause(&self) -> anyhow::Result<()> {
         self.signal(Signal::STOP)
     }
 
-    /// Lets a stopped process go on (SIGCONT).
+    /// Resumes a paused process with SIGCONT.
     pub fn resume(&self) -> anyhow::Result<()> {
         self.signal(Signal::CONT)
     }
 
-    /// Asks the process to leave (SIGTERM) and says how long it took and how it ended.
+    /// Sends SIGTERM and waits for the exit. Returns the shutdown time and the exit status.
     pub async fn terminate(&self, deadline: Duration) -> anyhow::Result<(Duration, ExitStatus)> {
         let started = Instant::now();
         self.signal(Signal::TERM)?;
@@ -256,9 +253,9 @@ impl Node {
         Ok((started.elapsed(), status))
     }
 
-    /// Waits until the process has ended by itself.
+    /// Waits until the process exits.
     pub async fn ended(&self, deadline: Duration) -> anyhow::Result<ExitStatus> {
-        let what = format!("the end of {}", self.name);
+        let what = format!("{} to exit", self.name);
         let status =
             wait_for(&what, deadline, async || match self.child().as_mut().map(Child::try_wait) {
                 None => Err("no process".to_owned()),
@@ -271,11 +268,11 @@ impl Node {
         Ok(status)
     }
 
-    /// Copies its data directory as a disk snapshot would, whether or not it runs.
+    /// Copies the data directory atomically, like a disk snapshot. A running node is paused during the copy.
     pub fn snapshot(&self, to: &Path) -> anyhow::Result<()> {
         if let Some(pid) = self.pid() {
             self.pause()?;
-            // The signal reaches one thread after another.
+            // The threads stop one by one, so wait for all of them.
             let is_stopped = |task: std::io::Result<fs::DirEntry>| {
                 let state = task.and_then(|task| fs::read_to_string(task.path().join("status")));
                 state.map_or(true, |state| state.contains("T (stopped)"))
@@ -289,12 +286,12 @@ impl Node {
         if self.is_started() { self.resume() } else { Ok(()) }
     }
 
-    /// Removes its data, as if its disk had been replaced. It must not run.
+    /// Deletes the node's data, as if its disk had been replaced. The node must be stopped.
     pub fn wipe(&self) -> anyhow::Result<()> {
         if self.is_started() {
             bail!("{} runs", self.name);
         }
-        // The directory itself may be a volume.
+        // Keep the directory itself, which may be a volume.
         for entry in fs::read_dir(&self.data_dir)? {
             let path = entry?.path();
             if path.is_dir() { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
@@ -302,19 +299,19 @@ impl Node {
         Ok(())
     }
 
-    /// Its resident memory in bytes.
     pub fn resident_bytes(&self) -> anyhow::Result<u64> {
-        let pid = self.pid().with_context(|| format!("{} does not run", self.name))?;
+        let pid = self.pid().with_context(|| format!("{} is not running", self.name))?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kibibytes = line.and_then(|line| line.split_whitespace().next());
-        let kibibytes: u64 = kibibytes.context("no resident memory: it has ended")?.parse()?;
+        let kibibytes: u64 =
+            kibibytes.context("no resident memory: the process has exited")?.parse()?;
         Ok(kibibytes * 1024)
     }
 
-    /// The CPU time that it has used since it was last started.
+    /// Returns the CPU time that the node has used since its last start.
     pub fn cpu_time(&self) -> anyhow::Result<Duration> {
-        let pid = self.pid().with_context(|| format!("{} does not run", self.name))?;
+        let pid = self.pid().with_context(|| format!("{} is not running", self.name))?;
         let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
         let (_, fields) = stat.rsplit_once(") ").context("no process state")?;
         // The fields utime and stime, in hundredths of a second.
@@ -322,15 +319,15 @@ impl Node {
         Ok(Duration::from_millis(10 * ticks.sum::<Result<u64, _>>()?))
     }
 
-    /// What it printed since it was first started.
+    /// Returns the node's output since its first start.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.log_path).unwrap_or_default()).into_owned()
     }
 
-    /// Kills what still runs, without a word.
+    /// Kills the process if it is running, and ignores errors.
     pub(super) fn end(&self) {
         if let Some(mut child) = self.child().take() {
-            // Both fail only for a process that is gone.
+            // Both calls fail only if the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -341,7 +338,7 @@ impl Node {
     }
 }
 
-/// How a process ended, in words.
+/// Formats an exit status.
 pub fn describe(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit code {code}"),

@@ -1,7 +1,6 @@
-//! A way on which packets are late, out of order and sometimes doubled, for kernels without netem as well.
+//! A link that delays, reorders and sometimes duplicates packets. It does not need netem in the kernel.
 //!
-//! What is forwarded to the device [`ENTRANCE`] goes through `wirefilter`, and arrives on a second device, which has the
-//! hardware address of the host's link.
+//! Packets that are forwarded to the device [`ENTRANCE`] pass through `wirefilter`. They arrive on a second device, which has the MAC address of the host's interface.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -13,12 +12,12 @@ use super::Host;
 use crate::command::output_of;
 use crate::wait::wait_for;
 
-/// The device at which the detour begins.
+/// The device at which packets enter the link.
 pub const ENTRANCE: &str = "entrance";
-/// Time for a program to take its device.
+/// Timeout for a helper process to create its device.
 const START_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The programs of a detour. Their devices go with them.
+/// The helper processes of one link. Their devices disappear when they exit.
 #[derive(Debug)]
 pub struct Detour {
     programs: Vec<Child>,
@@ -26,7 +25,7 @@ pub struct Detour {
 }
 
 impl Detour {
-    /// A detour that takes so long, give or take a quarter.
+    /// Creates a link that delays packets by `delay`, plus or minus 25%.
     pub async fn open(host: &Host, delay: Duration) -> anyhow::Result<Self> {
         let mut detour = Self { programs: Vec::new(), directory: tempfile::tempdir()? };
         let hub = detour.directory.path().join("hub").display().to_string();
@@ -44,7 +43,7 @@ impl Detour {
     }
 
     fn start(&mut self, command: &mut Command) -> anyhow::Result<()> {
-        // Both programs run until their input ends.
+        // Both helpers run until their stdin is closed.
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         self.programs.push(command.spawn().with_context(|| format!("cannot start {command:?}"))?);
         Ok(())
@@ -54,7 +53,7 @@ impl Detour {
 impl Drop for Detour {
     fn drop(&mut self) {
         for program in &mut self.programs {
-            // Both fail only for a process that is gone.
+            // Both calls fail only if the process has already exited.
             let _ = program.kill();
             let _ = program.wait();
         }
@@ -62,7 +61,7 @@ impl Drop for Detour {
 }
 
 async fn when_ready(host: &Host, script: &str) -> anyhow::Result<String> {
-    wait_for("a device of the detour", START_DEADLINE, async || {
+    wait_for("a device of the delay link", START_DEADLINE, async || {
         output_of(host.command("sh").args(["-ec", script])).map_err(|error| error.to_string())
     })
     .await

@@ -1,4 +1,4 @@
-//! A network namespace with one link, `eth0`: that of a container, or one that is made for a process.
+//! A network namespace with one interface, `eth0`. It belongs to a container, or is created for a process.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -11,10 +11,10 @@ use anyhow::Context;
 
 use crate::command::output_of;
 
-/// A node's place in the network. The namespace lasts while a clone does.
+/// A node's network namespace and address. The namespace exists as long as any clone of this value does.
 #[derive(Clone, Debug)]
 pub struct Host {
-    /// The address of its link.
+    /// The address of `eth0`.
     pub address: Ipv4Addr,
     /// The port that other nodes dial.
     pub peer_port: u16,
@@ -22,7 +22,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// A new host on the switch of `scripts/own-network`. Its address is made of the port, which is reserved.
+    /// Creates a host on the switch of `scripts/own-network`. The address is derived from the reserved port, so it is unique.
     pub fn create(peer_port: u16) -> anyhow::Result<Self> {
         let [high, low] = peer_port.to_be_bytes();
         let (name, address) = (format!("host{peer_port}"), Ipv4Addr::new(10, 74, high, low));
@@ -39,13 +39,13 @@ impl Host {
         Ok(host)
     }
 
-    /// The host whose namespace is this file.
+    /// Opens the host whose namespace file is at `namespace`.
     pub fn open(namespace: &str, address: Ipv4Addr, peer_port: u16) -> anyhow::Result<Self> {
         let file = File::open(namespace).with_context(|| format!("cannot open {namespace}"))?;
         Ok(Self { address, peer_port, namespace: Arc::new(file) })
     }
 
-    /// A command that runs there.
+    /// Returns a command that runs in the namespace.
     pub fn command(&self, program: impl AsRef<Path>) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/proc/{}/fd/{}", process::id(), self.namespace.as_raw_fd()));
@@ -53,7 +53,7 @@ impl Host {
         command
     }
 
-    /// Gives commands to its nftables.
+    /// Runs nftables commands in the namespace.
     pub(super) fn nft(&self, commands: &str) -> anyhow::Result<String> {
         output_of(self.command("nft").arg(commands))
     }

@@ -25,16 +25,16 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request is retried, and the pause between attempts.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// What `docs/sizing.md` adds to each key and value.
+/// The overhead per record that `docs/sizing.md` assumes.
 const RECORD_OVERHEAD_BYTES: usize = 22;
 
-/// The keys, and what has happened to the requests for them.
+/// The data set, with statistics of its requests.
 #[derive(Debug)]
 pub struct Bulk {
     /// The length of each key's value.
     lengths: Vec<usize>,
     workers: u16,
-    /// Rounds that have been written.
+    /// Number of completed rounds.
     rounds: Cell<u64>,
     /// The node that served the last write of a partition. Sending the next write there saves a hop.
     leaders: RefCell<HashMap<PartitionId, usize>>,
@@ -47,18 +47,17 @@ pub struct Bulk {
 pub struct Errors {
     /// Rejections by flow control: 503 `overloaded` with `Retry-After`.
     pub throttled: u64,
-    /// All others, by kind.
+    /// All other failures, by kind.
     pub failed: BTreeMap<String, u64>,
 }
 
 impl Bulk {
-    /// Values of one length.
+    /// Creates a data set whose values all have the same length.
     pub fn uniform(keys: usize, value_bytes: usize) -> Self {
         Self::new(vec![value_bytes; keys])
     }
 
-    /// At least `bytes` of values. Three in four have 32 bytes to 4 KiB. The others have 4 KiB to 1 MiB, and 99 % of the
-    /// bytes. Lengths are log-uniform within each range.
+    /// Creates a data set with at least `bytes` of values. Three in four values have 32 bytes to 4 KiB. The others have 4 KiB to 1 MiB, and make up 99% of the bytes. Lengths are log-uniform within each range.
     pub fn mixed(bytes: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(0);
         let (mut lengths, mut sum) = (Vec::new(), 0);
@@ -83,29 +82,28 @@ impl Bulk {
         Self { workers, ..self }
     }
 
-    /// The number of keys.
     pub fn keys(&self) -> usize {
         self.lengths.len()
     }
 
-    /// The size of the data, as `docs/sizing.md` counts it.
+    /// Returns the size of the data, as `docs/sizing.md` counts it.
     pub fn live_bytes(&self) -> u64 {
         let bytes =
             |number: usize| key(number).len() + self.lengths[number] + RECORD_OVERHEAD_BYTES;
         (0..self.keys()).map(bytes).sum::<usize>() as u64
     }
 
-    /// Bytes of the values that have been written or read so far.
+    /// Returns the total size of the values that have been written or read so far.
     pub fn transferred_bytes(&self) -> u64 {
         self.transferred_bytes.get()
     }
 
-    /// The errors since the last call.
+    /// Returns the errors since the last call.
     pub fn take_errors(&self) -> Errors {
         self.errors.take()
     }
 
-    /// Gives every key a new value, through these nodes.
+    /// Overwrites every key, through `nodes`.
     pub async fn write_round(&self, cluster: &Cluster, nodes: &[usize]) -> anyhow::Result<()> {
         let next = Cell::new(0);
         try_join_all((0..self.workers).map(|_| self.write_keys(cluster, nodes, &next))).await?;
@@ -196,7 +194,7 @@ impl Bulk {
         }
     }
 
-    /// The next key that no worker has taken.
+    /// Claims the next key for a worker.
     fn take_key(&self, next: &Cell<usize>, step: usize) -> Option<usize> {
         let number = next.replace(next.get() + step);
         (number < self.keys()).then_some(number)
@@ -231,18 +229,18 @@ impl Errors {
         }
     }
 
-    /// The number of failed attempts, without those that flow control rejected.
+    /// Returns the number of failed attempts, excluding those that flow control rejected.
     pub fn failures(&self) -> u64 {
         self.failed.values().sum()
     }
 
-    /// Whether an attempt got 507.
+    /// Returns whether any attempt failed with 507.
     pub fn has_disk_full(&self) -> bool {
         self.failed.keys().any(|kind| kind.starts_with("507"))
     }
 }
 
-/// The response, or why there was none.
+/// Formats the response, or the reason why there was none.
 pub fn describe(exchange: &Exchange) -> String {
     match exchange {
         Exchange::Answered(reply) => reply.to_string(),

@@ -26,21 +26,20 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// A tmpfs. Its files count against the memory cgroup of the process that writes them.
+    /// Mounts a tmpfs. Its files count against the memory cgroup of the process that writes them.
     pub fn tmpfs(bytes: u64) -> anyhow::Result<Self> {
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"]);
         Self::mount(temporary_directory()?, &mut mount)
     }
 
-    /// An ext4 file system on a loop device, with about `bytes` available for files.
+    /// Mounts an ext4 file system on a loop device, with about `bytes` available for files.
     pub fn ext4(bytes: u64) -> anyhow::Result<Self> {
-        // A first image shows how much the file system takes for itself.
+        // A first image measures the file system's overhead.
         let available = Self::ext4_image(bytes)?.available_bytes()?;
         Self::ext4_image(bytes + bytes.saturating_sub(available))
     }
 
-    /// Free space.
     pub fn available_bytes(&self) -> anyhow::Result<u64> {
         let status = statvfs(&self.mount_point)?;
         Ok(status.f_bavail * status.f_frsize)
@@ -90,14 +89,14 @@ impl Volume {
 
 impl Drop for Volume {
     fn drop(&mut self) {
-        // Lazily, because the node may still run. The kernel releases the loop device after the last file is closed.
+        // Unmount lazily, because the node may still be running. The kernel releases the loop device after the last file is closed.
         if let Err(error) = output_of(Command::new("umount").arg("-l").arg(&self.mount_point)) {
             eprintln!("cannot unmount a volume: {error:#}");
         }
     }
 }
 
-/// Starts a cluster with a node on each volume, and waits until every node serves.
+/// Starts a cluster with a node on each volume, and waits until every node is ready.
 pub async fn start_on(volumes: &[Volume], options: ClusterOptions) -> anyhow::Result<Cluster> {
     let options = ClusterOptions { nodes: volumes.len(), ..options };
     let cluster = Box::pin(Cluster::start_unfounded(options)).await?;
@@ -116,7 +115,7 @@ pub async fn start_on(volumes: &[Volume], options: ClusterOptions) -> anyhow::Re
     Ok(cluster)
 }
 
-/// Space in use on the volume of each node, including deleted files that are still open.
+/// Returns the used space on each node's volume, including deleted files that are still open.
 pub fn used_bytes(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
     let used = |node: &Node| -> anyhow::Result<u64> {
         let status = statvfs(&node.data_dir)?;

@@ -1,12 +1,8 @@
-//! Clients: they read and write a few hot keys through any node, follow hints, give up, and keep a
-//! history that is checked at the end.
+//! Simulated clients. They read and write a few hot keys through any node, follow leader hints, time out, and record a history that is checked at the end of the run.
 //!
-//! A request that was refused as not applied is tried again elsewhere under the same invocation,
-//! with a value of its own for each attempt, so that a refusal that was a lie shows. A request
-//! without an answer is never tried again: its outcome is unknown. Unless it has a name: then it is sent until it is
-//! known what became of it, each time with the same value, which must take effect once.
+//! A request that is rejected as not applied is retried within the same invocation. Each attempt has a unique value, so a rejected write that took effect is detected. A request with an unknown outcome is retried only if it has an idempotency key. All its attempts then carry the same value, which must take effect at most once.
 //!
-//! Some values expire, and some clients write [journals](crate::checker::journal).
+//! Some values expire, and some requests append to [journals](crate::checker::journal).
 
 use std::collections::BTreeMap;
 
@@ -23,105 +19,100 @@ use super::world::{Asker, Happening, Read, World};
 use crate::checker::journal as journals;
 use crate::checker::versioned::NEVER;
 
-/// How long a patient client waits for an answer in all.
+/// The request timeout of `LongTimeout` clients, including retries.
 const PATIENCE: u64 = 2 * SECONDS;
-/// How long the others wait: so briefly that a leader without followers does not keep them.
+/// The request timeout of all other clients. It is short so that an isolated leader does not block them.
 const IMPATIENCE: u64 = 120 * MILLIS;
-/// For how long a request with a name is remembered: a few times as long as anybody sends it.
+/// How long idempotency records are kept: several times longer than any client retries.
 const WINDOW_MS: u64 = 10_000;
-/// How long values live that expire.
+/// The range of TTLs for expiring values.
 const LIFETIME_MS: std::ops::Range<u64> = 50..2500;
 
-/// One try of a request.
+/// One attempt of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attempt {
-    /// The request.
+    /// The index in `World::requests`.
     pub request: usize,
-    /// Counts its tries.
+    /// The attempt number, starting at 1.
     pub number: u32,
 }
 
-/// What a client is told.
+/// The response to an attempt.
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// A write was decided.
+    /// The outcome of a write.
     Written(WriteOutcome),
-    /// A read saw this.
+    /// The result of a read.
     Saw(Read),
-    /// The value with this version is kept for another time; none if there was none.
+    /// The TTL of the value with this version was changed. `None` if the key was absent.
     Touched(Option<Version>),
-    /// A journal has this entry, in this place.
+    /// The entry was appended to the journal at this position.
     Entered(u64),
-    /// Nothing was changed; another node may lead.
+    /// The request was not applied. Carries the leader hint, if any.
     NotApplied(Option<usize>),
     /// The outcome is unknown.
     Unknown,
 }
 
-/// What a client wants.
+/// The operation that a request performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish {
-    /// Store a value.
     Put(Condition),
-    /// Remove the key.
     Delete(Condition),
-    /// Change how long the value is kept.
+    /// Changes the TTL of the value.
     Touch,
-    /// Write into a journal.
+    /// Appends an entry to a journal, with an atomic batch.
     Enter {
-        /// Whether a part of that cannot be done, so that nothing may be.
+        /// Whether the batch includes a failing condition, so that none of its writes may take effect.
         is_doomed: bool,
     },
-    /// Read it.
     Read,
 }
 
-/// A request, from its invocation to its answer.
+/// A request, from its invocation to its response.
 #[derive(Clone, Debug)]
 pub struct Request {
     client: usize,
-    /// The key's place among all keys.
+    /// The index in `World::keys`.
     pub key: usize,
-    /// What is wanted.
     pub wish: Wish,
-    /// How long the value is to be kept.
+    /// The TTL of the value.
     pub lifetime: Lifetime,
-    /// Which key of a journal is read.
+    /// The journal key to read, if the request reads a journal.
     pub part: usize,
-    /// When it was invoked.
+    /// The invocation time.
     pub invoked: u64,
-    /// When it was answered.
+    /// The response time, or `NEVER` if there is no definite response.
     pub returned: u64,
     attempts: u32,
-    /// Whether an attempt is under way.
+    /// Whether an attempt is in flight.
     open: bool,
-    /// Whether it has a name, and so takes effect once.
     named: bool,
-    /// Whether nobody knows what became of an attempt.
+    /// Whether an earlier attempt had an unknown outcome.
     in_doubt: bool,
-    /// Whether the log was asked for the time, for a read that found what may have expired.
+    /// Whether this read has committed a `Command::Tick` because it found a value that may have expired.
     pub(super) is_timed: bool,
     /// The value of the last attempt.
     pub value: Bytes,
-    /// The values of attempts that were refused.
+    /// The values of the attempts that were rejected as not applied.
     pub refused: Vec<Bytes>,
-    /// The answer.
+    /// The final response.
     pub answer: Option<Answer>,
 }
 
-/// What a client does.
+/// The workload and timeout of a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Habit {
-    /// It reads and writes, and waits long.
+    /// Reads and writes with `LONG_TIMEOUT`.
     #[default]
     Patient,
-    /// It reads and writes, and gives up soon.
+    /// Reads and writes with `SHORT_TIMEOUT`.
     Impatient,
-    /// It only reads, and gives up soon.
+    /// Only reads, with `SHORT_TIMEOUT`.
     Reader,
 }
 
-/// A client.
+/// A client with at most one request in progress.
 #[derive(Clone, Debug, Default)]
 pub struct Client {
     habit: Habit,
@@ -131,7 +122,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// This many clients.
+    /// Creates `count` clients, cycling through the kinds.
     #[must_use]
     pub fn all(count: usize) -> Vec<Self> {
         let habits = [Habit::Patient, Habit::Impatient, Habit::Reader];
@@ -223,7 +214,7 @@ impl World {
         let group = GroupId::of_partition(self.keys[request.key].partition);
         let attempt = Attempt { request: number, number: request.attempts };
         let hint = self.clients[request.client].leaders.get(&group).copied();
-        // Reads try any node now and then: one that led a moment ago must refuse them.
+        // Reads often ignore the hint, to check that a deposed leader rejects them.
         let stray = if request.wish == Wish::Read { 400 } else { 100 };
         let node = match hint {
             Some(node) if !self.rng.chance(stray) => node,
@@ -260,7 +251,7 @@ impl World {
         });
     }
 
-    /// The command for what is wanted; none where older nodes could not read it.
+    /// Builds the command for a write attempt. Returns `None` if the node's feature level does not support it.
     fn command_of(&self, node: usize, attempt: Attempt) -> Option<Command> {
         let request = &self.requests[attempt.request];
         let Request { named, lifetime, .. } = *request;
@@ -291,7 +282,7 @@ impl World {
         Some(Command::Series(vec![refused, write]))
     }
 
-    /// What makes a request recognisable; none where older nodes could not read it.
+    /// Builds the idempotency key of a request. Returns `None` if the node's feature level does not support it.
     fn name_of(&self, node: usize, attempt: Attempt) -> Option<Once> {
         let process = self.nodes[node].process.as_ref()?;
         process.core.view().filter(|view| view.level >= Level::TTL_AND_BATCHES)?;
@@ -300,7 +291,7 @@ impl World {
         Some(Once { name, place: 0, taken_ms, window_ms: WINDOW_MS })
     }
 
-    /// A core answered an attempt.
+    /// Handles a core's reply to a client's attempt.
     pub(super) fn answered(&mut self, number: usize, attempt: Attempt, reply: Reply) {
         let hint = |leader: Option<placement::NodeId>| {
             leader.and_then(|leader| self.nodes.iter().position(|node| node.id == leader))
@@ -464,7 +455,7 @@ impl World {
     }
 }
 
-/// What a command's outcome tells its client, whether or not it was recognised.
+/// Converts a write outcome to the client's response. A deduplicated retry gets the same response as the original.
 fn decided(outcome: WriteOutcome) -> Answer {
     match outcome {
         WriteOutcome::Settled { settled: Settled::One(WriteResult::Put(version)), .. } => {
@@ -494,7 +485,7 @@ fn decided(outcome: WriteOutcome) -> Answer {
     }
 }
 
-/// I1: what is acknowledged is committed, under the version that was told.
+/// I1: an acknowledged write is committed, with the version that the response reported.
 fn i1_acknowledged_writes_are_committed(
     world: &World,
     attempt: Attempt,

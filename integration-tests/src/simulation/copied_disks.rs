@@ -1,6 +1,6 @@
-//! Runs in which an operator clones disks, goes back to older ones, and recovers anywhere.
+//! Runs in which an operator clones disks, restores older disks, and runs recoveries on arbitrary nodes.
 //!
-//! Acknowledged writes may be lost here, so the oracle is off, and [`super::invariants::histories`] says what holds.
+//! Acknowledged writes may be lost in these runs, so the oracle is disabled and [`super::invariants::histories`] checks the invariants instead.
 
 use kvcore::cluster::{ClusterCommand, Continuation, PlanProposal};
 use kvcore::group::Role;
@@ -18,16 +18,16 @@ use super::profile::{MILLIS, Profile, SECONDS, Setup};
 use super::report::{Outcome, Violation};
 use super::world::{Asker, World};
 
-/// Moves in a run.
+/// The number of operator actions in a run.
 const MOVES: usize = 10;
-/// Machines that clones may add.
+/// The maximum number of machines with cloned disks.
 const CLONES_MAX: usize = 4;
-/// Longer than a node takes to count as down.
+/// Longer than it takes to mark a node as down.
 const UNTIL_DOWN: u64 = 6500 * MILLIS;
 
 type Done = Result<(), Violation>;
 
-/// The setup of a seed for [`run`].
+/// Returns the setup that [`run`] uses for a seed.
 #[must_use]
 pub fn setup(seed: u64) -> Setup {
     let loss_per_mille = if seed.is_multiple_of(3) { 20 } else { 0 };
@@ -49,7 +49,7 @@ pub fn setup(seed: u64) -> Setup {
     }
 }
 
-/// Runs a setup to its end.
+/// Runs a setup to completion.
 #[must_use]
 pub fn run(setup: Setup) -> Outcome {
     let mut operator = Operator::new(setup);
@@ -58,17 +58,16 @@ pub fn run(setup: Setup) -> Outcome {
     Outcome { counters: world.counters, trace: world.trace(), simulated: world.now, violation }
 }
 
-/// A world, and the snapshots of its disks.
+/// Drives a world, and keeps the snapshots of its disks.
 pub struct Operator {
-    /// The world.
     pub world: World,
-    /// Each with the machine that it was taken of, oldest first.
+    /// Disk snapshots with their source machines, oldest first.
     snapshots: Vec<(usize, Disk)>,
     keys: u64,
 }
 
 impl Operator {
-    /// A world whose nodes are about to start.
+    /// Creates a world whose nodes are about to start.
     #[must_use]
     pub fn new(setup: Setup) -> Self {
         let mut world = World::new(setup);
@@ -135,10 +134,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Lets time pass, while clients write to every leader and nodes ask their seeds.
-    ///
-    /// # Errors
-    /// The invariant that broke.
+    /// Advances time while writing to the leaders and letting nodes fetch views from random seed nodes.
     pub fn work(&mut self, length: u64) -> Done {
         let until = self.world.now + length;
         while self.world.now < until {
@@ -163,7 +159,7 @@ impl Operator {
         Ok(())
     }
 
-    /// A machine that leads a group, in any history.
+    /// Returns a machine that leads the group, in any history.
     #[must_use]
     pub fn leader(&self, group: GroupId) -> Option<usize> {
         let leads =
@@ -203,7 +199,7 @@ impl Operator {
         (0..count).flat_map(|one| (0..count).map(move |other| (one, other))).collect()
     }
 
-    /// A node asks whoever runs on a machine for its view.
+    /// Delivers the view of the process on machine `seed` to `machine`, if their handshake succeeds.
     fn ask_as_seed(&mut self, machine: usize, seed: usize) -> Done {
         if machine != seed
             && self.world.are_connected(machine, seed)
@@ -216,14 +212,14 @@ impl Operator {
         Ok(())
     }
 
-    /// Takes a snapshot of a disk, whether or not its node runs.
+    /// Takes a snapshot of a machine's disk, whether or not its node is running.
     pub fn take_snapshot(&mut self, machine: usize) {
         let mut disk = self.world.nodes[machine].disk.clone();
         disk.crash(usize::MAX);
         self.snapshots.push((machine, disk));
     }
 
-    /// Puts the last snapshot of a machine in place of its disk, and leaves it switched off.
+    /// Replaces a machine's disk with its latest snapshot, and leaves the machine switched off.
     pub fn restore(&mut self, machine: usize) {
         if let Some((_, disk)) = self.snapshots.iter().rfind(|(of, _)| *of == machine).cloned() {
             self.switch_off(machine, u64::MAX / 2);
@@ -231,16 +227,13 @@ impl Operator {
         }
     }
 
-    /// Starts a machine.
-    ///
-    /// # Errors
-    /// The invariant that broke.
+    /// Starts a machine, even if its downtime has not elapsed.
     pub fn switch_on(&mut self, machine: usize) -> Done {
         self.world.nodes[machine].down_until = 0;
         self.world.start(machine)
     }
 
-    /// Kills a node, which starts again after a while.
+    /// Kills a node, which restarts after `downtime`.
     pub fn switch_off(&mut self, machine: usize, absence: u64) {
         self.world.nodes[machine].down_until = self.world.now + absence;
         self.world.kill(machine, absence);
@@ -255,14 +248,14 @@ impl Operator {
         self.switch_on(machine)
     }
 
-    /// Takes snapshots of all disks, one after another, and starts all machines from them in some order.
+    /// Takes snapshots of all disks at different times, then starts all machines from them in random order.
     fn restore_all(&mut self) -> Done {
         let mut machines: Vec<usize> = (0..self.world.nodes.len()).collect();
         for &machine in &machines {
             self.take_snapshot(machine);
             let pause = self.world.rng.within(&(0..1500 * MILLIS));
             if self.world.rng.chance(300) {
-                // The snapshots then differ in their terms.
+                // Force elections, so that the snapshots have different terms.
                 let other = self.world.rng.index(machines.len());
                 self.isolate(&[other], 2 * SECONDS);
             }
@@ -278,7 +271,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Adds a machine with a copy of a disk, unless there are enough. It is not started.
+    /// Adds a machine with a clone of a disk, without starting it. Returns `None` once there are `CLONES_MAX` clones.
     pub fn clone_disk(&mut self, machine: usize) -> Option<usize> {
         let (number, setup) = (self.world.nodes.len(), &self.world.setup);
         if number >= setup.founders + setup.spares + CLONES_MAX {
@@ -299,7 +292,7 @@ impl Operator {
         Some(number)
     }
 
-    /// Cuts some machines off from all others, later ones included.
+    /// Partitions the machines in `side` from all others, including clones that are added later.
     pub fn isolate(&mut self, side: &[usize], length: u64) {
         let machines = self.world.setup.founders + self.world.setup.spares + CLONES_MAX;
         let until = self.world.now + length;
@@ -311,10 +304,7 @@ impl Operator {
         }
     }
 
-    /// Switches a machine off for long, and replaces its node by the spare.
-    ///
-    /// # Errors
-    /// The invariant that broke.
+    /// Switches a machine off for a minute and replaces its node with the spare, or removes the node if no spare is available.
     pub fn replace(&mut self, machine: usize) -> Done {
         self.switch_off(machine, 60 * SECONDS);
         self.work(UNTIL_DOWN + SECONDS)?;
@@ -342,10 +332,7 @@ impl Operator {
         self.order(leader, ClusterCommand::Apply(Box::new(proposal)));
     }
 
-    /// Runs `recover` on a machine, with whatever it can reach. Partitions without a replica restart empty.
-    ///
-    /// # Errors
-    /// The invariant that broke.
+    /// Runs `recover` on a machine, with the nodes that it can reach. Partitions without a replica restart empty.
     pub fn recover_at(&mut self, machine: usize) -> Done {
         self.work(UNTIL_DOWN)?;
         for _ in 0..4 {
@@ -394,10 +381,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Unfences a machine, or has its replicas replaced that were set aside.
-    ///
-    /// # Errors
-    /// The invariant that broke.
+    /// Unfences a machine. If it is not fenced, replaces the data of its set-aside replicas.
     pub fn decide(&mut self, machine: usize) -> Done {
         let now_ms = self.world.nodes[machine].wall_ms(self.world.now);
         let node = &mut self.world.nodes[machine];

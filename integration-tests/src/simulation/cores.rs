@@ -1,4 +1,4 @@
-//! The cores of a process, one for each shard. They make their turns independently, as threads do.
+//! The cores of a process, one per shard. They run their turns independently, like threads.
 
 use std::sync::Arc;
 
@@ -9,43 +9,40 @@ use kvcore::{Core, Event, GroupId, ReplicaId, ShardId, Shards, Time};
 
 /// The cores of a process.
 pub struct Cores {
-    /// How many there are.
+    /// The number of shards.
     pub shards: Shards,
     threads: Vec<Thread>,
 }
 
-/// One core, and what waits for it.
+/// A simulated core thread.
 pub struct Thread {
-    /// The core.
     pub core: Core<u64>,
-    /// Events that wait for the next turn.
+    /// The events for the next turn.
     pub inbox: Vec<Event<u64>>,
     /// When the next turn is due.
     pub turn_at: Option<u64>,
-    /// It makes no turn before then, while the others do.
+    /// This shard runs no turn before this time. The other shards are unaffected.
     pub busy_until: u64,
 }
 
 impl Cores {
-    /// Cores that have just started.
     #[must_use]
     pub fn new(shards: Shards, cores: Vec<Core<u64>>) -> Self {
         let thread = |core| Thread { core, inbox: Vec::new(), turn_at: None, busy_until: 0 };
         Self { shards, threads: cores.into_iter().map(thread).collect() }
     }
 
-    /// The thread of a shard.
     pub fn thread(&mut self, shard: ShardId) -> &mut Thread {
         &mut self.threads[usize::from(shard)]
     }
 
-    /// The control's view.
+    /// Returns the control's view.
     #[must_use]
     pub fn view(&self) -> Option<&Arc<ClusterState>> {
         self.threads[0].core.view()
     }
 
-    /// All replicas, in the order of their groups.
+    /// Returns the summaries of all replicas, sorted by group.
     #[must_use]
     pub fn summaries(&self) -> Vec<GroupSummary> {
         let mut all: Vec<_> = self.threads.iter().flat_map(|it| it.core.summaries()).collect();
@@ -53,19 +50,19 @@ impl Cores {
         all
     }
 
-    /// How many replicas are awake.
+    /// Returns the number of replicas that are awake.
     #[must_use]
     pub fn awake(&self) -> usize {
         self.threads.iter().map(|it| it.core.awake()).sum()
     }
 
-    /// How the copy to a replica stands.
+    /// Returns the state of the snapshot transfer to a replica.
     #[must_use]
     pub fn copy_of(&self, group: GroupId, replica: ReplicaId) -> Option<CopyState> {
         self.threads.iter().find_map(|it| it.core.copy_of(group, replica))
     }
 
-    /// What the node has measured.
+    /// Returns the node's statistics, combined across shards.
     #[must_use]
     pub fn vitals(&self, now: Time) -> Vitals {
         Vitals::of_shards(self.threads.iter().map(|it| it.core.vitals(now)))

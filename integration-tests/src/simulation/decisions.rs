@@ -1,4 +1,4 @@
-//! Runs the decisions that a node makes outside its core, on the facts that a node would gather.
+//! Runs the decisions that `kvnode` makes outside the core, on the inputs that it would collect.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::profile::MILLIS;
 use super::world::World;
 
 impl World {
-    /// Advances a node's eviction timers and, on group 0's leader, acts on them. Scripted runs evict nobody.
+    /// Advances a node's eviction timers and, on group 0's leader, acts on them. Runs without an operator evict no nodes.
     pub(super) fn look_for_evictions(&mut self, number: usize) {
         let Some(view) = self.view_of(number) else { return };
         let leads = self.leader(GroupId::CLUSTER) == Some(number);
@@ -42,14 +42,14 @@ impl World {
         }
     }
 
-    /// What a recovery finds if only these nodes respond.
+    /// Returns the findings of a recovery if only the nodes in `responding` respond.
     pub(super) fn findings(&self, view: &ClusterState, responding: &[usize]) -> Findings {
         let reports =
             responding.iter().filter_map(|it| Some((self.nodes[*it].id, self.report_of(*it)?)));
         findings(view, &reports.filter(|(node, _)| !view.is_barred(*node)).collect())
     }
 
-    /// What all running nodes report.
+    /// Returns the reports of all running nodes.
     pub(super) fn reports(&self) -> Reports {
         let nodes = self.nodes.iter().enumerate();
         nodes.filter_map(|(number, node)| Some((node.id, self.report_of(number)?))).collect()
@@ -82,7 +82,7 @@ impl World {
         Some(report)
     }
 
-    /// Whether every member of the ring would report that it is ready, once the network is whole.
+    /// Returns whether every ring member would report ready, assuming a healthy network.
     pub(super) fn are_members_ready(&self) -> bool {
         let Some(state) = self.oracle.cluster() else { return false };
         let is_member =

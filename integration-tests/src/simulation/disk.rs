@@ -1,8 +1,6 @@
-//! A node's disk in memory: what the process sees, and what a power failure would leave.
+//! An in-memory disk that tracks both the state a process sees and the state that survives a power failure.
 //!
-//! Batches take effect at once for the process and become durable, in order, with the next
-//! completed sync. A power failure keeps the durable state and a random prefix of the batches that
-//! came after it: the suffix that is lost never has a hole.
+//! A batch is visible immediately. Batches become durable in order, when a sync that covers them completes. A power failure keeps the durable state and a random prefix of the unsynced batches, so it only ever loses a suffix.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -25,25 +23,24 @@ use raft::eraftpb::Entry;
 use super::meetings::Notes;
 use super::rng::Rng;
 
-/// One replica on disk.
+/// The on-disk metadata of one replica.
 #[derive(Clone, Debug)]
 pub struct ReplicaTable {
-    /// What changes seldom.
+    /// The metadata that rarely changes.
     pub record: ReplicaRecord,
-    /// What changes with every entry.
+    /// The metadata that changes with every entry.
     pub progress: Progress,
 }
 
-/// Everything a disk holds at one moment.
+/// The contents of a disk at one point in time.
 #[derive(Clone, Debug, Default)]
 pub struct Tables {
-    /// The replicas.
     pub replicas: BTreeMap<GroupId, ReplicaTable>,
-    /// The logs.
+    /// The Raft logs, by group and index.
     pub log: BTreeMap<(GroupId, u64), Entry>,
-    /// The data.
+    /// The rows of each generation of a partition.
     pub data: BTreeMap<(PartitionId, Generation), RecordMap>,
-    /// Replicas that ended here.
+    /// The replicas that were destroyed on this node.
     pub tombstones: BTreeSet<(GroupId, ReplicaId)>,
     /// Group 0's state machine.
     pub cluster: Option<Arc<ClusterState>>,
@@ -102,15 +99,17 @@ impl Tables {
             }
             WriteOp::Cluster { state } => self.cluster = Some(Arc::clone(state)),
             WriteOp::ClusterChange { change } => {
-                let state = self.cluster.as_mut().expect("a whole state was written before");
-                change.apply_to(Arc::make_mut(state)).expect("it goes on from there");
+                let state = self.cluster.as_mut().expect("a full state precedes any change");
+                change
+                    .apply_to(Arc::make_mut(state))
+                    .expect("the change applies to the stored state");
             }
             WriteOp::View { state } => self.view = Some(Arc::clone(state)),
             WriteOp::ElectionTimeout { timeout } => self.election_timeout = Some(*timeout),
         }
     }
 
-    /// The records that are current in a partition; `None` without a replica of it.
+    /// Returns the current generation of a partition and its rows, or `None` if the node has no replica.
     #[must_use]
     pub fn current(&self, partition: PartitionId) -> Option<(Generation, RecordMap)> {
         let table = self.replicas.get(&GroupId::of_partition(partition))?;
@@ -118,7 +117,7 @@ impl Tables {
         Some((generation, self.data.get(&(partition, generation)).cloned().unwrap_or_default()))
     }
 
-    /// Digest of a partition's whole replicated state; `None` without a replica of it.
+    /// Returns the digest of a partition's replicated state, or `None` if the node has no replica.
     #[must_use]
     pub fn digest(&self, partition: PartitionId) -> Option<Digest> {
         let table = self.replicas.get(&GroupId::of_partition(partition))?;
@@ -126,7 +125,7 @@ impl Tables {
         Some(rows.unwrap_or_default().digest(&table.progress.state))
     }
 
-    /// Whether a replica holds the entry at a place in the log, or has gone beyond it.
+    /// Returns whether a replica has the entry with this index and term, or has applied or truncated that index.
     #[must_use]
     pub fn holds(&self, group: GroupId, replica: ReplicaId, index: u64, term: u64) -> bool {
         let Some(table) = self.replicas.get(&group) else { return false };
@@ -140,51 +139,50 @@ impl Tables {
 /// A node's disk.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
-    /// The files beside the store; durable at once.
+    /// The files outside the store. Changes are durable immediately.
     pub notes: Notes,
     visible: Tables,
     durable: Tables,
     pending: VecDeque<WriteBatch>,
     durable_batches: u64,
-    /// Snapshots on offer; they end with the process.
+    /// The snapshots that this node offers. They do not survive a restart.
     pub files: BTreeMap<SnapshotId, RecordMap>,
-    /// Copies that are under way into generations of their own, each with the number of chunks that
-    /// are here; a chunk is durable when it is counted.
+    /// Incomplete incoming snapshots by target generation, with the number of chunks received. A chunk is durable once it is counted.
     pub partial: BTreeMap<(GroupId, Generation), (SnapshotManifest, u32)>,
-    /// Entries dropped since the last look, the latest for each place.
+    /// The entries dropped since the start of the last turn, kept for the audit. Holds the latest entry for each index.
     attic: BTreeMap<(GroupId, u64), Entry>,
-    /// Installations of partitions whose records cannot be read.
+    /// The generations whose records are unreadable.
     damaged: BTreeSet<(PartitionId, Generation)>,
-    /// How many of a thousand reads miss the cache, and what decides which.
+    /// The cache miss rate per thousand reads, and the generator that picks the misses.
     cache_misses: Option<(u64, RefCell<Rng>)>,
 }
 
 impl Disk {
-    /// An empty disk on which so many of a thousand reads miss the cache.
+    /// Creates an empty disk on which `per_mille` of a thousand reads miss the cache.
     #[must_use]
     pub fn with_cache_misses(per_mille: u64, seed: u64) -> Self {
         Self { cache_misses: Some((per_mille, RefCell::new(Rng::new(seed)))), ..Self::default() }
     }
 
-    /// What the process sees.
+    /// Returns the state that the process sees.
     #[must_use]
     pub fn visible(&self) -> &Tables {
         &self.visible
     }
 
-    /// What a power failure leaves for certain.
+    /// Returns the state that is guaranteed to survive a power failure.
     #[must_use]
     pub fn durable(&self) -> &Tables {
         &self.durable
     }
 
-    /// Batches written over the disk's whole life: what a sync that starts now makes durable.
+    /// Returns the number of batches ever written. A sync that starts at this point covers all of them.
     #[must_use]
     pub fn written(&self) -> u64 {
         self.durable_batches + self.pending.len() as u64
     }
 
-    /// A sync is complete that covers this many batches.
+    /// Completes a sync that covers the first `through` batches.
     pub fn synced(&mut self, through: u64) {
         while self.durable_batches < through {
             let Some(batch) = self.pending.pop_front() else { break };
@@ -200,14 +198,13 @@ impl Disk {
         self.durable_batches += 1;
     }
 
-    /// Batches that a power failure could lose.
+    /// Returns the number of batches that a power failure could lose.
     #[must_use]
     pub fn unsynced(&self) -> usize {
         self.pending.len()
     }
 
-    /// The process ended. `kept` of the batches that were not durable survive; all of them unless
-    /// the power failed. Returns whether anything was lost.
+    /// Simulates a crash in which the first `kept` unsynced batches survive. Only a power failure loses any. Returns whether a batch was lost.
     pub fn crash(&mut self, kept: usize) -> bool {
         let kept = kept.min(self.pending.len());
         let kept_batches: Vec<WriteBatch> = self.pending.drain(..kept).collect();
@@ -215,7 +212,7 @@ impl Disk {
             self.make_durable(batch);
         }
         let lost = !self.pending.is_empty();
-        // The lost batches count as written, so that marks of old syncs stay in the past.
+        // Count the lost batches as written, so that an old sync's `through` never covers new batches.
         self.durable_batches += self.pending.len() as u64;
         self.pending.clear();
         self.attic.clear();
@@ -223,7 +220,7 @@ impl Disk {
         lost
     }
 
-    /// Makes the records of a partition unreadable; false if there are none.
+    /// Makes the records of a partition unreadable. Returns false if there are no records or they are already damaged.
     pub fn damage(&mut self, partition: PartitionId) -> bool {
         match self.visible.current(partition) {
             Some((generation, records)) if !records.is_empty() => {
@@ -233,26 +230,25 @@ impl Disk {
         }
     }
 
-    /// Whether the current records of a partition cannot be read.
+    /// Returns whether the current generation of a partition is unreadable.
     #[must_use]
     pub fn is_damaged(&self, partition: PartitionId) -> bool {
         let current = self.visible.current(partition);
         current.is_some_and(|(generation, _)| self.damaged.contains(&(partition, generation)))
     }
 
-    /// Whether any records that this node had of a partition could not be read.
+    /// Returns whether any generation of a partition was ever damaged on this disk.
     #[must_use]
     pub fn was_damaged(&self, partition: PartitionId) -> bool {
         self.damaged.iter().any(|(of, _)| *of == partition)
     }
 
-    /// The disk is lost.
+    /// Erases the disk.
     pub fn wipe(&mut self) {
         *self = Self::default();
     }
 
-    /// What a node finds when it starts. Generations that are neither current nor being copied into
-    /// are swept first, as a real node does before it opens its groups.
+    /// Returns the state that a node loads at startup. Like a real node, it first sweeps the generations that are neither current nor the target of a transfer.
     pub fn boot(&mut self) -> Boot {
         let replicas = &self.visible.replicas;
         self.files.clear();
@@ -290,7 +286,7 @@ impl Disk {
         }
     }
 
-    /// Puts a file of records into a generation; it is durable at once, like an ingested file.
+    /// Adds rows to a generation. They are durable immediately, like an ingested SST file.
     pub fn ingest(&mut self, partition: PartitionId, generation: Generation, file: &RecordMap) {
         for tables in [&mut self.visible, &mut self.durable] {
             let rows = tables.data.entry((partition, generation)).or_default();
@@ -299,7 +295,7 @@ impl Disk {
         }
     }
 
-    /// Removes a generation. Returns false if it is in use, now or after a power failure.
+    /// Removes a generation. Returns false if the visible or the durable state still uses it.
     pub fn sweep(&mut self, partition: PartitionId, generation: Generation) -> bool {
         let group = GroupId::of_partition(partition);
         let used = |tables: &Tables| {
@@ -314,7 +310,7 @@ impl Disk {
         true
     }
 
-    /// Digest of one installation of a partition, as the process sees it now.
+    /// Returns the digest of one generation of a partition, from the visible state.
     #[must_use]
     pub fn partition_digest(
         &self,
@@ -331,7 +327,7 @@ impl Disk {
         digest.finish(state)
     }
 
-    /// Entries of a log.
+    /// Returns the contiguous log entries in `low..high`, up to `bytes_max`. The first entry may exceed the limit.
     #[must_use]
     pub fn entries(
         &self,
@@ -354,19 +350,18 @@ impl Disk {
         taken
     }
 
-    /// An entry of the log, even if it was dropped since [`Disk::clear_attic`].
+    /// Returns a log entry, even if it was dropped since the last [`Disk::clear_dropped_entries`].
     #[must_use]
     pub fn entry(&self, group: GroupId, index: u64) -> Option<&Entry> {
         self.visible.log.get(&(group, index)).or_else(|| self.attic.get(&(group, index)))
     }
 
-    /// Forgets the entries that were dropped.
     pub fn clear_attic(&mut self) {
         self.attic.clear();
     }
 }
 
-/// The rows that clients see, or the others.
+/// Returns the client rows or the system rows, whichever `generation` addresses.
 fn rows_of(rows: &mut RecordMap, generation: Generation) -> &mut BTreeMap<Bytes, Bytes> {
     match generation == generation.installation() {
         true => &mut rows.records,
@@ -381,10 +376,10 @@ fn partial_copy(
 }
 
 impl Disk {
-    /// Reads a row, wherever it is.
+    /// Reads a row, without simulating cache misses.
     ///
     /// # Errors
-    /// When its installation is damaged.
+    /// If the generation is damaged.
     pub fn read(
         &self,
         partition: PartitionId,
@@ -409,7 +404,7 @@ impl Store for Disk {
         key: &[u8],
         need: Need,
     ) -> Result<Option<Bytes>, ReadError> {
-        // Each read is a new draw: what was in the cache a moment ago may be gone.
+        // Each read is an independent draw, so a row that was just cached may miss.
         if let Some((per_mille, rng)) = &self.cache_misses
             && rng.borrow_mut().chance(*per_mille)
         {

@@ -1,4 +1,4 @@
-//! A whole run: faults by the profile; then they end, and everything must work again.
+//! A complete run: injects the profile's faults, heals them, and checks that the cluster serves again.
 
 use kvcore::message::DiskRoom;
 use kvcore::partition::{Command, Condition};
@@ -10,16 +10,14 @@ use super::profile::{MILLIS, SECONDS, Setup};
 use super::report::{Outcome, Violation, describe};
 use super::world::{Asker, Happening, World};
 
-/// By when every group must serve after the faults ended.
+/// The time within which every group must serve after the faults are healed.
 const RECOVERY: u64 = 30 * SECONDS;
 
-/// By when every plan must have ended after that: a node that flapped must be well for longer before
-/// it counts again.
+/// The additional time within which every plan must end. It is long because a node that flapped must stay healthy for longer before it counts as up.
 const PLANS_END: u64 = 90 * SECONDS;
-/// How long the clearing waits between two looks.
 const LOOK_EVERY: u64 = 50 * MILLIS;
 
-/// Runs a setup to its end.
+/// Runs a setup to completion.
 #[must_use]
 pub fn run(setup: Setup) -> Outcome {
     let mut world = World::new(setup);
@@ -28,10 +26,7 @@ pub fn run(setup: Setup) -> Outcome {
 }
 
 impl World {
-    /// Runs through the profile, ends its faults, and asks for everything that must hold then.
-    ///
-    /// # Errors
-    /// The first violation.
+    /// Runs the profile, heals its faults, and checks liveness and linearizability.
     pub fn run_to_the_end(&mut self) -> Result<(), Violation> {
         self.run_for(self.setup.profile.length)?;
         self.clear()?;
@@ -39,10 +34,7 @@ impl World {
         self.i2_every_key_is_linearizable()
     }
 
-    /// The faults end: every node runs, every link and disk is well, nobody asks for more.
-    ///
-    /// # Errors
-    /// What a start on what is on disk breaks.
+    /// Heals all faults: restarts and resumes nodes, repairs links and disks, and stops the clients, the nemesis and the operator.
     pub fn clear(&mut self) -> Result<(), Violation> {
         self.clearing = true;
         self.network.mend();
@@ -60,7 +52,7 @@ impl World {
             self.tell(number, Event::DiskRoom(DiskRoom::Enough));
             self.tell(number, Event::StorePressure(kvcore::flow::Pressure::default()));
         }
-        // Deeds that are on their way still end; cuts are mended once more after them.
+        // Let faults that are already scheduled fire, then heal the links that they cut.
         self.run_for(3 * SECONDS)?;
         self.network.mend();
         self.lost_nodes_return();
@@ -70,10 +62,7 @@ impl World {
         Ok(())
     }
 
-    /// Liveness: every group has a leader, takes a write, and brings all its replicas to one state.
-    ///
-    /// # Errors
-    /// What did not happen in time.
+    /// Checks liveness: every group elects a leader and accepts a write, and its replicas converge.
     pub fn everything_serves_again(&mut self) -> Result<(), Violation> {
         let until = self.now + RECOVERY;
         let groups: Vec<GroupId> = self.founding.groups().collect();
@@ -85,20 +74,19 @@ impl World {
         for group in &groups {
             self.takes_a_write(*group, until)?;
         }
-        self.run_until("one state everywhere", until.saturating_sub(self.now), |world| {
+        self.run_until("convergence of all replicas", until.saturating_sub(self.now), |world| {
             groups.iter().all(|group| world.has_settled(*group))
         })?;
         self.run_until("readiness of all members", RECOVERY, Self::are_members_ready)?;
         let unanswered = self.asked.values().next();
         if let Some(asked) = unanswered {
-            let seen = format!("{asked:?} was never answered; {}", self.picture());
+            let seen = format!("{asked:?} got no reply; {}", self.picture());
             return Err(Violation::new("answers", seen));
         }
         Ok(())
     }
 
-    /// I12: every plan ends, every group has the configuration that is wanted, and no replica is
-    /// left without a place.
+    /// I12: every plan ends, every group reaches its desired configuration, and no orphaned replica remains.
     fn i12_every_plan_ends(&mut self) -> Result<(), Violation> {
         let until = self.now + PLANS_END;
         loop {
@@ -112,7 +100,7 @@ impl World {
         }
     }
 
-    /// What keeps the cluster from being at rest, if anything does.
+    /// Describes the first unfinished membership task, if there is one.
     fn left_to_do(&self) -> Option<String> {
         let state = self.oracle.cluster()?;
         let open: Vec<String> =
@@ -153,7 +141,7 @@ impl World {
     fn takes_a_write(&mut self, group: GroupId, until: u64) -> Result<(), Violation> {
         loop {
             if self.now >= until {
-                let seen = format!("group {group} takes no write: {}", self.picture());
+                let seen = format!("group {group} accepts no write: {}", self.picture());
                 return Err(Violation::new("liveness", seen));
             }
             self.finish_plans();
@@ -185,7 +173,7 @@ impl World {
         self.ask(leader, GroupId::CLUSTER, Asker::Script, |reply| Event::Cluster { command, reply })
     }
 
-    /// Asks a node to store a value; the answer will be found under the number.
+    /// Submits a put to a node. Returns the request ID, which is the key of the reply in `responses`.
     pub fn put(
         &mut self,
         node: usize,
@@ -202,7 +190,7 @@ impl World {
         self.write(node, partition, command)
     }
 
-    /// Asks a node for a write; the answer will be found under the number.
+    /// Submits a write to a node. Returns the request ID, which is the key of the reply in `responses`.
     pub fn write(
         &mut self,
         node: usize,
@@ -213,7 +201,7 @@ impl World {
         self.ask(node, group, Asker::Script, |reply| Event::Write { partition, command, reply })
     }
 
-    /// Whether all members of a group have applied what its leader has.
+    /// Returns whether all members of a group have applied the leader's whole log.
     fn has_settled(&self, group: GroupId) -> bool {
         let Some((_, leader)) = self.leader_of(group) else { return false };
         if leader.configuration.is_joint() || leader.applied != leader.last {

@@ -1,4 +1,4 @@
-//! Who takes part: the nodes, the cluster they found, and the keys in use.
+//! Fixtures: node identities, the initial cluster state, and the keys that clients use.
 
 use std::sync::Arc;
 
@@ -15,20 +15,18 @@ use super::profile::Setup;
 /// A key that clients use.
 #[derive(Clone, Debug)]
 pub struct Key {
-    /// Its bytes.
     pub bytes: Bytes,
-    /// Its partition.
     pub partition: PartitionId,
     /// Whether it is the tag of a [journal](crate::checker::journal).
     pub is_journal: bool,
 }
 
-/// Identity of a node; every wipe of its disk makes another one.
+/// Returns a node's identity, which changes each time its disk is wiped.
 pub fn node_id(number: usize, wipes: u64) -> NodeId {
     NodeId::from_u128(1 + number as u128 + (u128::from(wipes) << 64))
 }
 
-/// What a node says of itself under an identity.
+/// Returns the registration of a node with the given identity.
 pub fn registration(number: usize, id: NodeId, setup: &Setup) -> Registration {
     let wipes = id.as_u128() >> 64;
     let name = if wipes == 0 { format!("n{number}") } else { format!("n{number}-{wipes}") };
@@ -43,7 +41,7 @@ pub fn registration(number: usize, id: NodeId, setup: &Setup) -> Registration {
     }
 }
 
-/// The first state of a cluster of the founders.
+/// Returns the cluster state that the initial nodes bootstrap with.
 pub fn found_cluster(setup: &Setup) -> Arc<ClusterState> {
     let candidate = |number| {
         let registration = registration(number, node_id(number, 0), setup);
@@ -58,7 +56,7 @@ pub fn found_cluster(setup: &Setup) -> Arc<ClusterState> {
     let accepted = bootstrap::resume(&mut candidates).expect("the nodes are distinct");
     let options = FoundingOptions {
         partition_bits: PartitionBits::new(setup.partition_bits).expect("few partitions"),
-        replication_factor: ReplicationFactor::new(3).expect("three copies"),
+        replication_factor: ReplicationFactor::new(3).expect("three replicas"),
         vnodes_per_node: 4,
         policy: TokenPolicy::Balanced,
         election_timeout_ms: None,
@@ -68,7 +66,7 @@ pub fn found_cluster(setup: &Setup) -> Arc<ClusterState> {
     Arc::new(state.expect("empty nodes can form a cluster"))
 }
 
-/// Keys for clients, wherever their hashes put them, and a journal.
+/// Returns `count` keys and one journal tag, each in the partition that its hash selects.
 pub fn keys(count: usize, bits: u8) -> Vec<Key> {
     let bits = PartitionBits::new(bits).expect("few partitions");
     let key = |name: String, is_journal| {
@@ -79,7 +77,7 @@ pub fn keys(count: usize, bits: u8) -> Vec<Key> {
     (0..count).map(|number| key(format!("key-{number}"), false)).chain([journal]).collect()
 }
 
-/// The replicas that a state names, in any role.
+/// Returns all replicas that a cluster state refers to, in any role.
 pub fn given_out(state: &ClusterState) -> impl Iterator<Item = (GroupId, ReplicaId, NodeId)> + '_ {
     let members = state
         .groups()

@@ -1,4 +1,4 @@
-//! Linearizable reads that followers serve: they ask their leader how far it is, and read once they are as far.
+//! Linearizable follower reads. The follower requests a read index from its leader, and reads once it has applied that index.
 
 use kvcore::group::Role;
 use kvcore::read_gate::ReadTicket;
@@ -9,9 +9,9 @@ use super::profile::{MICROS, MILLIS};
 use super::report::Violation;
 use super::world::{Asker, Happening, Read, World};
 
-/// How long a follower waits until it has what its leader had.
+/// How long a follower waits to apply the read index.
 const BEHIND_MAX: u64 = 10 * MILLIS;
-/// Between two looks whether it has.
+/// The interval at which the follower checks its applied index.
 const LOOK_EVERY: u64 = MILLIS;
 
 /// A read that a follower serves.
@@ -19,26 +19,26 @@ const LOOK_EVERY: u64 = MILLIS;
 pub(crate) struct FollowerRead {
     attempt: Attempt,
     follower: usize,
-    /// The follower's process that took it.
+    /// The incarnation of the follower process that accepted the read.
     incarnation: u64,
     leader: usize,
 }
 
-/// What comes next in it.
+/// The state of a follower read.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// The leader is asked how far it is.
+    /// The leader receives the request for a read index.
     Asked,
-    /// The leader has looked, and looks at its lease again.
+    /// The leader has read its applied index, and checks its lease again.
     Looked { ticket: ReadTicket, index: LogIndex },
-    /// The follower waits until it has all up to there.
+    /// The follower waits until it has applied `index`.
     Told { index: LogIndex, give_up: u64 },
     /// The follower has read the value.
     Read { generation: Generation, read: Read },
 }
 
 impl World {
-    /// A read arrives where nobody leads. Every other one is left to the leader.
+    /// Handles a read on a node that holds no lease. A follower serves half of such reads itself. All others go to the core, which runs a quorum round or returns a leader hint.
     pub(super) fn read_as_follower(&mut self, number: usize, attempt: Attempt) {
         match self.followed(number, attempt) {
             Some(leader) if self.rng.chance(500) => {
@@ -57,7 +57,7 @@ impl World {
         }
     }
 
-    /// The leader that a node's replica follows.
+    /// Returns the leader that the node's replica follows, if the feature level allows follower reads.
     fn followed(&self, number: usize, attempt: Attempt) -> Option<usize> {
         let group = GroupId::of_partition(self.keys[self.requests[attempt.request].key].partition);
         let process = self.nodes[number].process.as_ref()?;
@@ -79,7 +79,7 @@ impl World {
         self.after(delay, Happening::FollowerRead { node, incarnation, read, step });
     }
 
-    /// The leader says how far it is.
+    /// Sends the read index from the leader to the follower.
     fn tell_follower(&mut self, read: FollowerRead, index: LogIndex) {
         let FollowerRead { follower, incarnation, leader, .. } = read;
         let is_there = self.nodes[follower].incarnation == incarnation;
@@ -90,7 +90,7 @@ impl World {
         }
     }
 
-    /// A round has confirmed the leader, or not.
+    /// Handles the result of the quorum round with which the leader confirms its leadership.
     pub(super) fn leader_confirmed(&mut self, read: FollowerRead, reply: &Reply) {
         let index = self.applied(read.leader, read.attempt);
         match (reply, index) {
@@ -105,7 +105,7 @@ impl World {
         process.gates.get(&group).map(|gate| gate.applied())
     }
 
-    /// The next step of a read, on the node where it is now.
+    /// Executes the next step of a follower read on node `number`.
     pub(super) fn follower_read(
         &mut self,
         number: usize,
@@ -153,7 +153,7 @@ impl World {
                 self.read_goes_on(number, read, step, LOOK_EVERY..LOOK_EVERY + 1);
             }
             Step::Read { generation, read: found } => {
-                // What may have expired is for the leader's clock to say.
+                // Only the leader's clock decides whether a value has expired.
                 let can_expire = found.as_ref().is_some_and(|found| found.ends_ms != u64::MAX);
                 let is_same = gate.generation() == generation
                     && self.followed(number, attempt) == Some(read.leader);

@@ -9,12 +9,12 @@ use super::report::Violation;
 use super::world::World;
 use crate::checker::journal::{COUNT, Call, Journal, Outcome, PARTS, key};
 
-/// A key that no journal has.
+/// A key index that no journal uses.
 const MISSING: usize = PARTS;
-/// Longer than any list.
+/// A size limit that no journal list reaches.
 const BYTES_MAX: u32 = 1 << 20;
 
-/// Writes an entry, unless the batch cannot be done as a whole.
+/// Builds the atomic batch that appends an entry. With `must_fail`, the batch includes a condition that is false.
 pub fn entering(tag: &[u8], entry: &Bytes, once: &Once, is_doomed: bool) -> Command {
     let append =
         Action::Append { value: entry.clone(), content_type: None, value_bytes_max: BYTES_MAX };
@@ -36,7 +36,7 @@ pub fn entering(tag: &[u8], entry: &Bytes, once: &Once, is_doomed: bool) -> Comm
     Command::Batch((0..).zip(actions).map(write).collect())
 }
 
-/// The place that an entry was given, by what its batch did.
+/// Returns the position of the appended entry, from the results of its batch.
 pub fn place(results: &[WriteResult]) -> Option<u64> {
     match results {
         [WriteResult::Put(_), WriteResult::Put(_), WriteResult::Counted { number, .. }] => {
@@ -47,7 +47,7 @@ pub fn place(results: &[WriteResult]) -> Option<u64> {
 }
 
 impl World {
-    /// A journal after everything committed.
+    /// Returns a journal after all committed entries.
     fn journal(&self, number: usize) -> Result<Journal, Violation> {
         let tag = &self.keys[number];
         let group = GroupId::of_partition(tag.partition);
@@ -58,22 +58,19 @@ impl World {
         Journal::of(&[0, 1, COUNT].map(value)).map_err(|seen| Violation::new("journal", seen))
     }
 
-    /// I1 for journals: an acknowledged entry is where the acknowledgement says.
-    ///
-    /// # Errors
-    /// If it is not.
+    /// I1 for journals: an acknowledged entry is at the acknowledged position.
     pub(super) fn i1_journal_has(&self, request: &Request, place: u64) -> Result<(), Violation> {
         let journal = self.journal(request.key)?;
         if journal.place(&request.value) == Some(place) {
             return Ok(());
         }
-        Err(Violation::new("I1", format!("{request:?} was told its place {place} in {journal:?}")))
+        Err(Violation::new(
+            "I1",
+            format!("{request:?} was acknowledged at position {place} in {journal:?}"),
+        ))
     }
 
-    /// I2 for journals: entries and reads are linearizable, and no part of a refused batch took effect.
-    ///
-    /// # Errors
-    /// The first contradiction.
+    /// I2 for journals: appends and reads are linearizable, and no part of a rejected batch took effect.
     pub fn i2_journal_is_linearizable(&self, number: usize) -> Result<(), Violation> {
         let requests = self.requests.iter().filter(|request| request.key == number);
         let calls = requests.filter_map(|request| {

@@ -1,4 +1,4 @@
-//! Processes: started, stopped for a while, ended with what was durable.
+//! The process lifecycle: start, pause, resume and crash.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::rng::Rng;
 use super::world::{Happening, World};
 
 impl World {
-    /// Stops a process for a while.
+    /// Pauses a process for `length`, as SIGSTOP does.
     pub fn pause(&mut self, node: usize, length: u64, one_by_one: bool) {
         if !self.nodes[node].is_running() {
             return;
@@ -39,7 +39,7 @@ impl World {
         let shards = process.core.shards;
         shards.all().for_each(|shard| process.core.thread(shard).turn_at = None);
         for happening in backlog {
-            // The turn that it slept through is the next one, which sees all its mail.
+            // Turns that were due during the pause are skipped. The next turn sees all queued events.
             self.happens(happening)?;
             if one_by_one {
                 shards.all().try_for_each(|shard| self.turn(node, shard))?;
@@ -49,16 +49,16 @@ impl World {
         Ok(())
     }
 
-    /// The process of a node, if it is still the one that something was meant for.
+    /// Returns a node's process if it is still the given incarnation.
     pub(super) fn process(&mut self, node: usize, incarnation: u64) -> Option<&mut Process> {
         let node = &mut self.nodes[node];
         node.process.as_mut().filter(|_| node.incarnation == incarnation)
     }
 
-    /// Starts a node, unless it runs.
+    /// Starts a node, unless it is already running or must stay down.
     ///
     /// # Errors
-    /// The invariant that what is on its disk breaks.
+    /// If the state on its disk violates an invariant.
     pub fn start(&mut self, number: usize) -> Result<(), Violation> {
         let node = &mut self.nodes[number];
         if node.process.is_some() || (node.lost && !node.returns) || self.now < node.down_until {
@@ -110,8 +110,7 @@ impl World {
         }
         let returns = self.nodes[number].returns;
         if !has_view || returns {
-            // A founder is told until its view is durable; a spare learns where the cluster is, and who was away for
-            // long what has become of it.
+            // An initial node gets the bootstrap state until its view is durable. A spare or a returning lost node gets the current cluster state.
             let is_founder =
                 bootstrap::check_offer(self.nodes[number].id, &self.founding, None).is_ok();
             let view = if is_founder && !returns {
@@ -126,7 +125,7 @@ impl World {
         Ok(())
     }
 
-    /// Tells a core what its node's wall clock shows, from now on every second.
+    /// Delivers the wall clock time to a node's core and checks for evictions. Repeats every second.
     pub(super) fn read_wall_clock(&mut self, number: usize) {
         let unix_ms = self.nodes[number].wall_ms(self.now);
         self.tell(number, Event::WallClock { unix_ms });
@@ -135,7 +134,7 @@ impl World {
         self.after(SECONDS, Happening::WallClock { node: number, incarnation });
     }
 
-    /// Ends a process; `kept` of its unsynced batches survive. It starts again after a while.
+    /// Crashes a process, keeping the first `kept` unsynced batches. The node restarts after `downtime`.
     pub fn crash(&mut self, number: usize, kept: usize, downtime: u64) {
         let node = &mut self.nodes[number];
         let Some(process) = node.process.take() else { return };
@@ -156,12 +155,12 @@ impl World {
         self.after(downtime, Happening::Start { node: number });
     }
 
-    /// Ends a process whose writes survive.
+    /// Kills a process. All its writes survive.
     pub fn kill(&mut self, number: usize, downtime: u64) {
         self.crash(number, usize::MAX, downtime);
     }
 
-    /// Fails a node's power: a random suffix of what it has not synced is lost.
+    /// Cuts a node's power, which loses a random suffix of its unsynced batches.
     pub fn power_fails(&mut self, number: usize, downtime: u64) {
         let unsynced = self.nodes[number].disk.unsynced();
         let kept = self.rng.index(unsynced + 1);

@@ -1,4 +1,4 @@
-//! Processes meet before they talk, as the server's transport has them do, and stop when they are fenced.
+//! Peer admission. As in the server's transport, processes complete a handshake before they exchange messages, and stop when they are fenced.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +14,18 @@ use super::network::Parcel;
 use super::report::Violation;
 use super::world::{Happening, World};
 
-/// What a node keeps beside its store.
+/// The state that a node keeps outside its store.
 #[derive(Clone, Debug, Default)]
 pub struct Notes {
-    /// Its starts.
+    /// The history of the node's starts.
     pub lineage: Lineage,
-    /// Its operator's decisions.
+    /// The operator's decisions about fences.
     pub decisions: Decisions,
-    /// The last incarnation of each peer that it admitted, and on which machine.
+    /// The last admitted incarnation of each peer, and its machine.
     pub admitted: BTreeMap<NodeId, (Incarnation, usize)>,
-    /// Why it must not run.
+    /// The reason why the node must not run, if any.
     pub fence: Option<Fence>,
-    /// Whether a leader found that it has forgotten entries.
+    /// Whether a leader found that this node has lost log entries.
     pub is_outdated: bool,
 }
 
@@ -42,13 +42,13 @@ impl Notes {
 }
 
 impl World {
-    /// The machine on which one node looks for another.
+    /// Returns the machine that `from` dials to reach `node`.
     pub(super) fn address_of(&self, from: usize, node: NodeId) -> Option<usize> {
         let admitted = self.nodes[from].disk.notes.admitted.get(&node).map(|(_, machine)| *machine);
         admitted.filter(|machine| self.nodes[*machine].id == node).or_else(|| self.number_of(node))
     }
 
-    /// Whether two machines run, and can reach each other.
+    /// Returns whether two machines are running and can reach each other.
     pub(super) fn are_connected(&self, one: usize, other: usize) -> bool {
         self.nodes[one].is_running()
             && self.nodes[other].is_running()
@@ -56,7 +56,7 @@ impl World {
             && !self.network.is_cut(other, one, self.now)
     }
 
-    /// Hands an event to a core, after all that has come while its process is paused.
+    /// Delivers an event to a core. If the process is paused, appends the event to its backlog.
     pub(super) fn tell_in_order(&mut self, number: usize, event: Event<u64>) {
         let node = &mut self.nodes[number];
         let incarnation = node.incarnation;
@@ -68,17 +68,17 @@ impl World {
         }
     }
 
-    /// Whether a message has come over a connection that is open.
+    /// Returns whether the receiver accepts a message from this sender, performing a handshake if needed.
     pub(super) fn is_admitted(&mut self, parcel: &Parcel) -> Result<bool, Violation> {
         let (from, to) = (parcel.from, parcel.to);
         if self.incarnation_of(from) != Some(parcel.incarnation) {
-            // Its sender has ended. What it had sent arrives until a successor is admitted.
+            // The sending process has exited. Its messages are delivered until a successor is admitted.
             let admitted = self.nodes[to].disk.notes.admitted.get(&self.nodes[from].id);
             let is_superseded = admitted.is_some_and(|(it, _)| *it != parcel.incarnation);
             return Ok(!is_superseded
                 && (self.histories.is_none() || self.has_met(to, from, parcel.incarnation)));
         }
-        // A meeting needs both directions. Elsewhere it is free, so that one-way cuts still let messages through.
+        // A handshake needs both directions of the link. Only runs with copied disks enforce that, so that one-way cuts still let messages through in the other runs.
         if self.histories.is_some()
             && !self.has_met(to, from, parcel.incarnation)
             && !self.are_connected(from, to)
@@ -97,7 +97,7 @@ impl World {
         process.is_some_and(|it| it.met.get(&self.nodes[there].id) == Some(&incarnation))
     }
 
-    /// Whether each of two processes has admitted the other.
+    /// Returns whether each of two processes has admitted the other.
     pub(super) fn have_met(&self, one: usize, other: usize) -> bool {
         let has_met = |here, there| {
             self.incarnation_of(there).is_some_and(|it| self.has_met(here, there, it))
@@ -105,7 +105,7 @@ impl World {
         has_met(one, other) && has_met(other, one)
     }
 
-    /// One process dials another, unless they have met. Returns whether they may talk.
+    /// Performs a handshake, unless the processes have already admitted each other. Returns whether they may exchange messages.
     pub(super) fn meet(&mut self, dialler: usize, acceptor: usize) -> Result<bool, Violation> {
         if self.nodes[dialler].id == self.nodes[acceptor].id {
             return Ok(false);
@@ -182,7 +182,7 @@ impl World {
         }
     }
 
-    /// Stops a node until an operator decides. Unless disks are copied, only a lost node that returns is ever fenced.
+    /// Stops a node until an operator unfences it. Without copied disks, only an evicted node that returns may be fenced.
     pub(super) fn fence(&mut self, number: usize, fence: Fence) -> Result<(), Violation> {
         if self.histories.is_none() && !matches!(fence, Fence::Barred { .. }) {
             return Err(Violation::new(
@@ -211,7 +211,7 @@ impl World {
         told.into_iter().try_for_each(|peer| self.fence(peer, fence.clone()))
     }
 
-    /// A core has failed. Only a disk that went back may have forgotten entries; its node then stops for good.
+    /// Handles a store error. The only legal one is lost log entries on a restored disk, which stops the node permanently.
     pub(super) fn store_failed(
         &mut self,
         number: usize,

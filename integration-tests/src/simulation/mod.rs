@@ -1,16 +1,15 @@
-//! The seeded simulator: several nodes in one thread, with the real core, over a network, disks and
-//! clocks that misbehave by a seed. The same seed gives the same trace.
+//! The deterministic simulator. It runs several nodes with the real core in one thread, and injects network, disk and clock faults that are derived from a seed. The same seed gives the same trace.
 //!
-//! - [`world`]: the queue of happenings, and time; [`lifecycle`]: starts, pauses and crashes;
-//! - [`turn`]: a node's turn and what its shell does with the effects;
-//! - [`disk`]: what is visible and what is durable;
-//! - [`clients`], [`journal`], [`watchers`], [`nemesis`], [`operator`]: who makes things happen;
-//! - [`reads`], [`followers`]: how nodes serve reads;
-//! - [`recovery`]: majorities lost for good, and the last resort;
-//! - [`meetings`]: which process of a node is admitted; [`copied_disks`]: clones, old disks, and recoveries anywhere;
-//! - [`upgrade`]: a cluster in which older programs may still run;
-//! - [`invariants`]: what must hold, named as in ARCHITECTURE.md;
-//! - [`ending`]: a whole run, after which everything must serve again.
+//! - [`world`]: the event queue and simulated time; [`lifecycle`]: starts, pauses and crashes;
+//! - [`turn`]: core turns, and the driver that executes their effects;
+//! - [`disk`]: visible and durable disk state;
+//! - [`clients`], [`journal`], [`watchers`], [`nemesis`], [`operator`]: the workload and the faults;
+//! - [`reads`], [`followers`]: lease reads, quorum reads and follower reads;
+//! - [`recovery`]: permanent loss of a majority, and recovery from it;
+//! - [`handshakes`]: peer admission and fencing; [`copied_disks`]: cloned disks, restored disks and rival recoveries;
+//! - [`upgrade`]: clusters in which older binaries may still run;
+//! - [`invariants`]: the checks, numbered as in ARCHITECTURE.md;
+//! - [`runner`]: a complete run, which ends with the liveness checks.
 
 pub mod clients;
 pub mod copied_disks;

@@ -1,4 +1,4 @@
-//! The nemesis: what goes wrong, and when. Deeds end by themselves after a while.
+//! The nemesis, which injects faults at random times. Most faults heal after a random duration.
 
 use kvcore::flow::log_space::DiskHeadroom;
 use kvcore::flow::{Limit, Pressure};
@@ -181,7 +181,7 @@ impl World {
             }
             Deed::LoseMajority => self.lose_majority(),
             Deed::KillLeaderUnsynced => {
-                // Its syncs hang, its followers go on: then its power fails.
+                // Stall the leader's syncs while its followers continue, then cut its power.
                 if let Some((leader, _)) = self.any_leader() {
                     self.stall(leader, SECONDS);
                     let at = self.rng.within(&(MILLIS..100 * MILLIS));
@@ -191,7 +191,7 @@ impl World {
         }
     }
 
-    /// A disk has less room for a while.
+    /// Reduces the free space of a node's disk for `length`.
     pub fn fill(&mut self, node: usize, room: DiskRoom, length: u64) {
         self.counters.disks_filled += 1;
         self.tell(node, Event::DiskRoom(room));
@@ -205,7 +205,7 @@ impl World {
         self.after(length, Happening::Tell { node, incarnation, event: headroom(u64::MAX) });
     }
 
-    /// Damages the records of a partition on one node, if those of all others are good.
+    /// Damages a partition's records on one node, unless a replica of the partition is already damaged.
     pub fn damage(&mut self, node: usize, partition: PartitionId) {
         let is_damaged = |it: &SimNode| it.disk.is_damaged(partition);
         if !self.nodes.iter().any(is_damaged) && self.nodes[node].disk.damage(partition) {
@@ -213,7 +213,7 @@ impl World {
         }
     }
 
-    /// A group and the node that leads it.
+    /// Picks a random running leader and its group.
     fn any_leader(&mut self) -> Option<(usize, GroupId)> {
         let mut led = Vec::new();
         for (number, node) in self.nodes.iter().enumerate().filter(|(_, node)| node.is_running()) {
@@ -227,7 +227,7 @@ impl World {
         self.rng.pick(&led).copied()
     }
 
-    /// A partition that clients read and the node that leads it.
+    /// Picks the partition of a random client key, and returns its leader if that is running.
     fn any_busy_leader(&mut self) -> Option<(usize, GroupId)> {
         let key = self.rng.index(self.keys.len());
         let group = GroupId::of_partition(self.keys[key].partition);
@@ -235,7 +235,7 @@ impl World {
         self.nodes[leader].is_running().then_some((leader, group))
     }
 
-    /// The running nodes that follow in a group.
+    /// Returns the running nodes other than `leader` that have a replica of the group.
     fn followers(&self, leader: usize, group: GroupId) -> Vec<usize> {
         (0..self.nodes.len())
             .filter(|node| {
@@ -262,7 +262,7 @@ impl World {
         self.transfer(leader, group, to);
     }
 
-    /// Asks a leader to hand a group on.
+    /// Requests a leadership transfer.
     pub fn transfer(&mut self, leader: usize, group: GroupId, to: usize) {
         let to = self.nodes[to].id;
         self.ask(leader, group, Asker::Transfer, |reply| Event::TransferLeadership {
@@ -272,8 +272,7 @@ impl World {
         });
     }
 
-    /// The order to campaign takes so long that the leader gives the transfer up and serves on;
-    /// when it arrives, nothing reaches the old leader any more.
+    /// Delays `MsgTimeoutNow` until the leader has aborted the transfer and resumed serving. When the message arrives, all links to the old leader are cut.
     fn late_order(&mut self) {
         let Some((leader, group)) = self.any_busy_leader() else { return };
         let followers = self.followers(leader, group);
@@ -288,8 +287,7 @@ impl World {
         }
     }
 
-    /// One follower hears nothing for a while and wants an election; as it asks for votes, the other
-    /// restarts out of the leader's sight and has forgotten what it promised.
+    /// Cuts one follower off from the leader so that it campaigns. When it requests pre-votes, the other follower restarts, cut off from the leader, and so loses its promise not to vote.
     fn forgetful_follower(&mut self) {
         let Some((leader, group)) = self.any_busy_leader() else { return };
         let mut followers = self.followers(leader, group);
@@ -310,8 +308,7 @@ impl World {
             Some(Ambush { from: followers[0], group, not_before: self.now, deed });
     }
 
-    /// One follower sleeps while the other confirms the leader's rounds; then the other hears no
-    /// more, and the sleeper wakes to a round just when the other would elect it.
+    /// Pauses one follower while the other confirms the leader's heartbeat rounds, then cuts the other off. The paused follower resumes with a queued round just when the other would vote for it.
     fn wake_sleeper(&mut self) {
         let Some((leader, group)) = self.any_busy_leader() else { return };
         let mut followers = self.followers(leader, group);
@@ -320,7 +317,7 @@ impl World {
         }
         let chosen = self.rng.index(followers.len());
         let sleeper = followers.swap_remove(chosen);
-        // Long enough for the ticks that it misses to be an election timeout of any rank.
+        // Long enough that the missed ticks add up to the election timeout of any replica.
         let not_before = self.now + 800 * MILLIS;
         self.network.no_appends = Some((leader, self.now + 3 * SECONDS));
         self.pause(sleeper, 3 * SECONDS, false);
@@ -329,7 +326,7 @@ impl World {
         self.network.ambush = Some(Ambush { from: leader, group, not_before, deed });
     }
 
-    /// The message that the nemesis waited for was sent.
+    /// Injects a trigger's fault, after its message was sent.
     pub(super) fn ambush(&mut self, ambush: Ambush) {
         let now = self.now;
         let others = |world: &Self, node: usize| -> Vec<usize> {
@@ -370,8 +367,7 @@ impl World {
         }
     }
 
-    /// All followers of a leader stop together and go on together; a moment later nothing of
-    /// theirs reaches the leader.
+    /// Pauses and resumes all followers of a leader together, then cuts all links to the leader a few milliseconds later.
     fn pause_followers(&mut self) {
         let Some((leader, group)) = self.any_leader() else { return };
         let length = self.rng.within(&(800 * MILLIS..1500 * MILLIS));
@@ -400,7 +396,7 @@ impl World {
         }
     }
 
-    /// A copy began: whoever waits for one strikes one of its ends, a little later.
+    /// If the transfer trigger is armed, schedules a power failure of the snapshot's source or target.
     pub(super) fn copy_began(&mut self, number: usize, source: placement::NodeId) {
         if self.clearing || !std::mem::take(&mut self.traps.copy) {
             return;
@@ -412,7 +408,7 @@ impl World {
         self.after(delay, Happening::PowerFails { node, downtime });
     }
 
-    /// A leader's configuration is joint: whoever waits for one strikes it, a little later.
+    /// If the joint trigger is armed, schedules a power failure of this leader, whose configuration is joint.
     pub(super) fn joint_leader_seen(&mut self, number: usize, summary: &GroupSummary) {
         if self.clearing || !std::mem::take(&mut self.traps.joint) {
             return;
@@ -427,8 +423,7 @@ impl World {
             .collect();
         let last_words = self.rng.pick(&going).copied().filter(|_| self.rng.chance(600));
         let delay = match last_words {
-            // Only one that is on its way out hears that the joint configuration is left: nobody
-            // else can be elected, and it leads from outside for a moment.
+            // Only an outgoing voter receives the entry that leaves the joint configuration. No other replica can be elected, so it briefly leads from outside its configuration.
             Some(hearer) => {
                 let until = self.now + SECONDS;
                 for other in (0..self.nodes.len()).filter(|it| ![number, hearer].contains(it)) {
@@ -445,7 +440,7 @@ impl World {
         self.after(delay, Happening::PowerFails { node: number, downtime });
     }
 
-    /// A move came to a step: whoever waits for it strikes some of those whom it needs.
+    /// If the trigger for the move's step is armed, schedules power failures of some of the nodes that the move depends on.
     pub(super) fn step_seen(&mut self, moved: &Move) {
         if self.clearing || self.traps.step.is_none() || self.traps.step != moved.stage.step() {
             return;
@@ -489,13 +484,13 @@ impl World {
     }
 }
 
-/// What the nemesis waits for.
+/// Faults that are armed and fire on the next matching event.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Traps {
-    /// The next copy that begins.
+    /// Fires when the next snapshot transfer starts.
     pub copy: bool,
-    /// The next leader whose configuration is joint.
+    /// Fires on the next leader with a joint configuration.
     pub joint: bool,
-    /// The next move that comes to this step.
+    /// Fires when the next move reaches this step.
     pub step: Option<Step>,
 }

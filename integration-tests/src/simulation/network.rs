@@ -1,4 +1,4 @@
-//! The network between nodes: which links are cut, and what becomes of a message.
+//! The simulated network: cut links, and delayed, lost and duplicated messages.
 
 use std::collections::BTreeMap;
 
@@ -11,76 +11,60 @@ use super::profile::{MILLIS, Profile, SECONDS};
 use super::report::Counters;
 use super::rng::Rng;
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug)]
 pub struct Parcel {
-    /// The sender.
     pub from: usize,
-    /// The sender's process.
+    /// The incarnation of the sending process.
     pub incarnation: Incarnation,
-    /// The receiver.
     pub to: usize,
-    /// Its place among all that was sent over this link.
+    /// The sequence number on this link.
     pub sequence: u64,
-    /// Whether it is a second copy.
     pub copy: bool,
-    /// The message.
     pub message: PeerMessage,
 }
 
-/// An order to campaign that is to arrive late, once.
+/// A delay for the next `MsgTimeoutNow` that a leader sends.
 #[derive(Clone, Copy, Debug)]
 pub struct LateOrder {
-    /// The leader that sends it.
     pub from: usize,
-    /// How long it takes.
     pub delay: u64,
 }
 
-/// What the nemesis waits for: the next message of a kind that a node sends in a group.
+/// A fault that fires when a node next sends a certain type of message in a group.
 #[derive(Clone, Copy, Debug)]
 pub struct Ambush {
-    /// The sender.
     pub from: usize,
-    /// The group.
     pub group: GroupId,
-    /// Messages sent earlier do not count.
+    /// Messages sent before this time are ignored.
     pub not_before: u64,
-    /// What happens then.
     pub deed: AmbushDeed,
 }
 
-/// What happens when the message that the nemesis waits for is sent.
+/// The fault of a `MessageTrigger`.
 #[derive(Clone, Copy, Debug)]
 pub enum AmbushDeed {
-    /// A leader that has just sent a round stops for a while; it wakes to the answers, to reads, and
-    /// to nothing that came later.
-    PauseLeader {
-        /// For how long.
-        length: u64,
-    },
-    /// One follower has just confirmed a round and hears no more; the other, asleep, wakes when the
-    /// first is ready for an election, with the next round in its mail.
+    /// Pauses a leader that has just sent a heartbeat round. It resumes with the responses and client reads queued, and receives no later messages.
+    PauseLeader { length: u64 },
+    /// Cuts off a follower that has just confirmed a heartbeat round. The other follower is paused, and resumes with the next round queued when the first is ready to vote.
     WakeSleeper {
-        /// The one that will hear no more.
+        /// The follower that is cut off from the leader.
         deaf: usize,
-        /// The one that sleeps.
+        /// The paused follower.
         sleeper: usize,
-        /// How long after the round it wakes.
+        /// The time from the round until the paused follower resumes.
         delay: u64,
     },
-    /// A follower that wants to be elected has just asked; the other restarts, out of the leader's
-    /// sight, in time to be asked.
+    /// When one follower requests pre-votes, restarts the other, cut off from the leader, in time to receive the request.
     RestartVoter {
-        /// The leader.
         leader: usize,
-        /// The one that restarts.
+        /// The follower that restarts.
         voter: usize,
     },
 }
 
 impl Ambush {
-    /// Whether this is the message.
+    /// Returns whether this message fires the trigger.
     #[must_use]
     pub fn is_met_by(&self, from: usize, message: &PeerMessage, now: u64) -> bool {
         let PeerMessage::Raft { group, message } = message else { return false };
@@ -108,12 +92,11 @@ pub struct Network {
     pub late_order: Option<LateOrder>,
     /// Set by the nemesis.
     pub ambush: Option<Ambush>,
-    /// Requests for votes to a node are held until then.
+    /// A node, and the time until which pre-vote requests to it are held back.
     pub hold_votes: Option<(usize, u64)>,
-    /// Appends of a node are lost until then, while its heartbeats arrive: the logs of its followers
-    /// stay equal, and it goes on leading.
+    /// A leader, and the time until which its appends are dropped. Its heartbeats still arrive, so it remains leader and its followers' logs stay equal.
     pub no_appends: Option<(usize, u64)>,
-    /// Nothing goes wrong any more.
+    /// Disables message loss, duplication and extra delays.
     pub whole: bool,
 }
 
@@ -124,18 +107,18 @@ impl Network {
         *cut = until.max(*cut);
     }
 
-    /// Mends every link.
+    /// Heals all cut links.
     pub fn mend(&mut self) {
         self.cut_until.clear();
     }
 
-    /// Whether a link is cut in this direction.
+    /// Returns whether a link is cut in this direction.
     #[must_use]
     pub fn is_cut(&self, from: usize, to: usize, now: u64) -> bool {
         self.cut_until.get(&(from, to)).is_some_and(|until| now < *until)
     }
 
-    /// Decides when a message and its copies arrive; nowhere in the list if it is lost.
+    /// Returns the arrival times of a message and its duplicates. A lost message is omitted.
     pub fn send(
         &mut self,
         (from, incarnation, to): (usize, Incarnation, usize),
@@ -196,7 +179,7 @@ impl Network {
         arrivals
     }
 
-    /// Takes note of an arrival. Returns false if the link was cut meanwhile.
+    /// Records an arrival. Returns false if the link was cut while the message was in flight.
     pub fn arrives(&mut self, parcel: &Parcel, now: u64, counters: &mut Counters) -> bool {
         if self.is_cut(parcel.from, parcel.to, now) {
             counters.messages_lost += 1;

@@ -16,20 +16,20 @@ use super::disk::Disk;
 use super::profile::MILLIS;
 use super::world::Happening;
 
-/// When every simulation begins, in unix milliseconds.
+/// The wall clock time at which every simulation starts, in Unix milliseconds.
 pub const EPOCH_MS: u64 = 1_800_000_000_000;
 
-/// A node's clock: it starts anywhere and runs a little fast or slow.
+/// A node's monotonic clock, with a random offset and a constant drift.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// What it showed when the simulation began, in nanoseconds.
+    /// The reading at the start of the simulation, in nanoseconds.
     pub offset: u64,
-    /// Nanoseconds that it gains in a microsecond; negative if it is slow.
+    /// The drift in nanoseconds per microsecond. Negative if the clock is slow.
     pub rate_per_mille: i64,
 }
 
 impl Clock {
-    /// What it shows at a moment.
+    /// Returns the reading at simulated time `now`.
     #[must_use]
     pub fn local(&self, now: u64) -> Time {
         let gained = i128::from(now) * i128::from(self.rate_per_mille) / 1000;
@@ -37,7 +37,7 @@ impl Clock {
         Time::from_nanos(u64::try_from(shown).expect("clocks start far enough from zero"))
     }
 
-    /// The first moment, not before `now`, at which it shows a time.
+    /// Returns the first simulated time, not before `now`, at which the clock shows `reading`.
     #[must_use]
     pub fn moment(&self, shown: Time, now: u64) -> u64 {
         let elapsed = i128::from(shown.as_nanos()) - i128::from(self.offset);
@@ -46,35 +46,28 @@ impl Clock {
     }
 }
 
-/// A snapshot on its way to this node.
+/// A snapshot that this node is receiving.
 #[derive(Clone, Debug)]
 pub struct Copying {
-    /// What is copied.
     pub manifest: SnapshotManifest,
-    /// Chunks that are here.
+    /// The number of chunks received.
     pub chunks: u32,
-    /// Tries of the next chunk that failed.
+    /// The number of failed attempts to fetch a chunk.
     pub failures: u32,
 }
 
-/// What was last seen of a replica; what has happened since is audited.
+/// A replica's state at the last audit. The next audit checks the changes since then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// The replica.
     pub replica: ReplicaId,
-    /// Applied index.
     pub applied: LogIndex,
-    /// Committed index.
     pub commit: LogIndex,
     /// First index of the log.
     pub first: LogIndex,
-    /// Term.
     pub term: Term,
-    /// Role.
     pub role: Role,
-    /// Whether it was outside its configuration.
+    /// Whether the replica was leading from outside its configuration.
     pub outside: bool,
-    /// The generation of its data.
     pub generation: Generation,
 }
 
@@ -82,62 +75,59 @@ pub struct Seen {
 pub struct Process {
     /// The core of each shard.
     pub core: Cores,
-    /// Which start of its disk it is.
+    /// Identifies this start of the data directory.
     pub incarnation: Incarnation,
-    /// The processes that it has admitted.
+    /// The peer processes that this process has admitted.
     pub met: BTreeMap<NodeId, Incarnation>,
-    /// What time it is for the cluster.
+    /// The cluster's clock, as this process sees it.
     pub clock: Arc<ClusterClock>,
-    /// For how long it has seen other nodes down.
+    /// Tracks how long other nodes have been down.
     pub eviction: EvictionTimers,
-    /// What reads go through.
+    /// The read gate of each replica.
     pub gates: BTreeMap<GroupId, Arc<ReadGate>>,
-    /// When the last sync asked for will be complete.
+    /// The time at which the last requested sync completes.
     pub sync_ends: u64,
-    /// Snapshots that it takes.
     pub copying: BTreeMap<(GroupId, Generation), Copying>,
-    /// The epoch of the view that was last seen.
+    /// The epoch of the view at the last audit.
     pub epoch: u64,
-    /// What was last seen of its replicas.
+    /// The state of each replica at the last audit.
     pub seen: BTreeMap<GroupId, Seen>,
 }
 
-/// A node.
+/// A simulated machine.
 pub struct SimNode {
-    /// Its identity; a wiped disk gets a new one.
+    /// The node's identity. A wiped disk gets a new identity.
     pub id: NodeId,
-    /// Its disk.
     pub disk: Disk,
-    /// Its clock.
     pub clock: Clock,
-    /// Its process, while it runs.
+    /// The process, or `None` while the node is down.
     pub process: Option<Process>,
-    /// Counts its processes: what belongs to an earlier one is void.
+    /// Incremented on every start and crash. Events for an earlier incarnation are dropped.
     pub incarnation: u64,
-    /// What happens to it while it is stopped, in order; `None` while it runs on.
+    /// The events queued while the process is paused, in order. `None` if it is not paused.
     pub(crate) backlog: Option<VecDeque<Happening>>,
-    /// Its syncs hang until then.
+    /// Syncs hang until this time.
     pub stalled_until: u64,
-    /// It stays down until then, whatever else wants to start it.
+    /// The node cannot start before this time.
     pub down_until: u64,
-    /// It is gone for good, with its disk.
+    /// Whether the node and its disk are permanently lost.
     pub lost: bool,
-    /// It runs again with its old disk, after it was given up.
+    /// Whether a lost node runs again with its old disk, after its eviction.
     pub returns: bool,
-    /// How often its disk was replaced by an empty one.
+    /// The number of times that the disk was wiped.
     pub wipes: u64,
-    /// By how many milliseconds its wall clock is wrong.
+    /// The error of the wall clock.
     pub wall_error_ms: i64,
 }
 
 impl SimNode {
-    /// What its wall clock shows, in unix milliseconds.
+    /// Returns the wall clock time in Unix milliseconds.
     #[must_use]
     pub fn wall_ms(&self, now: u64) -> u64 {
         (EPOCH_MS + now / MILLIS).saturating_add_signed(self.wall_error_ms)
     }
 
-    /// Whether its process runs and is not stopped.
+    /// Returns whether the process is running and not paused.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.process.is_some() && self.backlog.is_none()

@@ -1,8 +1,6 @@
-//! The operator: changes of membership by commands to group 0, as `kvctl` gives them.
+//! The simulated operator, which changes membership by sending commands to group 0, as `kvctl` does.
 //!
-//! It stages, plans, applies, cancels, rolls back, pauses, throttles and ends graces, by what the
-//! node that leads group 0 shows it; that may be old news, and then it is refused. Now and then two
-//! of them act at once. It remembers nothing but whom it asked for what.
+//! It stages, applies, cancels, rolls back, pauses and throttles plans, and ends grace periods. It decides from the view of group 0's leader, which may be stale, so commands can be rejected. Sometimes two operators race. The operator's only state is its pending requests.
 
 use std::sync::Arc;
 
@@ -19,26 +17,25 @@ use super::fixtures::registration;
 use super::profile::{MILLIS, SECONDS};
 use super::world::{Asker, Happening, World};
 
-/// What the operator waits for an answer to.
+/// The kind of a pending operator command, which determines how its reply is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Errand {
-    /// A node enters the directory.
+    /// Registers this node.
     Register(usize),
-    /// A plan is applied.
+    /// Applies a plan.
     Apply,
-    /// One of two plans that are applied at once.
+    /// Applies one of two racing plans. Both have the same race number.
     Duel(u64),
-    /// Anything else.
     Other,
 }
 
-/// The most weight that a node is given.
+/// The maximum weight that a node is given.
 const WEIGHT_MAX: u64 = 3;
 
-/// What is asked for when copies are to be slow, or not to be at all.
+/// The transfer rate limits to choose from, in bytes per second. Zero stops transfers.
 const THROTTLES: [u64; 4] = [0, 1 << 10, 1 << 20, 32 << 20];
 
-/// Election timeouts that are set.
+/// The election timeouts to choose from.
 const TIMEOUTS_MS: [u64; 4] = [800, 800, 1200, 2000];
 
 impl World {
@@ -84,7 +81,7 @@ impl World {
         }
     }
 
-    /// Clients cannot write to a partition for a moment.
+    /// Makes a random partition read-only for a short time.
     fn stop_writes(&mut self) {
         let place = self.rng.index(self.keys.len());
         let partition = self.keys[place].partition;
@@ -94,7 +91,7 @@ impl World {
         }
     }
 
-    /// Somebody wants the events of a partition for a while.
+    /// Makes a random partition retain its events for a short time.
     fn watch(&mut self) {
         let place = self.rng.index(self.keys.len());
         let partition = self.keys[place].partition;
@@ -104,7 +101,7 @@ impl World {
         }
     }
 
-    /// What is needed for everything to end, once the faults have ended.
+    /// Sends the commands that let all plans end after the faults are healed.
     pub(super) fn finish_plans(&mut self) {
         self.recover();
         let Some((leader, view)) = self.group0_leader() else { return };
@@ -125,26 +122,26 @@ impl World {
         self.repair(leader, &view);
     }
 
-    /// Nodes that the directory does not know ask to be entered.
+    /// Registers the running nodes that are not in the cluster state.
     pub fn register_spares(&mut self) {
         if let Some((leader, view)) = self.group0_leader() {
             self.register_missing(leader, &view);
         }
     }
 
-    /// The running node that leads group 0, and its view.
+    /// Returns the running leader of group 0 and its view.
     fn group0_leader(&self) -> Option<(usize, Arc<ClusterState>)> {
         let (leader, _) = self.leader_of(GroupId::CLUSTER)?;
         self.view_of(leader).map(|view| (leader, view))
     }
 
-    /// The view in force on a node.
+    /// Returns a node's current view.
     #[must_use]
     pub fn view_of(&self, node: usize) -> Option<Arc<ClusterState>> {
         self.nodes[node].process.as_ref()?.core.view().cloned()
     }
 
-    /// Asks group 0's leader for a command; what comes of it shows in its state.
+    /// Sends a command to group 0's leader. The result is observed through the cluster state.
     pub fn order(&mut self, leader: usize, command: ClusterCommand) -> u64 {
         self.errand(leader, Errand::Other, command)
     }
@@ -176,14 +173,14 @@ impl World {
         command
     }
 
-    /// A duplicate of a command reaches the current leader of group 0.
+    /// Sends a delayed duplicate of a command to the current leader of group 0.
     pub(super) fn duplicate_arrives(&mut self, command: ClusterCommand) {
         if let Some((leader, _)) = self.group0_leader().filter(|_| !self.clearing) {
             self.order(leader, command);
         }
     }
 
-    /// Nodes that run and that the directory does not know ask to be entered.
+    /// Registers the running nodes that are neither in `view` nor evicted.
     fn register_missing(&mut self, leader: usize, view: &ClusterState) {
         for number in 0..self.nodes.len() {
             let node = &self.nodes[number];
@@ -195,7 +192,7 @@ impl World {
         }
     }
 
-    /// Gives a spare the name of a lost member of its zone, as a host that is set up in its place.
+    /// Registers a spare under the name of a lost member in the same zone, like a replacement host.
     fn register_successor(&mut self, leader: usize, view: &ClusterState, lost: NodeId) {
         let Some(old) = view.ring.topology().get(lost) else { return };
         let is_spare = |number: &usize| {
@@ -211,7 +208,7 @@ impl World {
         self.errand(leader, Errand::Register(number), ClusterCommand::Register(entry));
     }
 
-    /// Stages something, or applies what is staged.
+    /// Stages random changes, or applies the draft if there is one.
     fn go_on(&mut self, leader: usize, view: &ClusterState) {
         if view.draft.is_empty() {
             let changes = self.draw_changes(view);
@@ -226,7 +223,7 @@ impl World {
         }
     }
 
-    /// Makes a plan of changes and applies it. Returns whether there is such a plan.
+    /// Plans the changes and applies the plan. Returns false if the planner rejects the changes.
     fn apply(
         &mut self,
         leader: usize,
@@ -235,7 +232,7 @@ impl World {
         errand: Errand,
     ) -> bool {
         match placement::plan(&view.ring, changes, &view.settings.rules()) {
-            // To go down to few owners just as one of them is lost takes its majority from a group.
+            // Skip the plan: with fewer than three owners, one of them lost, a group would have no majority.
             Ok(plan) if self.names_lost(&plan) && plan.target.owners_per_partition() < 3 => true,
             Ok(plan) => {
                 let order = PlanProposal::of(&plan, self.now / MILLIS);
@@ -254,7 +251,7 @@ impl World {
         self.nodes.iter().any(|node| node.lost && target.get(node.id).is_some())
     }
 
-    /// Changes that name each node at most once.
+    /// Draws random changes that name each node at most once.
     fn draw_changes(&mut self, view: &ClusterState) -> Vec<Change> {
         let mut changes: Vec<Change> = Vec::new();
         for _ in 0..=self.rng.index(2) {
@@ -281,7 +278,7 @@ impl World {
                 self.rng.pick(&olds).map(|old| Change::Replace { old: *old, new })
             }
             17 => {
-                // An operator's mistake: it lives. It is as lost as if it did not.
+                // An operator mistake: the node is alive, but is evicted as if it were lost.
                 self.counters.living_nodes_removed += 1;
                 member.map(Change::Remove)
             }
@@ -297,8 +294,7 @@ impl World {
         }
     }
 
-    /// Removes a node that will not come back, or puts the one in its place that has its name, ahead of
-    /// everything else.
+    /// Removes a lost node, or replaces it with the spare that has its name. This takes priority over other changes.
     fn repair(&mut self, leader: usize, view: &ClusterState) {
         let in_ring = |id: NodeId| view.ring.topology().get(id).is_some();
         let coming = |id: NodeId| {
@@ -312,7 +308,7 @@ impl World {
         let barred = view.barred_members();
         let are_all_barred = barred.len() == view.ring.nodes().len();
         if (barred.len() > 1 || are_all_barred) && open.iter().any(|id| barred.contains(id)) {
-            // They are removed together, and if nobody else is in the ring, all others join it.
+            // Remove the evicted nodes together. If that would empty the ring, all other nodes join.
             let joins = |id: &&NodeId| are_all_barred && !view.is_barred(**id);
             let joining = view.nodes.keys().filter(joins).map(|id| Change::Join(spec(view, *id)));
             let changes: Vec<Change> =
@@ -331,7 +327,7 @@ impl World {
                 None => Change::Remove(id),
             };
             if view.level >= Level::REPAIRS && !self.clearing && self.rng.chance(500) {
-                // It is left to the cluster.
+                // Leave the repair to automatic eviction.
                 return;
             }
             let mut changes = view.pending_evictions();
@@ -353,7 +349,7 @@ impl World {
         }
     }
 
-    /// Ends a node's maintenance, or begins one where that is safe.
+    /// Ends a node's maintenance, or starts maintenance on a node if that is safe.
     fn toggle_maintenance(&mut self, leader: usize, view: &ClusterState) {
         let drawn = self.rng.index(self.nodes.len());
         let node = view.maintenance.first().copied().unwrap_or(self.nodes[drawn].id);
@@ -405,7 +401,7 @@ impl World {
         self.order(leader, ClusterCommand::Configure(change));
     }
 
-    /// Two operators apply two plans to one ring.
+    /// Applies two plans to the same ring concurrently, as two operators might.
     fn duel(&mut self, leader: usize, view: &ClusterState) {
         let one = if view.draft.is_empty() { self.draw_changes(view) } else { view.draft.clone() };
         if view.draft.is_empty() {
@@ -424,11 +420,11 @@ impl World {
             }
         }
         let second = if self.rng.chance(500) { other } else { one };
-        // A repair goes ahead of a plan that was just taken.
+        // A repair supersedes the plan that was just accepted, so it does not count as a race.
         self.apply(leader, view, &second, if is_repair(&second) { Errand::Apply } else { duel });
     }
 
-    /// Gives a node whose identity is barred an empty disk, with which it comes as another.
+    /// Wipes the disk of an evicted node, which restarts with a new identity.
     fn wipe_somebody(&mut self, view: &ClusterState) {
         let barred = |number: &usize| {
             let id = self.nodes[*number].id;
@@ -449,8 +445,7 @@ impl World {
         self.after(MILLIS, Happening::Start { node: number });
     }
 
-    /// Whether a node may be lost for good: all groups, as they are and as they will be, keep a
-    /// majority, and the loss before it is repaired.
+    /// Returns whether a node may be lost permanently: earlier losses are repaired, and every group keeps a majority in its current and future configurations.
     pub(super) fn may_lose(&self, number: usize) -> bool {
         let Some(state) = self.oracle.cluster() else { return false };
         let id = self.nodes[number].id;
@@ -458,7 +453,7 @@ impl World {
             let left = members.iter().filter(|node| **node != id).count();
             members.is_empty() || 2 * left > members.len()
         };
-        // Few are left where the moves of a plan that runs lose owners and gain none.
+        // A running plan can shrink a group, if its moves remove owners without adding any.
         let will_be_kept = |group: GroupId| {
             let moves = state.open_moves().filter(|it| Some(it.partition) == group.partition());
             let (mut owners, mut going) = (state.members(group).to_vec(), Vec::new());
@@ -482,14 +477,14 @@ impl World {
             })
     }
 
-    /// Whether nothing is left to do about the nodes that were lost earlier.
+    /// Returns whether all earlier node losses are fully repaired.
     pub(super) fn losses_are_repaired(&self) -> bool {
         let Some(state) = self.oracle.cluster() else { return false };
         let lost = self.nodes.iter().filter(|node| node.lost).map(|node| node.id);
         lost.into_iter().all(|id| !state.nodes.contains_key(&id) && !self.still_names(id))
     }
 
-    /// Whether some group's last committed configuration names a node.
+    /// Returns whether any group's last committed configuration includes the node.
     fn still_names(&self, id: NodeId) -> bool {
         self.founding.groups().any(|group| {
             let last = self.oracle.configuration(group);
@@ -498,7 +493,7 @@ impl World {
     }
 }
 
-/// How a registered node would join.
+/// Returns the spec with which a registered node joins the ring.
 #[must_use]
 pub fn spec(view: &ClusterState, node: NodeId) -> NodeSpec {
     let registration = &view.nodes[&node].registration;

@@ -1,4 +1,4 @@
-//! What a run is like: how the network, the disks and the operator behave. A seed picks one.
+//! Run parameters: the behavior of the network, disks, nemesis and operator. The seed selects the profile.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -18,86 +18,83 @@ pub const SECONDS: u64 = 1_000_000_000;
 /// The number of profiles that seeds choose from.
 pub(super) const PROFILES: u64 = 12;
 
-/// How often the nemesis chooses each of its deeds, relative to the others.
+/// The relative frequency of each fault that the nemesis injects.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Deeds {
-    /// Kill a process; what it had written survives.
+    /// Kill a process. Its writes survive.
     pub kill: u64,
-    /// Fail a node's power: a random suffix of what it had not synced is lost.
+    /// Cut a node's power, which loses a random suffix of its unsynced writes.
     pub power: u64,
-    /// Fail the power of all nodes at once.
+    /// Cut the power of all nodes simultaneously.
     pub power_all: u64,
-    /// Stop a node for a while, as SIGSTOP does, and let it go on.
+    /// Pause a node, as SIGSTOP does, and resume it later.
     pub pause: u64,
-    /// Pause the followers of a group together, then cut their leader off as they go on.
+    /// Pause a group's followers together, then cut off their leader as they resume.
     pub pause_followers: u64,
-    /// Pause one follower; it wakes to a round just when the other, which hears no more, may vote.
+    /// Pause one follower. It resumes with a queued heartbeat round just when the other follower, which is cut off, may vote.
     pub wake_sleeper: u64,
     /// Cut a node off from all others; clients still reach it.
     pub isolate: u64,
     /// Cut one link, in one direction.
     pub cut_one_way: u64,
-    /// Let the syncs of a node hang for a while.
+    /// Stall a node's syncs.
     pub stall: u64,
-    /// Ask a leader to hand leadership to another node.
+    /// Request a leadership transfer.
     pub transfer: u64,
-    /// Transfer with an order to campaign that arrives when the transfer was given up, while the
-    /// old leader hears of nothing.
+    /// Request a leadership transfer whose `MsgTimeoutNow` arrives after the transfer was aborted, while the old leader is cut off.
     pub late_order: u64,
-    /// Restart a follower at once, out of its leader's sight, while another wants to be elected.
+    /// Restart a follower, cut off from its leader, while another follower campaigns.
     pub forgetful_follower: u64,
-    /// Ask a node to hand all leaderships on, then kill it.
+    /// Make a node transfer all its leaderships, then cut its power.
     pub hand_over: u64,
-    /// Keep a node down for so long that its place in the logs is gone.
+    /// Keep a node down until the entries that it needs are truncated.
     pub long_absence: u64,
-    /// Kill the source or the receiver of a snapshot that is under way.
+    /// Cut the power of the source or target of a snapshot transfer.
     pub break_copy: u64,
     /// Kill a leader whose configuration is joint.
     pub kill_joint_leader: u64,
-    /// Pause a leader that has just sent a round; it wakes to the answers one by one.
+    /// Pause a leader that has just sent a heartbeat round. It resumes and handles the responses one by one.
     pub pause_leader: u64,
-    /// Kill a leader whose followers have synced what it has not.
+    /// Cut the power of a leader that has not synced entries that its followers have synced.
     pub kill_leader_unsynced: u64,
-    /// Lose a node for good, with its disk, if everything can bear it.
+    /// Lose a node and its disk permanently, if every group keeps a majority.
     pub lose: u64,
-    /// Lose so many nodes at once for good that groups have no majority.
+    /// Lose enough nodes permanently that groups have no majority.
     pub lose_majority: u64,
-    /// Fail the power of those whom a move needs as it comes to a step.
+    /// Cut the power of nodes that a move depends on, when the move reaches a given step.
     pub strike_move: u64,
-    /// Fill a disk for a while; as often, put a store under write pressure.
+    /// Fill a disk temporarily. Write pressure on a store has the same weight.
     pub fill: u64,
-    /// Damage a record on one node, so that a command which needs it cannot be applied there.
+    /// Damage a partition's records on one node, so that commands that read them cannot be applied there.
     pub damage: u64,
 }
 
-/// What a run is like.
+/// The faults and workload of a run. Times are in nanoseconds.
 #[derive(Clone, Debug)]
 pub struct Profile {
-    /// Its name.
     pub name: &'static str,
     /// Delay of a message.
     pub delay: Range<u64>,
-    /// Messages per thousand that take longer than that.
+    /// Messages per thousand that are slow.
     pub slow_per_mille: u64,
-    /// How long those take.
+    /// Delay of a slow message.
     pub slow: Range<u64>,
     /// Messages per thousand that are lost.
     pub loss_per_mille: u64,
     /// Messages per thousand that arrive twice.
     pub duplicate_per_mille: u64,
-    /// Messages per thousand of which a copy arrives seconds later.
+    /// Messages per thousand of which a duplicate arrives seconds later.
     pub late_per_mille: u64,
     /// How long a sync takes.
     pub sync: Range<u64>,
-    /// Clocks run fast or slow by up to this much.
+    /// Maximum clock drift, in either direction.
     pub drift_per_mille: u64,
-    /// Time between deeds of the nemesis.
+    /// Time between faults. An empty range disables the nemesis.
     pub deed_every: Range<u64>,
-    /// What the nemesis does.
     pub deeds: Deeds,
     /// How long a node that was killed stays down.
     pub downtime: Range<u64>,
-    /// Time between orders of the operator who changes the membership; never if empty.
+    /// Time between operator actions. An empty range disables the operator.
     pub order_every: Range<u64>,
     /// Number of clients.
     pub clients: usize,
@@ -105,12 +102,12 @@ pub struct Profile {
     pub think: Range<u64>,
     /// Time per chunk of a snapshot.
     pub chunk: Range<u64>,
-    /// How long all this lasts before the faults end.
+    /// Duration of the run before the faults are healed.
     pub length: u64,
 }
 
 impl Profile {
-    /// Nothing goes wrong.
+    /// A profile without faults.
     #[must_use]
     pub fn calm() -> Self {
         Self {
@@ -148,7 +145,7 @@ impl Profile {
         }
     }
 
-    /// Everything at once.
+    /// A profile that mixes most kinds of fault.
     #[must_use]
     pub fn storm() -> Self {
         Self {
@@ -203,7 +200,7 @@ impl Profile {
     fn pauses() -> Self {
         Self {
             name: "pauses",
-            // Apart from each other, so that the others can elect while the leader sleeps.
+            // Space the faults out, so that the followers can elect a new leader during a pause.
             deed_every: 2500 * MILLIS..4 * SECONDS,
             deeds: Deeds { pause: 1, pause_leader: 6, pause_followers: 1, ..Deeds::default() },
             slow_per_mille: 0,
@@ -278,7 +275,7 @@ impl Profile {
         }
     }
 
-    /// Changes of membership, with failures far enough apart for plans to get somewhere.
+    /// Membership changes, with faults far enough apart for plans to make progress.
     #[must_use]
     pub fn plans() -> Self {
         Self {
@@ -304,7 +301,7 @@ impl Profile {
         }
     }
 
-    /// Nodes are lost for good, one after the other.
+    /// Nodes are lost permanently, one after another.
     fn losses() -> Self {
         Self {
             name: "losses",
@@ -346,7 +343,7 @@ impl Profile {
         }
     }
 
-    /// The profile of a seed.
+    /// Returns the profile for a seed.
     #[must_use]
     pub fn of_seed(seed: u64) -> Self {
         let all: [fn() -> Self; PROFILES as usize] = [
@@ -367,35 +364,34 @@ impl Profile {
     }
 }
 
-/// What a run starts from.
+/// The configuration of a run.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Everything that is left to chance follows from this.
+    /// The seed for all random choices.
     pub seed: u64,
-    /// Nodes that found the cluster.
+    /// Number of nodes that bootstrap the cluster.
     pub founders: usize,
-    /// Nodes that join as spares.
+    /// Number of nodes that register as spares.
     pub spares: usize,
-    /// Zones that the nodes are in, in turn.
+    /// Number of zones. Nodes are assigned round-robin.
     pub zones: usize,
     /// Number of partitions, as a power of two.
     pub partition_bits: u8,
     /// Number of keys that clients use.
     pub keys: usize,
-    /// What the run is like.
     pub profile: Profile,
-    /// Times and limits of the cores.
+    /// Timeouts and limits of the cores.
     pub settings: Settings,
-    /// Deliberate faults of the cores.
+    /// Bugs that are deliberately enabled in the cores.
     pub faults: Faults,
-    /// The feature level at which the cluster is founded.
+    /// The feature level at which the cluster is bootstrapped.
     pub level: Level,
-    /// How many shards a process has: one of these, drawn at each start.
+    /// The range from which a process draws its number of shards at each start.
     pub shards: Range<u64>,
 }
 
 impl Setup {
-    /// The setup of a seed.
+    /// Returns the setup for a seed.
     #[must_use]
     pub fn of_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed ^ 0x0005_e70f_5eed);
@@ -419,7 +415,7 @@ impl Setup {
         }
     }
 
-    /// Three nodes, two partitions, and nothing goes wrong unless the test makes it.
+    /// Returns a setup for scripted tests: three nodes, two partitions, no clients and no faults.
     #[must_use]
     pub fn scripted(seed: u64) -> Self {
         Self {
@@ -434,7 +430,7 @@ impl Setup {
     }
 }
 
-/// Settings with logs so short that truncation and snapshots are frequent.
+/// Returns settings with logs so short that truncation and snapshots are frequent.
 #[must_use]
 pub fn small_limits() -> Settings {
     Settings {

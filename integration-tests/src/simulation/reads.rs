@@ -1,4 +1,4 @@
-//! Reads as nodes serve them: under a lease, or after a round to the followers.
+//! The read path of a node: under a lease, or after a quorum round.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::report::Violation;
 use super::world::{Asker, Found, Happening, Read, World};
 use crate::checker::journal as journals;
 
-/// A lease with less than this left is renewed by its readers.
+/// A read renews the lease if less than this time remains.
 pub(super) const RENEW_WITHIN: Duration = Duration::from_millis(250);
 
 impl World {
@@ -74,7 +74,7 @@ impl World {
         Ok(())
     }
 
-    /// The value as the node's store has it, unless the log says that it has expired.
+    /// Reads the value from the node's store. A value that has expired by the applied clock is absent.
     pub(super) fn look_up(&self, number: usize, attempt: Attempt) -> Result<Read, Violation> {
         let request = &self.requests[attempt.request];
         let key = &self.keys[request.key];
@@ -97,7 +97,7 @@ impl World {
         Ok(is_live.then_some(Found { version: record.version, value: record.value, ends_ms }))
     }
 
-    /// Whether what was read has expired by the leader's clock. Nobody is told so before the log says it.
+    /// Returns whether the value has expired by the leader's clock. Clients must not see the expiry before the log records it.
     pub(super) fn has_expired(&self, number: usize, attempt: Attempt, read: &Read) -> bool {
         let partition = self.keys[self.requests[attempt.request].key].partition;
         let node = &self.nodes[number];
@@ -108,7 +108,7 @@ impl World {
         read.as_ref().is_some_and(|found| !is_timed && found.ends_ms <= clock_ms)
     }
 
-    /// Brings the partition's clock forward, for a read that found what has expired.
+    /// Advances the partition's clock through the log, for a read that found an expired value.
     pub(super) fn tick_clock(&mut self, node: usize, attempt: Attempt) {
         let partition = self.keys[self.requests[attempt.request].key].partition;
         let (group, command) = (GroupId::of_partition(partition), Command::Tick);

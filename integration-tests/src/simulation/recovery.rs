@@ -1,7 +1,6 @@
-//! The last resort: nodes are lost for good until groups have no majority, and the operator has those go on from what is
-//! left.
+//! Disaster recovery: nodes are lost permanently until groups have no majority, and the operator recovers those groups from the surviving replicas.
 //!
-//! What is left has all that anybody could know of, so that the reference holds from then on as before.
+//! The survivors always have every entry that a client could have seen, so the oracle stays valid after the recovery.
 
 use kvcore::cluster::{ClusterCommand, Continuation, RecoveryId, RecoveryOrder};
 use kvcore::configuration::Configuration;
@@ -12,13 +11,13 @@ use placement::PartitionId;
 use super::profile::MILLIS;
 use super::world::{Asker, World};
 
-/// How often nodes are drawn until one of the groups would lose its majority by their loss.
+/// The maximum number of attempts to draw nodes whose loss costs a group its majority.
 const DRAWS_MAX: usize = 20;
 
 impl World {
-    /// Loses several nodes at once for good, if the others have everything that is known to be committed.
+    /// Loses several nodes permanently, if the survivors have every entry that is known to be committed.
     pub(super) fn lose_majority(&mut self) {
-        // Those who are left recover by the level that they know.
+        // The survivors recover at the feature level of their own views.
         let is_upgraded = |node| self.view_of(node).is_none_or(|view| view.level == Level::NEWEST);
         let level = self.oracle.cluster().map(|state| state.level);
         if level != Some(Level::NEWEST)
@@ -35,7 +34,7 @@ impl World {
                 let now = self.oracle.configuration(*group);
                 now.is_none_or(|now| self.is_majority(&left, now))
             };
-            // Of two clocks nobody can tell which is right.
+            // With only two clocks left, the wrong one cannot be identified.
             let is_time_known =
                 left.len() > 2 || self.nodes.iter().all(|node| node.wall_error_ms == 0);
             if is_time_known && groups.iter().all(has_copy) && !groups.iter().all(keeps_majority) {
@@ -50,7 +49,7 @@ impl World {
         }
     }
 
-    /// Some of the nodes that are left, and all others of them.
+    /// Randomly splits the nodes that are not yet lost into victims and survivors.
     fn draw_losses(&mut self) -> Option<(Vec<usize>, Vec<usize>)> {
         let mut left: Vec<usize> =
             (0..self.nodes.len()).filter(|it| !self.nodes[*it].lost).collect();
@@ -61,12 +60,12 @@ impl World {
         Some((gone, left))
     }
 
-    /// Whether these nodes have a majority of a group's voters.
+    /// Returns whether these nodes hold a majority of a group's voters.
     fn is_majority(&self, nodes: &[usize], now: &Configuration) -> bool {
         now.has_majority(|node| nodes.iter().any(|it| self.nodes[*it].id == node))
     }
 
-    /// Whether a node holds a replica that lacks nothing, and keeps it if its power fails.
+    /// Returns whether a node's replica durably has every committed entry.
     fn has_everything(&self, number: usize, group: GroupId) -> bool {
         let last = self.oracle.last(group);
         let tables = self.nodes[number].disk.durable();
@@ -81,7 +80,7 @@ impl World {
         is_there && applied > 0 && (applied >= last || has_last())
     }
 
-    /// Has everything without a majority go on from the newest copy that is left, once all that can start has started.
+    /// Recovers every group without a majority from its most recent surviving replica. Does nothing until all surviving nodes are running.
     pub(super) fn recover(&mut self) {
         let is_away = |node: &super::node::SimNode| !node.lost && !node.is_running();
         if !self.nodes.iter().any(|node| node.lost) || self.nodes.iter().any(is_away) {
@@ -118,7 +117,7 @@ impl World {
         .command(Level::NEWEST)
     }
 
-    /// Has group 0 continue from the one of these nodes that was found to know most.
+    /// Recovers group 0 from the survivor that the findings selected.
     pub(super) fn recover_group0(&mut self, found: &Findings, left: &[usize]) {
         let Some(&from) = left.iter().find(|it| Some(self.nodes[**it].id) == found.group0) else {
             return;
@@ -130,7 +129,7 @@ impl World {
         });
     }
 
-    /// The disks of nodes that were given up are found again, and started: nobody may listen to them.
+    /// Allows lost and evicted nodes to restart with their old disks. The cluster must ignore them.
     pub(super) fn lost_nodes_return(&mut self) {
         let Some(state) = self.oracle.cluster().cloned() else { return };
         for node in self.nodes.iter_mut().filter(|node| node.lost && state.is_barred(node.id)) {

@@ -1,21 +1,19 @@
-//! What a run met, and what it found wrong.
+//! The results of a run: coverage counters and invariant violations.
 
 use std::fmt;
 use std::ops::AddAssign;
 
 use migration::Plan;
 
-/// A broken invariant, by its name in the design.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The invariant, or what else went wrong.
+    /// The invariant's number in ARCHITECTURE.md, or the name of another check.
     pub invariant: &'static str,
-    /// What was seen.
     pub seen: String,
 }
 
 impl Violation {
-    /// A violation of an invariant.
     pub fn new(invariant: &'static str, seen: impl Into<String>) -> Self {
         Self { invariant, seen: seen.into() }
     }
@@ -29,7 +27,7 @@ impl fmt::Display for Violation {
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
-        /// How often a run met what it claims to test.
+        /// Coverage counters: how often a run reached each situation that it is meant to test.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Counters {
             $($(#[$doc])* pub $name: u64,)*
@@ -53,33 +51,33 @@ macro_rules! counters {
 counters! {
     /// Events handled.
     events,
-    /// Processes that were admitted in place of another.
+    /// Processes admitted as the successor of an earlier incarnation.
     successors_admitted,
-    /// Processes that stopped because another one has their identity.
+    /// Processes fenced because another process has their identity.
     copies_rejected,
-    /// Nodes that stopped with replicas which a recovery had left out.
+    /// Nodes fenced because a recovery left out their replicas.
     nodes_left_out,
-    /// Nodes that stopped because of a rival recovery.
+    /// Nodes fenced because of a rival recovery.
     rivals_stopped,
     /// Replicas that were set aside.
     replicas_set_aside,
-    /// Partitions that were ordered to restart empty.
+    /// Partitions that a recovery command restarted empty.
     partitions_restarted,
-    /// Leaderships that went to another replica.
+    /// Leader changes.
     leader_changes,
-    /// Transfers of leadership that succeeded.
+    /// Leadership transfers that succeeded.
     transfers,
-    /// Transfers of leadership that were given up.
+    /// Leadership transfers that were rejected or aborted.
     transfers_given_up,
-    /// Snapshots put in place.
+    /// Snapshots installed.
     snapshots_installed,
-    /// Snapshot copies that broke off.
+    /// Snapshot transfers that were interrupted.
     snapshots_broken_off,
-    /// Snapshot copies that went on with chunks from before.
+    /// Snapshot transfers that resumed from earlier chunks.
     snapshots_resumed,
     /// Logs truncated.
     truncations,
-    /// Processes ended.
+    /// Processes that crashed or were killed.
     crashes,
     /// Crashes in which unsynced bytes were lost.
     crashes_with_loss,
@@ -93,103 +91,103 @@ counters! {
     messages,
     /// Messages delivered a second time.
     messages_duplicated,
-    /// Messages that overtook an earlier one.
+    /// Messages that arrived after a later message.
     messages_reordered,
     /// Messages lost.
     messages_lost,
-    /// Messages delivered seconds late.
+    /// Duplicates that arrived more than 50 messages late.
     messages_late,
     /// Configuration changes applied.
     configuration_changes,
-    /// Leaders that ended while their configuration was joint.
+    /// Leaders killed while their configuration was joint.
     joint_leaders_killed,
     /// Leaders seen outside their applied configuration.
     leaders_outside,
-    /// Replicas ended by their own removal.
+    /// Replicas removed from a node.
     replicas_removed,
     /// Reads served under a lease.
     lease_reads,
-    /// Reads served after a round.
+    /// Reads served after a quorum round.
     round_reads,
     /// Reads served by a follower.
     follower_reads,
-    /// Changes that watchers were told.
+    /// Events delivered to watchers.
     events_told,
-    /// Watches that began anew, since not all was kept any more.
+    /// Watches that restarted because their history was lost.
     watches_begun_anew,
-    /// Writes refused since their partition was read-only.
+    /// Writes rejected because their partition was read-only.
     read_only_refusals,
     /// Writes acknowledged.
     writes_acknowledged,
     /// Atomic batches acknowledged.
     batches_acknowledged,
-    /// Reads that found what had expired.
+    /// Reads that found an expired value.
     expiries_met,
-    /// Conditions found false.
+    /// Writes whose condition failed.
     conditions_refused,
-    /// Requests refused as not applied.
+    /// Requests rejected as not applied.
     requests_refused,
-    /// Requests of which the outcome is unknown.
+    /// Requests with an unknown outcome.
     outcomes_unknown,
     /// Nodes registered with group 0.
     registrations,
-    /// Orders that group 0 refused.
+    /// Operator commands that group 0 rejected.
     orders_refused,
-    /// Changes that no plan was made for.
+    /// Changes that the planner rejected.
     plans_refused_by_the_planner,
-    /// Pairs of plans applied at once of which one was taken.
+    /// Pairs of racing plans of which one was accepted.
     duels_decided,
     /// Plans applied.
     plans_applied,
-    /// Plans applied that lead back to an earlier ring.
+    /// Rollback plans applied.
     plans_rolling_back,
     /// Plans published.
     plans_published,
     /// Plans finished.
     plans_finished,
-    /// Plans given up before their ring was published.
+    /// Plans aborted before their ring was published.
     plans_aborted,
-    /// Plans given up for a repair.
+    /// Plans superseded by a repair.
     plans_superseded,
     /// Moves of the plans applied.
     moves,
-    /// Moves whose copy agreed with its sources.
+    /// Moves whose new replica passed the checksum gate.
     verifications,
-    /// Moves whose group took its new voters.
+    /// Moves whose group swapped its voters.
     swaps,
-    /// Moves whose old copy was retired.
+    /// Moves whose old replica was retired.
     retirements,
-    /// Moves held up, each time.
+    /// Times that a move became blocked.
     blocks,
     /// Members of group 0 replaced.
     group0_replacements,
-    /// Moves whose nodes lost their power as they came to a step.
+    /// Moves that the nemesis targeted with power failures at a step.
     moves_struck,
-    /// Nodes lost for good.
+    /// Nodes lost permanently.
     nodes_lost,
-    /// Times at which groups lost their majority for good.
+    /// Times that groups lost their majority permanently.
     majorities_lost,
-    /// Partitions that went on from one replica.
+    /// Partitions recovered from a single replica.
     partitions_recovered,
-    /// Times at which group 0 went on from one node.
+    /// Recoveries of group 0 from a single node.
     group0_recoveries,
-    /// Nodes that were given up and started again with their old disks.
+    /// Evicted nodes that restarted with their old disks.
     lost_nodes_returned,
     /// Nodes given an empty disk.
     nodes_wiped,
-    /// Plans applied that put a new node in the place of a lost one.
+    /// Plans applied that replace a lost node.
     lost_nodes_replaced,
-    /// Drawings of a removal of a node that lives.
+    /// Times that the operator chose to remove a live node.
     living_nodes_removed,
-    /// Repairs that the cluster began by itself.
+    /// Repairs started by automatic eviction.
     repairs_by_itself,
     /// Upgrades finished.
     upgrades_finished,
-    /// Judgements of health that changed a view.
+    /// View changes, summed over all nodes.
     views_changed,
     /// Whole views sent.
     views_sent_whole,
-    /// Views sent as what led to them.
+    /// Views sent as deltas.
     views_sent_as_changes,
     /// Entries fetched from disk for a follower.
     fetches,
@@ -197,38 +195,37 @@ counters! {
     fetches_slow,
     /// Times that a partition waited for rows from the disk.
     prefetches,
-    /// Such waits that took up to seconds.
+    /// Prefetches that took up to two seconds.
     prefetches_slow,
-    /// Times that a node stopped taking entries under write pressure.
+    /// Times that a node stopped accepting entries under write pressure.
     nodes_behind,
-    /// Disks that had less room for a while.
+    /// Disks that temporarily ran low on free space.
     disks_filled,
-    /// Digests of replicas that no move waited for.
+    /// Digests computed for a scrub rather than a move.
     scrubs,
-    /// Comparisons that met a damaged replica.
+    /// Digest comparisons that found a damaged replica.
     damage_compared,
-    /// Replicas of which a part was damaged.
+    /// Replicas that the nemesis damaged.
     replicas_damaged,
-    /// Damaged replicas that met the damage.
+    /// Alarms raised by a replica that read its damaged data.
     damage_met,
-    /// Replicas whose data was replaced for that.
+    /// Replicas whose data was replaced.
     damage_mended,
 }
 
-/// What came of one run.
+/// The result of one run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// What it met.
     pub counters: Counters,
-    /// Hash of everything that happened, in order.
+    /// Hash of the run's events, in order.
     pub trace: u64,
     /// Simulated time, in nanoseconds.
     pub simulated: u64,
-    /// What it found wrong.
+    /// The first violation, if any.
     pub violation: Option<Violation>,
 }
 
-/// A plan and what is left of it, for a person to read.
+/// Formats a plan and its unfinished moves for a failure message.
 pub fn describe(plan: &Plan) -> String {
     let moves: Vec<_> = plan.moves.iter().filter(|it| !it.is_over()).collect();
     let (id, phase, paused, signals) = (plan.id, plan.phase.name(), plan.paused, plan.signals);

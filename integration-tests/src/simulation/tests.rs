@@ -1,4 +1,4 @@
-//! Many seeds, each of which picks its profile; faults that must be noticed; stories.
+//! Simulator tests: randomized runs, deliberate bugs that must be detected, and scripted scenarios.
 
 mod advice;
 mod copies;

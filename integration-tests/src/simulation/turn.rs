@@ -1,4 +1,4 @@
-//! A node's turn, and what its shell does with the effects.
+//! Runs the turns of a core and executes their effects, as `kvnode` does.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,21 +23,21 @@ use super::profile::{MICROS, MILLIS};
 use super::report::Violation;
 use super::world::{Asked, Asker, Happening, REACTION, World};
 
-/// Rows of what has expired that are found at once; so few that there is often more.
+/// The maximum number of expired rows per scan. It is small so that scans are often incomplete.
 const EXPIRED_ROWS_MAX: usize = 4;
-/// Records in a chunk of a snapshot; so few that copies have several.
+/// The number of records per snapshot chunk. It is small so that snapshots have several chunks.
 const CHUNK_RECORDS: usize = 1;
-/// Time per chunk when nothing slows copies down.
+/// The time per chunk after the faults are healed.
 const QUICK_CHUNK: Range<u64> = MILLIS..5 * MILLIS;
-/// Chunks of the smallest snapshot; the last ones are empty, but take their time.
+/// The minimum number of chunks in a snapshot. Padding chunks are empty, but still take time.
 const CHUNKS_MIN: usize = 8;
-/// For how long one shard may fall behind the others.
+/// How long one shard may lag behind the others.
 const LONG_TURN: Range<u64> = MILLIS..300 * MILLIS;
-/// Failed tries of a chunk after which a copy is given up.
+/// The number of failed chunk fetches after which a transfer is aborted.
 const CHUNK_FAILURES_MAX: u32 = 5;
 
 impl World {
-    /// Hands an event to a core; it sees it in its next turn.
+    /// Queues an event for the core's next turn.
     pub fn tell(&mut self, node: usize, event: Event<u64>) {
         let Some(process) = &mut self.nodes[node].process else { return };
         let mut told = Vec::new();
@@ -63,7 +63,7 @@ impl World {
         }
     }
 
-    /// Makes a turn of a shard's core, audits it, and carries out what it wants.
+    /// Runs one turn of a shard's core, audits the result, and executes the effects.
     pub(super) fn turn(&mut self, number: usize, shard: ShardId) -> Result<(), Violation> {
         let now = self.now;
         let node = &mut self.nodes[number];
@@ -86,7 +86,8 @@ impl World {
         self.note(3, &[number as u64, effects.len() as u64]);
         for effect in &effects {
             if let Effect::ReplicaCreated { group, gate } = effect {
-                let process = self.nodes[number].process.as_mut().expect("it just made a turn");
+                let process =
+                    self.nodes[number].process.as_mut().expect("the process just ran a turn");
                 process.gates.insert(*group, Arc::clone(gate));
             }
             if let Effect::ViewChanged(view) = effect {
@@ -102,7 +103,7 @@ impl World {
         Ok(())
     }
 
-    /// Group 0 may go on from one node: what it has decided is the reference from then on.
+    /// Resets the oracle's group 0 if this view contains a new recovery of group 0.
     fn note_refounding(&mut self, view: &Arc<ClusterState>) {
         let known = self.oracle.cluster().map_or(0, |state| state.recoveries.len());
         let is_refounded = view.recoveries.last().is_some_and(|last| last.group0.is_some());
@@ -124,7 +125,7 @@ impl World {
                 self.an_older_program_could_read_it(number, &message)?;
                 self.send(number, to, message);
             }
-            // An earlier effect of the turn has ended the process, and with it its connections.
+            // An earlier effect of this turn stopped the process and closed its connections.
             Effect::Reply { .. } if self.nodes[number].process.is_none() => {}
             Effect::Reply { to, reply, steps: _ } => self.reply(number, to, reply)?,
             Effect::ShardMessage { shard, message } => {
@@ -135,7 +136,7 @@ impl World {
                 self.counters.fetches += 1;
                 let incarnation = self.nodes[number].incarnation;
                 if self.setup.profile.slow_per_mille > 0 && self.rng.chance(100) {
-                    // Read at once, and told much later: another leader's entries may be there by then.
+                    // Read immediately but deliver much later, when another leader may have overwritten the entries.
                     self.counters.fetches_slow += 1;
                     let entries = self.nodes[number].disk.entries(group, low, high, bytes_max);
                     let event = Event::EntriesFetched { group, low, entries };
@@ -192,7 +193,7 @@ impl World {
                 let disk = &self.nodes[number].disk;
                 let mut digest = disk.partition_digest(partition, generation, &state, bits);
                 if self.setup.faults.corrupt_digest {
-                    // Each node in a place of its own, so that no two agree.
+                    // Each node corrupts a different range, so that no two digests match.
                     digest = digest.with_a_difference_in(number);
                 }
                 let is_damaged = disk.is_damaged(partition);
@@ -244,7 +245,8 @@ impl World {
                 self.counters.damage_compared += 1;
             }
             Effect::MessageRefused { from, group, why } => {
-                let seen = format!("n{number} refused a message of {from} in group {group}: {why}");
+                let seen =
+                    format!("n{number} rejected a message from {from} in group {group}: {why}");
                 return Err(Violation::new("refused", seen));
             }
             Effect::Alarm(alarm) => {
@@ -254,13 +256,13 @@ impl World {
         Ok(())
     }
 
-    /// Reads rows now and tells the core later, so that requests overtake each other and snapshots overtake requests.
+    /// Reads rows immediately and delivers them later, so that prefetches overtake each other and snapshots overtake prefetches.
     fn prefetch(&mut self, number: usize, request: Prefetch) {
         self.counters.prefetches += 1;
         let (ticket, node) = (request.ticket, &self.nodes[number]);
         let mut rows =
             request.read_with(|generation, key| node.disk.read(ticket.partition, generation, key));
-        // Any but the first may be left out.
+        // Any row except the first may be omitted.
         rows.truncate(1 + self.rng.index(2 * rows.len()));
         rows.reverse();
         let is_slow = self.rng.chance(self.setup.profile.slow_per_mille);
@@ -312,7 +314,7 @@ impl World {
         }
     }
 
-    /// A message arrives; a stopped process finds it later, whatever becomes of the link.
+    /// Delivers a message. A paused process receives it on resume, even if the link is cut by then.
     pub(super) fn arrival(&mut self, parcel: Parcel) -> Result<(), Violation> {
         if self.nodes[parcel.to].process.is_some()
             && self.network.arrives(&parcel, self.now, &mut self.counters)
@@ -326,7 +328,7 @@ impl World {
 
     fn reply(&mut self, number: usize, to: u64, reply: Reply) -> Result<(), Violation> {
         let Some(asked) = self.asked.remove(&to) else {
-            return Err(Violation::new("answers", format!("request {to} was answered twice")));
+            return Err(Violation::new("answers", format!("request {to} got two replies")));
         };
         self.note(5, &[to, number as u64]);
         i8_a_leader_outside_serves_nothing(&asked, &reply)?;
@@ -346,7 +348,7 @@ impl World {
         Ok(())
     }
 
-    /// The connection to a node broke: what was asked there has an unknown outcome.
+    /// Reports an unknown outcome to a client whose connection to a node broke.
     pub(super) fn connection_lost(&mut self, asked: &Asked) {
         if let Asker::Client(attempt) = asked.by {
             let delay = self.rng.within(&(100 * MICROS..5 * MILLIS));
@@ -377,7 +379,7 @@ impl World {
         self.tell(number, Event::Synced { sync });
     }
 
-    /// Lets the syncs of a node hang for a while.
+    /// Stalls a node's syncs for `length`.
     pub fn stall(&mut self, number: usize, length: u64) {
         self.counters.disk_stalls += 1;
         let until = self.now + length;
@@ -453,14 +455,14 @@ impl World {
     }
 
     fn next_chunk(&mut self, number: usize, group: GroupId, generation: Generation) {
-        // A slow network is a fault like others: what a partition has become must be copied in time once they end.
+        // Slow transfers are a fault too, and are healed with the others so that large partitions transfer in time.
         let pace = if self.clearing { QUICK_CHUNK } else { self.setup.profile.chunk.clone() };
         let delay = self.rng.within(&pace);
         let incarnation = self.nodes[number].incarnation;
         self.after(delay, Happening::Chunk { node: number, incarnation, group, generation });
     }
 
-    /// Takes the next chunk of a snapshot, if its source can be reached.
+    /// Fetches the next chunk of a snapshot, if its source is reachable.
     pub(super) fn chunk(&mut self, number: usize, group: GroupId, generation: Generation) {
         let Some(process) = &mut self.nodes[number].process else { return };
         let Some(mut copying) = process.copying.remove(&(group, generation)) else { return };
@@ -505,7 +507,7 @@ impl World {
             Some(outcome) => {
                 self.counters.snapshots_broken_off += u64::from(outcome.is_err());
                 if outcome.is_ok() {
-                    // From here on it is data that no replica's record names yet.
+                    // The generation is complete, but no replica record refers to it yet.
                     self.nodes[number].disk.partial.remove(&(group, generation));
                 }
                 self.tell(number, Event::SnapshotReceived { group, generation, outcome });
@@ -520,12 +522,12 @@ impl World {
     }
 }
 
-/// Bytes of a snapshot up to the end of a number of its chunks, as if all were of one size.
+/// Returns the size of a snapshot's first `chunks` chunks, assuming that all chunks have the same size.
 fn bytes_until(copying: &Copying, chunks: u32) -> u64 {
     copying.manifest.bytes * u64::from(chunks) / u64::from(copying.manifest.chunks.max(1))
 }
 
-/// Groups in which a snapshot may be put in place in the coming turn.
+/// Returns the groups that may install a snapshot in the next turn.
 fn installing(inbox: &[Event<u64>]) -> Vec<GroupId> {
     let mut groups = Vec::new();
     for event in inbox {
@@ -543,7 +545,7 @@ fn installing(inbox: &[Event<u64>]) -> Vec<GroupId> {
     groups
 }
 
-/// The entries of an append follow the place that it names: its receiver counts from there.
+/// Checks that the entries of an append directly follow its `index`, because the receiver counts from there.
 fn an_append_starts_where_it_says(number: usize, message: &PeerMessage) -> Result<(), Violation> {
     let PeerMessage::Raft { group, message } = message else { return Ok(()) };
     let follows =

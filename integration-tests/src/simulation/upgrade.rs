@@ -1,5 +1,4 @@
-//! Upgrades from each release. Until the operator finishes the upgrade, nodes of that release may still run, so nothing
-//! is sent that they could not read.
+//! Upgrades from each release. Until the operator finishes the upgrade, nodes of that release may still run, so no node may send a message that they cannot decode.
 
 use kvcore::cluster::{ClusterCommand, ClusterState};
 use kvcore::message::PeerMessage;
@@ -16,7 +15,7 @@ use super::world::World;
 pub const RELEASED_LEVELS: [Level; 3] =
     [Level::INITIAL, Level::OVERLAPPING_PLAN_RECOVERY, Level::SHARDS];
 
-/// The level at which a seed's cluster starts. Every other run of a profile is an upgrade, from each release in turn.
+/// Returns the level at which a seed's cluster starts. Every other run of a profile is an upgrade, from each release in turn.
 pub(super) fn initial_level(seed: u64) -> Level {
     let run = seed / PROFILES;
     match run % 2 {
@@ -26,12 +25,12 @@ pub(super) fn initial_level(seed: u64) -> Level {
 }
 
 impl World {
-    /// The highest level whose features clients may use.
+    /// Returns the highest level whose features clients may use.
     pub(super) fn usable_level(&self) -> Level {
         if self.is_upgraded { Level::NEWEST } else { self.setup.level }
     }
 
-    /// Ends the upgrade: all nodes run the new program.
+    /// Finishes the upgrade, which declares that all nodes run the new binary.
     pub(super) fn finish_upgrade(&mut self, leader: usize, view: &ClusterState) {
         if view.level == Level::NEWEST {
             return;
@@ -42,7 +41,7 @@ impl World {
         self.order(leader, ClusterCommand::RaiseLevel { to: Level::NEWEST, supported_by });
     }
 
-    /// Until then, no message may exceed the cluster's initial level.
+    /// Checks that no message exceeds the cluster's initial level before the upgrade is finished.
     pub(super) fn an_older_program_could_read_it(
         &self,
         from: usize,
@@ -56,7 +55,7 @@ impl World {
     }
 }
 
-/// The highest level of any value in a message.
+/// Returns the highest level of any value in a message.
 fn level_of(message: &PeerMessage) -> u8 {
     fn of<T: Serialize>(value: &T) -> u8 {
         first_byte(&codec::encode(value))
@@ -105,7 +104,7 @@ fn level_of_entry(entry: &Entry) -> u8 {
     }
 }
 
-/// Every value begins with its level.
+/// Returns the level of an encoded value, which is its first byte.
 fn first_byte(value: &[u8]) -> u8 {
     value.first().copied().unwrap_or(0)
 }

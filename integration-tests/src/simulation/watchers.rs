@@ -1,5 +1,4 @@
-//! Watchers: each asks any replica of its partition what happened since it asked last, and is to hear of every change
-//! once, in order. Some sleep for so long that not all is kept any more; then they must be told so.
+//! Simulated watchers. Each polls random replicas of its partition for new events, and must receive every change once and in order. A watcher sometimes sleeps until its events are discarded, and must then be notified that history was lost.
 
 use std::time::Duration;
 
@@ -14,32 +13,32 @@ use super::profile::{MILLIS, SECONDS};
 use super::report::Violation;
 use super::world::{Asker, Happening, World};
 
-/// For how long events are kept for a watcher.
+/// How long a watcher asks the partition to retain events.
 const KEPT_FOR: u64 = 3 * SECONDS;
-/// How often it asks for that.
+/// How often a watcher renews the retention.
 const KEEP_EVERY: u64 = SECONDS;
-/// A replica that has heard nothing for longer tells nothing.
+/// A replica serves no events if its leader has been silent for longer than this.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// Somebody who watches a partition.
+/// A client that watches one partition.
 #[derive(Clone, Debug)]
 pub struct Watcher {
     partition: PartitionId,
     cursor: Option<Cursor>,
 }
 
-/// How far it has been told.
+/// A watcher's position in the event history.
 #[derive(Clone, Copy, Debug)]
 struct Cursor {
     after: Version,
     kept_since: Version,
     kept_at: u64,
-    /// How often the cluster had gone on from what was left: then versions begin to mean something else.
+    /// The number of recoveries when the watch started. Versions are not comparable across a recovery.
     recoveries: usize,
 }
 
 impl World {
-    /// One watcher for each partition.
+    /// Starts one watcher for each partition.
     pub(super) fn begin_to_watch(&mut self) {
         let partitions = self.founding.groups().filter_map(GroupId::partition);
         self.watchers = partitions.map(|partition| Watcher { partition, cursor: None }).collect();
@@ -83,7 +82,7 @@ impl World {
         }
     }
 
-    /// Events are kept for a watcher, or not.
+    /// Handles the reply to a watcher's `KeepEvents` command.
     pub(super) fn events_kept(&mut self, watcher: usize, reply: &Reply) {
         let Reply::Written(WriteOutcome::EventsKept { after: _, version }) = reply else { return };
         let (now, version) = (self.now, *version);
@@ -93,7 +92,7 @@ impl World {
         *cursor = Some(cursor.map_or(begun, |cursor| Cursor { kept_at: now, ..cursor }));
     }
 
-    /// What a node can tell, with the version up to which that is all.
+    /// Returns a node's events after the cursor, and the version up to which they are complete. Returns `None` if the node cannot serve the watch.
     fn tell_watcher(
         &self,
         teller: usize,
@@ -148,12 +147,12 @@ fn events(rows: &RecordMap, state: &PartitionState, after: Version) -> Vec<KeyEv
     let (from, to) = KeyEvent::rows_after(after);
     let rows = rows.system.range(from..to);
     let events = rows.filter_map(|(row, value)| KeyEvent::parse(row, value));
-    // A value that is kept for another time is the same value.
+    // Skip touches, which change only the TTL.
     let is_told = |change| matches!(change, Change::Put | Change::Deleted | Change::Expired);
     events.filter(|event| event.version <= state.version && is_told(event.change)).collect()
 }
 
-/// I13: events are what changed, in order, each once.
+/// I13: the events match the committed changes, in order and exactly once.
 fn i13_each_change_is_told_once(changes: &[&Changed], events: &[KeyEvent]) -> Result<(), String> {
     let mut left = changes.to_vec();
     let mut last = Version(0);
@@ -167,7 +166,9 @@ fn i13_each_change_is_told_once(changes: &[&Changed], events: &[KeyEvent]) -> Re
         };
         match left.iter().position(tells) {
             Some(place) if last < event.version => drop(left.swap_remove(place)),
-            Some(_) | None => return Err(format!("{event:?} is told, of {changes:?}")),
+            Some(_) | None => {
+                return Err(format!("{event:?} is unexpected or out of order, given {changes:?}"));
+            }
         }
         last = event.version;
     }

@@ -1,7 +1,6 @@
-//! The world: nodes, network, clients and time, driven by one queue of happenings.
+//! The simulated world: nodes, network, clients and time, driven by one event queue.
 //!
-//! Everything that is left to chance comes from the seed, and nothing else is: no wall clock, no
-//! order of a hash map, no thread. Time is that of the simulation, in nanoseconds.
+//! All randomness comes from the seed. Nothing depends on the wall clock, hash map order or threads. Time is simulated, in nanoseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
@@ -32,37 +31,37 @@ use super::report::{Counters, Violation, describe};
 use super::rng::Rng;
 use super::watchers::Watcher;
 
-/// Reads of a thousand that miss the cache, by node in turn: what replicas store must not depend on it.
+/// Cache misses per thousand reads, assigned to nodes round-robin. The state of a replica must not depend on its cache.
 const CACHE_MISSES: [u64; 3] = [300, 1000, 0];
 
-/// Something that is going to happen.
+/// A scheduled event of the simulation.
 #[derive(Debug)]
 pub(crate) enum Happening {
-    /// A shard of a process makes a turn.
+    /// A shard of a process runs a turn.
     Turn { node: usize, incarnation: u64, shard: ShardId },
     /// A message arrives.
     Arrival(Parcel),
-    /// A sync is complete.
+    /// A sync completes.
     Synced { node: usize, incarnation: u64, sync: SyncId, through: u64 },
-    /// The shell tells the core something.
+    /// The driver delivers an event to the core.
     Tell { node: usize, incarnation: u64, event: Event<u64> },
-    /// The shell reads entries for a follower.
+    /// The driver reads log entries for a follower.
     Fetch { node: usize, incarnation: u64, group: GroupId, range: (LogIndex, LogIndex), bytes: u64 },
     /// The next chunk of a snapshot is due.
     Chunk { node: usize, incarnation: u64, group: GroupId, generation: Generation },
-    /// The shell reads the wall clock, as it does every second.
+    /// The driver reads the wall clock, once a second.
     WallClock { node: usize, incarnation: u64 },
     /// A client starts its next request.
     ClientActs { client: usize },
     /// A request reaches a node.
     RequestArrives { node: usize, attempt: Attempt },
-    /// A client tries a request again.
+    /// A client retries a request.
     ClientTriesAgain { request: usize },
-    /// A client stops waiting.
+    /// A client's request times out.
     ClientGivesUp { request: usize },
-    /// An answer reaches its client.
+    /// A response reaches its client.
     ClientHears { attempt: Attempt, answer: Answer },
-    /// A read under the lease goes on: it reads the value, then looks at the lease again.
+    /// The next step of a lease read: read the value, then check the lease again.
     GateRead {
         node: usize,
         incarnation: u64,
@@ -70,11 +69,11 @@ pub(crate) enum Happening {
         ticket: ReadTicket,
         read: Option<Read>,
     },
-    /// A read that a follower serves goes on, there or at its leader.
+    /// The next step of a follower read, on the follower or its leader.
     FollowerRead { node: usize, incarnation: u64, read: FollowerRead, step: Step },
-    /// A watcher asks what is new.
+    /// A watcher polls for new events.
     WatcherAsks { watcher: usize },
-    /// A stopped process goes on; its mail is handled at once, or message by message.
+    /// A paused process resumes. It handles its backlog in one turn, or with one turn per event.
     Resume { node: usize, incarnation: u64, one_by_one: bool },
     /// A node starts.
     Start { node: usize },
@@ -82,87 +81,76 @@ pub(crate) enum Happening {
     Cut { from: usize, to: usize, until: u64 },
     /// A node's power fails.
     PowerFails { node: usize, downtime: u64 },
-    /// The nemesis acts.
+    /// The nemesis injects a fault.
     Nemesis,
     /// A late duplicate of an operator's command arrives.
     DuplicateCommand(ClusterCommand),
-    /// The operator acts.
+    /// The operator takes its next action.
     Operator,
 }
 
 /// A value that was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// Its version.
     pub version: kvcore::Version,
-    /// The value.
     pub value: Bytes,
-    /// When it expires, in unix milliseconds of its partition.
+    /// The expiry time in Unix milliseconds, by the partition's clock. `u64::MAX` if the value does not expire.
     pub ends_ms: u64,
 }
 
-/// What a read saw, if anything.
+/// The result of a read. `None` if the key is absent.
 pub type Read = Option<Found>;
 
-/// A request that a core has not answered.
+/// A request that a core has not replied to yet.
 #[derive(Clone, Debug)]
 pub(crate) struct Asked {
-    /// The node.
     pub node: usize,
-    /// Who waits for the answer.
     pub by: Asker,
-    /// The group it was for.
     pub group: GroupId,
-    /// Whether the replica led from outside its configuration when it was asked.
+    /// Whether the replica was leading from outside its configuration when the request was submitted.
     pub outside: bool,
 }
 
-/// Who waits for an answer.
+/// The sender of a request, which receives the reply.
 #[derive(Clone, Debug)]
 pub(crate) enum Asker {
-    /// A client.
     Client(Attempt),
-    /// A follower, for the place up to which it has to be.
+    /// A follower that needs a read index.
     Follower(FollowerRead),
-    /// A watcher that wants events to be kept.
+    /// A watcher that requests event retention.
     Watcher(usize),
-    /// The operator.
     Operator(Errand),
-    /// The nemesis, for a transfer.
+    /// The nemesis, for a leadership transfer.
     Transfer,
-    /// A scripted test, which finds the answer under its number.
+    /// A scripted test. The reply is stored in `World::responses`.
     Script,
 }
 
-/// The world.
+/// The complete state of a simulation.
 pub struct World {
-    /// What it started from.
     pub setup: Setup,
-    /// Nanoseconds since it started.
+    /// The simulated time, in nanoseconds.
     pub now: u64,
-    /// The nodes.
     pub nodes: Vec<SimNode>,
-    /// The links between them.
     pub network: Network,
-    /// What is committed.
+    /// The reference for all committed state.
     pub oracle: Oracle,
-    /// What was met so far.
     pub counters: Counters,
-    /// The first state of the cluster.
+    /// The cluster state at bootstrap.
     pub founding: Arc<ClusterState>,
-    /// The keys in use.
+    /// The keys that clients use.
     pub keys: Vec<Key>,
-    /// Answers to scripted requests.
+    /// The replies to scripted requests, by request ID.
     pub answers: BTreeMap<u64, Reply>,
     pub(super) rng: Rng,
     pub(super) clients: Vec<Client>,
     pub(super) requests: Vec<Request>,
     pub(super) watchers: Vec<Watcher>,
     pub(super) asked: BTreeMap<u64, Asked>,
-    /// Pairs of plans that were applied at once, and those of them of which one was taken.
+    /// The number of plan races started. `plan_races_won` holds the races in which a plan was accepted.
     pub(super) duels: u64,
     pub(super) duels_won: BTreeSet<u64>,
-    /// Replicas that group 0 has given out, and where.
+    /// The replicas that group 0 has allocated, with their nodes.
     pub(super) given_out: BTreeSet<(GroupId, ReplicaId, NodeId)>,
     /// Replicas that were owners in some epoch.
     pub(super) ever_owned: BTreeSet<ReplicaId>,
@@ -171,10 +159,10 @@ pub struct World {
     pub(super) values: u64,
     pub(super) snapshots: u64,
     pub(super) clearing: bool,
-    /// Whether all nodes run the newest program, for good.
+    /// Whether all nodes run the newest binary, with no way back.
     pub(super) is_upgraded: bool,
     pub(super) traps: Traps,
-    /// Set where disks are copied, so that there is no single history for the oracle to know.
+    /// Set in runs with copied disks, which have no single history for the oracle to track.
     pub(super) histories: Option<Histories>,
     queue: BTreeMap<(u64, u64), Happening>,
     happenings: u64,
@@ -183,7 +171,7 @@ pub struct World {
 }
 
 impl World {
-    /// A world in which every node has just started, without a cluster.
+    /// Creates a world whose nodes are about to start, with empty disks.
     #[must_use]
     pub fn new(setup: Setup) -> Self {
         let mut rng = Rng::new(setup.seed);
@@ -210,7 +198,7 @@ impl World {
         });
         let mut nodes: Vec<SimNode> = nodes.collect();
         if drift > 0 {
-            // One wrong clock, an hour or so ahead or behind.
+            // One node's wall clock may be an hour ahead or behind.
             let hours = i64::try_from(rng.within(&(0..3))).unwrap_or(0) - 1;
             let wrong = rng.index(nodes.len());
             nodes[wrong].wall_error_ms = hours * 3_600_000;
@@ -268,21 +256,18 @@ impl World {
         world
     }
 
-    /// Lets something happen at a moment.
+    /// Schedules an event at an absolute time.
     pub(crate) fn at(&mut self, at: u64, happening: Happening) {
         self.happenings += 1;
         self.queue.insert((at.max(self.now), self.happenings), happening);
     }
 
-    /// Lets something happen after a while.
+    /// Schedules an event after a delay.
     pub(crate) fn after(&mut self, delay: u64, happening: Happening) {
         self.at(self.now + delay, happening);
     }
 
-    /// Lets the next thing happen. Returns false if nothing is left.
-    ///
-    /// # Errors
-    /// The invariant that broke.
+    /// Executes the next event. Returns false if the queue is empty.
     pub fn step(&mut self) -> Result<bool, Violation> {
         let Some(((at, _), happening)) = self.queue.pop_first() else { return Ok(false) };
         self.now = at;
@@ -291,10 +276,7 @@ impl World {
         Ok(true)
     }
 
-    /// Lets everything happen that is due within a time.
-    ///
-    /// # Errors
-    /// The invariant that broke.
+    /// Executes all events that are due within `length`.
     pub fn run_for(&mut self, length: u64) -> Result<(), Violation> {
         let until = self.now + length;
         while self.queue.first_key_value().is_some_and(|((at, _), _)| *at <= until) {
@@ -304,10 +286,10 @@ impl World {
         Ok(())
     }
 
-    /// Lets things happen until a condition holds, or fails after a while.
+    /// Executes events until a condition holds.
     ///
     /// # Errors
-    /// The invariant that broke, or that the condition did not come to hold.
+    /// If an invariant is violated, or the condition does not hold within the time limit.
     pub fn run_until(
         &mut self,
         what: &str,
@@ -325,7 +307,7 @@ impl World {
         Ok(())
     }
 
-    /// Hash of all that has happened.
+    /// Returns the hash of the trace so far.
     #[must_use]
     pub fn trace(&self) -> u64 {
         self.trace.finish()
@@ -405,7 +387,7 @@ impl World {
         Ok(())
     }
 
-    /// A stopped process notices nothing: what would reach it waits.
+    /// Appends the event to the backlog if its process is paused. Otherwise returns it.
     fn unless_stopped(&mut self, happening: Happening) -> Option<Happening> {
         let node = match &happening {
             Happening::Turn { node, .. }
@@ -417,7 +399,7 @@ impl World {
             | Happening::GateRead { node, .. }
             | Happening::FollowerRead { node, .. } => *node,
             Happening::Synced { node, incarnation, sync, through } => {
-                // The kernel completes a sync whether or not the process looks.
+                // The kernel completes a sync even while the process is paused.
                 if let Some(backlog) = &mut self.nodes[*node].backlog {
                     let (incarnation, sync) = (*incarnation, *sync);
                     let event = Event::Synced { sync };
@@ -450,7 +432,7 @@ impl World {
         }
     }
 
-    /// Asks a core something; the answer finds its way by the number.
+    /// Submits a request to a core. Returns the request ID, by which the reply is routed to the requester.
     pub(crate) fn ask(
         &mut self,
         node: usize,
@@ -466,7 +448,7 @@ impl World {
         request
     }
 
-    /// The node that leads a group in its highest term, by what the running nodes think.
+    /// Returns the node that claims to lead a group in the highest term, among the nodes that are up.
     #[must_use]
     pub fn leader(&self, group: GroupId) -> Option<usize> {
         let seen = self.nodes.iter().enumerate().filter_map(|(number, node)| {
@@ -476,7 +458,7 @@ impl World {
         seen.max().map(|(_, number)| number)
     }
 
-    /// The leader of a group, if it runs, with what it thinks of the group.
+    /// Returns the leader of a group and its summary, unless the leader is paused.
     pub(super) fn leader_of(&self, group: GroupId) -> Option<(usize, GroupSummary)> {
         let leader = self.leader(group)?;
         if !self.nodes[leader].is_running() {
@@ -485,14 +467,14 @@ impl World {
         self.summary(leader, group).map(|summary| (leader, summary))
     }
 
-    /// The replica of a group on a node.
+    /// Returns the summary of a node's replica of a group.
     #[must_use]
     pub fn summary(&self, node: usize, group: GroupId) -> Option<GroupSummary> {
         let process = self.nodes[node].process.as_ref()?;
         process.core.summaries().into_iter().find(|it| it.group == group)
     }
 
-    /// Carries out what a core wants, in order.
+    /// Executes a core's effects in order.
     pub(super) fn carry_out_all(
         &mut self,
         node: usize,
@@ -504,7 +486,7 @@ impl World {
         Ok(())
     }
 
-    /// The replicas of all running nodes, for a person to read.
+    /// Formats the state of all replicas and unfinished plans for a failure message.
     #[must_use]
     pub fn picture(&self) -> String {
         let mut lines = vec![format!("at {} ms", self.now / MILLIS)];
@@ -538,5 +520,5 @@ impl World {
     }
 }
 
-/// How long a process takes to look at what has arrived.
+/// The delay between an event's delivery and the turn that handles it.
 pub(super) const REACTION: std::ops::Range<u64> = 10 * MICROS..300 * MICROS;

@@ -1,4 +1,4 @@
-//! A node is restarted in another zone or replaced, and the operator does what `status` says.
+//! A node is restarted in another zone or replaced, and the operator runs the next step that `status` recommends.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use kvapi::plans::{PlanPhase, PlanRecord};
 
 use crate::rivals::wait_ok;
 
-/// Waits until the next step has a command with this word, and runs it.
+/// Waits until the next step in `status` has a command that contains `word`, and runs that command.
 async fn take_next_step(cluster: &Cluster, word: &str) -> anyhow::Result<()> {
     let command = wait_for(&format!("the advice to {word}"), READY_DEADLINE, async || {
         let status = cluster.status(0).await.map_err(|error| format!("{error:#}"))?;

@@ -1,11 +1,11 @@
-//! Clients that know one address and nothing of rings: every node takes every request.
+//! Every node accepts every request, so a client needs only one address and no ring.
 
 use std::process::Command;
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions};
 
-/// A node that does not own a key, and the key.
+/// Returns the index of a node and a key that the node does not own.
 async fn stranger(cluster: &Cluster) -> anyhow::Result<(usize, String)> {
     for number in 0..1000 {
         let key = format!("stranger-{number}");
@@ -33,7 +33,7 @@ async fn curl_and_python_write_through_a_node_that_does_not_own_the_key() -> any
         .output()
         .context("curl is needed")?;
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    ensure!(said == "204 0 0", "curl said {said:?} {}", String::from_utf8_lossy(&output.stderr));
+    ensure!(said == "204 0 0", "curl printed {said:?} {}", String::from_utf8_lossy(&output.stderr));
     let read = run("curl", &["--silent", "--fail", "--max-time", "10", "--noproxy", "*", &url])?;
     ensure!(read == "by curl", "curl read {read:?}");
 
@@ -50,7 +50,7 @@ with opener.open(sys.argv[1], timeout=10) as answer: print(answer.status, answer
     let lines: Vec<&str> = said.lines().collect();
     ensure!(
         lines.len() == 2 && lines[0].starts_with("204 \"") && lines[1] == "200 by python",
-        "python said {said:?}"
+        "python printed {said:?}"
     );
     println!("{key} was written through {}, which does not own it", cluster.node(index).name);
     cluster.finish()

@@ -1,4 +1,4 @@
-//! Backups of clusters in use, and other clusters that are restored from them.
+//! Backups of clusters under load, and restores into other clusters.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
-/// Keys that nobody touches while the cluster is backed up.
+/// Number of keys that do not change during a backup.
 const STILL: usize = 20_000;
 
 fn command(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Command> {
@@ -28,7 +28,7 @@ fn command(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// Begins a command that is to be killed.
+/// Starts a `kvctl` command in the background, so that the test can signal it.
 fn spawn(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Child> {
     let mut command = command(cluster, arguments)?;
     command.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
@@ -44,11 +44,11 @@ async fn document(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Value
     Ok(serde_json::from_str(&text)?)
 }
 
-/// Writes keys that begin alike, with values of some length that say `state`.
+/// Writes `count` keys with the prefix `prefix`. Each value starts with `state`.
 async fn put(cluster: &Cluster, prefix: &str, count: usize, state: &str) -> anyhow::Result<()> {
     let mut lines = String::new();
     for number in 0..count {
-        // Hardly anything in them is alike, so that packing them does not hide what is written.
+        // Nearly incompressible, so that compression does not hide how much a backup writes.
         let value: String =
             (0..8).map(|part| format!("{:016x}", mixed(number * 8 + part))).collect();
         let (key, value) = (format!("{prefix}{number:05}"), format!("{state}{value}"));
@@ -107,7 +107,7 @@ async fn a_cluster_in_use_comes_back_in_another_one_with_other_partitions() -> a
     let before =
         client.get(b"later gone", GetOptions::default()).await?.into_value().context("it")?;
 
-    // While clients write, a node joins, and a follower goes away and comes back.
+    // Take backups under write load: one during a join, and one while a follower is down.
     let ledger = Arc::new(Ledger::default());
     let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
     kvctl_ok(&cluster, &["join", "n4"]).await?;
@@ -122,7 +122,7 @@ async fn a_cluster_in_use_comes_back_in_another_one_with_other_partitions() -> a
     load.stop().await?;
     println!("first {first}\nwith a node down {during}");
 
-    // A hundredth changes, and hardly more than that is written.
+    // After 1% of the keys change, the backup writes little more than those keys.
     put(&cluster, "still/", STILL / 100, "new").await?;
     client.delete(b"still/19999", Precondition::None).await?;
     let last = document(&cluster, &["backup", "create", &folder.path]).await?;
@@ -133,7 +133,7 @@ async fn a_cluster_in_use_comes_back_in_another_one_with_other_partitions() -> a
     ensure!(bytes(&last, "records") >= acknowledged + STILL as u64 + 301, "{last}");
     let again = document(&cluster, &["backup", "create", &folder.path]).await?;
     ensure!(bytes(&again, "written") < 4096 && again["sum"] == last["sum"], "{again}");
-    // Only now, or it might expire between two backups that are to be the same. It does while the token is waited for.
+    // Written late, because it could otherwise expire between two backups that must be identical. It expires while `watch_token` waits.
     client.put(b"soon gone", "v".into(), &expiring(2_500)).await?;
     let last = document(&cluster, &create).await?;
     kvctl_ok(&cluster, &["backup", "verify", &folder.path]).await?;
@@ -143,14 +143,14 @@ async fn a_cluster_in_use_comes_back_in_another_one_with_other_partitions() -> a
     let options =
         ClusterOptions { nodes: 2, zones: 1, partitions: 128, ..ClusterOptions::default() };
     let other = Cluster::start(options).await?;
-    // It stands still as soon as something is there.
+    // Stop the first restore as soon as it has written a key.
     let restore = ["restore", &folder.path[..], &name];
     let mut asleep = spawn(&other, &restore)?;
     let other_client = other.routing_client(READY_DEADLINE).await?;
     wait_for("a first key", READY_DEADLINE, async || {
         let found = other_client.get(b"ringkv/restore", GetOptions::default()).await;
         let found = found.map_err(|error| error.to_string())?.into_value();
-        found.map(drop).ok_or("nothing is there".to_owned())
+        found.map(drop).ok_or("the key is absent".to_owned())
     })
     .await?;
     signal(&asleep, Signal::STOP)?;
@@ -159,7 +159,7 @@ async fn a_cluster_in_use_comes_back_in_another_one_with_other_partitions() -> a
     let restored = document(&other, &restore).await?;
     println!("restored {restored}");
     ensure!(restored["is_resumed"] == true && restored["records_lost"] == 0, "{restored}");
-    // When it wakes, it overwrites nothing.
+    // When the stopped restore continues, it must not overwrite anything.
     kvctl_ok(&other, &["put", "still/00300", "since"]).await?;
     signal(&asleep, Signal::CONT)?;
     ensure!(!asleep.wait().await?.success());
@@ -181,15 +181,15 @@ async fn a_cluster_in_use_comes_back_in_another_one_with_other_partitions() -> a
     ensure!(get(b"still/00007").await?.is_some_and(|it| it.bytes.starts_with(b"new")));
     ensure!(get(b"\xff\x00/").await?.is_some_and(|it| it.bytes.len() == 1 << 20));
     let told = watch_from(&other, &token).await?;
-    ensure!(told == 410, "an old token was answered with {told}");
-    // Its own first backup builds upon that of the cluster that it was restored from.
+    ensure!(told == 410, "an old token returned {told}");
+    // The restored cluster's first backup is incremental to the backup of the original cluster.
     let own = document(&other, &["backup", "create", &folder.path]).await?;
     ensure!(bytes(&own, "written") * 20 < bytes(&own, "bytes"), "{own}");
     other.finish()?;
     cluster.finish()
 }
 
-/// A token of the first event of a watch.
+/// Returns the resume token of the first event of a watch.
 async fn watch_token(cluster: &Cluster) -> anyhow::Result<String> {
     let text = curl(cluster, "watch").await?;
     let token = text.lines().find_map(|line| line.strip_prefix("id: "));
@@ -217,7 +217,7 @@ async fn what_is_cut_short_is_no_backup_and_damage_is_found_and_mended() -> anyh
     let mut killed = spawn(&cluster, &["backup", "create", &folder.path, "--rate", "1MiB"])?;
     wait_for("a first chunk", READY_DEADLINE, async || {
         let chunks = folder.chunks().map_err(|error| error.to_string())?;
-        if chunks.is_empty() { Err("there is none".to_owned()) } else { Ok(()) }
+        if chunks.is_empty() { Err("no chunk yet".to_owned()) } else { Ok(()) }
     })
     .await?;
     killed.kill().await?;
@@ -287,8 +287,7 @@ async fn a_partition_without_a_leader_ends_a_backup_unless_what_is_left_will_do(
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let folder = Folder::new()?;
     put(&cluster, "key/", 1000, "").await?;
-    // A write is acknowledged by two of three nodes, and the third is to have all of them: copies are
-    // compared where they have applied the same.
+    // Two of three nodes acknowledge a write, but the third must have all writes too. A scrub ensures that, because it compares replicas at the same applied index.
     kvctl_ok(&cluster, &["scrub"]).await?;
     cluster.node(0).kill()?;
     cluster.node(1).kill()?;
@@ -306,7 +305,7 @@ async fn a_partition_without_a_leader_ends_a_backup_unless_what_is_left_will_do(
     let stale = told["stale_partitions"].as_array().map_or(0, Vec::len);
     ensure!(stale == cluster.partitions() as usize, "{told}");
 
-    // The node that is left reads a few partitions at a time, and the others wait for their turn.
+    // The surviving node reads a few partitions at a time and queues the other requests.
     let (http, node) = (plain_http::client().build()?, cluster.node(2).client_address());
     let read = (0..cluster.partitions()).map(async |partition| {
         let url = format!("http://{node}/v1/admin/contents?partition={partition}&stale=true");

@@ -13,7 +13,7 @@ use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{kvctl_ok, serve};
 
-/// The names of a node's threads, by their nice value.
+/// Returns the names of a node's threads, grouped by nice value.
 fn threads_by_niceness(node: &Node) -> anyhow::Result<BTreeMap<i32, Vec<String>>> {
     /// The position of the nice value among the fields after the name in `stat`.
     const NICE_FIELD: usize = 16;

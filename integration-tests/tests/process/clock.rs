@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context, ensure};
 use tempfile::TempDir;
 
-/// A library to preload into nodes.
+/// An `LD_PRELOAD` library that shifts a node's wall clock.
 pub struct Clock {
     directory: TempDir,
 }
@@ -28,7 +28,7 @@ impl Clock {
         Ok(Self { directory })
     }
 
-    /// The environment of a process whose clock shows `unix_ms` now, or up to two seconds more, and runs on from there.
+    /// Returns the environment for a process whose clock starts at `unix_ms`, or up to two seconds later, and runs normally from there.
     pub fn environment(&self, unix_ms: u64) -> anyhow::Result<Vec<(String, String)>> {
         self.shift((i64::try_from(unix_ms)? - i64::try_from(now_ms()?)?) / 1000 + 1)?;
         let path = |name| self.directory.path().join(name).display().to_string();
@@ -38,7 +38,7 @@ impl Clock {
         ])
     }
 
-    /// Sets the clocks of all these processes so far ahead of the real time.
+    /// Sets the clock of every process that preloads this library to `seconds` ahead of real time.
     pub fn shift(&self, seconds: i64) -> anyhow::Result<()> {
         let path = self.directory.path().join("shift");
         let mut file = File::options().create(true).truncate(false).write(true).open(path)?;
@@ -46,7 +46,7 @@ impl Clock {
     }
 }
 
-/// The real time in unix milliseconds.
+/// Returns the real time in Unix milliseconds.
 pub fn now_ms() -> anyhow::Result<u64> {
     Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis().try_into()?)
 }

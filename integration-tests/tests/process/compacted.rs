@@ -10,7 +10,7 @@ use rand::Rng;
 const VALUE_BYTES: usize = 256 << 10;
 const VERSIONS: usize = 24;
 
-/// Runs `kvctl compact` through n1, and returns its exit code and what it printed.
+/// Runs `kvctl compact` through n1, and returns its exit code and parsed output.
 async fn compact(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<(i32, CompactionStatus)> {
     let arguments = [&["-o", "json", "compact"], arguments].concat();
     let output = kvctl_through(&[cluster.node(0)], &arguments).await?;

@@ -1,4 +1,4 @@
-//! Writes that take effect once, however often they are sent.
+//! A write with an idempotency key is applied once, however often it is sent.
 
 mod client;
 
@@ -9,6 +9,6 @@ use integration_tests::counter::{CounterOptions, run};
 async fn a_counter_is_right_although_its_leaders_die() -> anyhow::Result<()> {
     let counted = run(CounterOptions { increments: 5000, clients: 8 }).await?;
     println!("{counted:?}");
-    ensure!(counted.kills > 0, "nothing happened to the nodes");
+    ensure!(counted.kills > 0, "no node was killed");
     Ok(())
 }

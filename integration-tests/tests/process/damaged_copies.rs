@@ -1,5 +1,6 @@
-//! Copies that are damaged on their way, on the target's disk, or not what they were made from: found
-//! before anything is published, told with the place, and without harm to what is there.
+//! Replicas that are corrupted in transfer or on the target's disk, or that differ from their source.
+//!
+//! The corruption must be detected before the ring is published, reported with its location, and leave existing data intact.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -19,16 +20,14 @@ use integration_tests::wait::wait_for;
 use kvapi::plans::{MoveStage, PlanPhase, PlanRecord};
 use serde_json::Value;
 
-/// Time for one request.
 const REQUEST: Duration = Duration::from_secs(10);
-/// Keys that are there before a copy is made.
+/// Number of keys written before a transfer starts.
 const KEYS: u64 = 400;
 
-/// Table files smaller than this hold no copy of a partition with long names.
+/// A smaller table file cannot hold a partition filled with `long_key` keys.
 const PARTITION_BYTES_MIN: u64 = 32 << 10;
 
-/// A cluster whose nodes damage the first so many chunks that they serve; all of them without a
-/// number.
+/// Starts a cluster whose nodes corrupt the snapshot chunks that they serve. `chunks` is `=N` for the first N chunks, or empty for all.
 async fn damaging(chunks: &str) -> anyhow::Result<Cluster> {
     let fault = format!("corrupt-chunk{chunks}");
     Cluster::start(ClusterOptions {
@@ -54,14 +53,14 @@ async fn fill_with(cluster: &Cluster, name: impl Fn(u64) -> String) -> anyhow::R
     Ok(ledger)
 }
 
-/// A counter of a node's metrics.
+/// Returns the value of a counter from a node's `/metrics`.
 async fn metric(cluster: &Cluster, node: usize, name: &str) -> anyhow::Result<u64> {
     let text = String::from_utf8(cluster.ask(node, "/metrics").await?)?;
     let values = text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     values.map(|value| value.trim().parse::<u64>().context("a counter")).sum()
 }
 
-/// Nothing was published: the ring is the one that the cluster was founded with.
+/// Checks that no ring was published: every node is still at the bootstrap epoch.
 async fn check_unpublished(cluster: &Cluster) -> anyhow::Result<()> {
     for node in 0..cluster.nodes().len() {
         let epoch = cluster.info(node).await?.epoch.get();
@@ -70,9 +69,9 @@ async fn check_unpublished(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until a node holds no copy any more.
+/// Waits until a node has no replicas.
 async fn wait_empty(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
-    wait_for("the copies to be gone", PLAN_DEADLINE, async || {
+    wait_for("the replicas to be removed", PLAN_DEADLINE, async || {
         let info = cluster.info(node).await.map_err(|error| format!("{error:#}"))?;
         match info.partitions {
             0 => Ok(()),
@@ -82,7 +81,7 @@ async fn wait_empty(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     .await
 }
 
-/// The alarms of this kind that some node raises, with the node.
+/// Returns the alarms with this code from all nodes, each prefixed with the node's name.
 async fn alarms(cluster: &Cluster, code: &str) -> anyhow::Result<Vec<String>> {
     let mut found = Vec::new();
     for (index, node) in cluster.nodes().iter().enumerate() {
@@ -103,7 +102,7 @@ async fn chunks_that_arrive_damaged_are_asked_for_again_and_the_join_ends_well()
     let plan = serve(&cluster, 0).await?;
     let damaged = metric(&cluster, target, "ringkv_copy_damaged_chunks_total").await?;
     println!("{damaged} chunks came damaged, {} moves serve", plan.moves.len());
-    ensure!(damaged > 0, "no chunk came damaged, so nothing was shown");
+    ensure!(damaged > 0, "no chunk was corrupted, so the test proves nothing");
     finish(&cluster, 0).await?;
     wait_check(&cluster, PLAN_DEADLINE).await?;
     ledger.check_everywhere(&cluster).await?;
@@ -125,7 +124,7 @@ async fn a_source_that_damages_every_chunk_holds_the_plan_up_and_the_record_says
         .moves
         .iter()
         .find(|moved| moved.stage == MoveStage::Blocked)
-        .context("none is blocked")?;
+        .context("no move is blocked")?;
     ensure!(subject.step == Some(MoveStage::Copying), "{subject:?}");
 
     let why = kvctl_ok(&cluster, &["migrate", "why", &subject.partition.to_string()]).await?;
@@ -137,7 +136,7 @@ async fn a_source_that_damages_every_chunk_holds_the_plan_up_and_the_record_says
     let record: Value = serde_json::from_str(&record)?;
     let moves = record["moves"].as_array().context("the plan lists no moves")?;
     let same = |it: &&Value| it["partition"].as_u64() == Some(subject.partition.get().into());
-    let it = moves.iter().find(same).context("the move is not on record")?;
+    let it = moves.iter().find(same).context("the plan does not list the move")?;
     let last = it["last_error"].as_str().unwrap_or_default();
     ensure!(last.contains("was corrupt") && it["failures"].as_u64() >= Some(3), "{it}");
     check_unpublished(&cluster).await?;
@@ -171,8 +170,7 @@ async fn a_copy_whose_digest_differs_is_never_published_and_an_alarm_names_the_s
     cluster.finish()
 }
 
-/// A plan that was given up for a difference says which, wherever an operator may look: in its record,
-/// in the explanation of the move, among the alarms and in the verdict of `kvctl check`.
+/// Checks that the digest mismatch that aborted a plan is reported everywhere an operator may look: the plan's record, `kvctl migrate why`, the alarms and `kvctl check`.
 async fn told_of_the_difference(
     cluster: &Cluster,
     plan: &PlanRecord,
@@ -207,12 +205,12 @@ async fn a_table_file_that_rots_on_the_target_is_copied_anew_before_the_cut_over
     let hold = HoldFile::new("copying")?;
     let mut cluster = Cluster::start(hold.options()?).await?;
     let ledger = fill_with(&cluster, long_name).await?;
-    // One copy at a time: compactions would put several into one file.
+    // One transfer at a time, because compactions would merge several replicas into one file.
     kvctl_ok(&cluster, &["migrate", "throttle", "--moves-per-node", "1"]).await?;
     let target = cluster.add_spare("z1").await?;
     kvctl_ok(&cluster, &["join", "n4"]).await?;
     kvctl_ok(&cluster, &["plan", "apply", "--yes"]).await?;
-    wait_for("copies in place on the target", PLAN_DEADLINE, async || {
+    wait_for("replicas to be installed on the target", PLAN_DEADLINE, async || {
         let info = cluster.info(target).await.map_err(|error| format!("{error:#}"))?;
         let replicas = info.replicas.unwrap_or_default();
         let installed = replicas.iter().filter(|it| it.applied_index > 1).count();
@@ -222,7 +220,7 @@ async fn a_table_file_that_rots_on_the_target_is_copied_anew_before_the_cut_over
         }
     })
     .await?;
-    // Blocks that are in memory hide what is on the disk.
+    // Restart the node, because cached blocks would hide the corruption on disk.
     cluster.node(target).kill()?;
     let damaged = damage_tables(&cluster.node(target).data_dir.join("db"))?;
     ensure!(damaged > 0, "the target has no table file");
@@ -237,7 +235,7 @@ async fn a_table_file_that_rots_on_the_target_is_copied_anew_before_the_cut_over
     );
 
     hold.release()?;
-    wait_plan(&cluster, "the plan to go on", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
+    wait_plan(&cluster, "the plan to continue", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
     println!("{damaged} table files were damaged");
     let log = cluster.node(target).log();
     ensure!(log.contains("restored the data from another replica"), "{log}");
@@ -255,7 +253,7 @@ async fn a_member_whose_table_files_rot_takes_its_data_anew_and_no_request_fails
     for number in 0..KEYS {
         versions.push(caller.put_surely(long_name(number).as_bytes(), number).await?);
     }
-    // Started once more, a node writes out what was in memory.
+    // A restart flushes the memtables to table files.
     let rotten = 2;
     cluster.node(rotten).kill()?;
     cluster.restart(rotten).await?;
@@ -263,7 +261,7 @@ async fn a_member_whose_table_files_rot_takes_its_data_anew_and_no_request_fails
     let damaged = damage_tables(&cluster.node(rotten).data_dir.join("db"))?;
     ensure!(damaged > 0, "the node has no table file");
     cluster.restart(rotten).await?;
-    // Conditions make every replica look at what is there.
+    // A conditional write makes every replica read the stored record.
     for (number, version) in (0..KEYS).zip(versions) {
         let name = long_name(number);
         let found = caller.call(rotten, name.as_bytes(), Call::Get, REQUEST).await?;
@@ -273,12 +271,12 @@ async fn a_member_whose_table_files_rot_takes_its_data_anew_and_no_request_fails
         ensure!(matches!(swapped.outcome, Outcome::Written(_)), "{name}: {swapped:?}");
     }
     cluster.node(rotten).check_running()?;
-    wait_for("the damage to be told", PLAN_DEADLINE, async || {
+    wait_for("the corruption to be logged", PLAN_DEADLINE, async || {
         let told = cluster.node(rotten).log();
         if told.contains("cannot be read") { Ok(()) } else { Err(told) }
     })
     .await?;
-    // Files of level 0 go only with a compaction, and that would have to read this one.
+    // Only a compaction removes a level 0 file, and it would have to read the corrupt file.
     wait_for("the advice to replace the node", PLAN_DEADLINE, async || {
         let alarms = alarms(&cluster, "unreadable-data").await;
         let alarms = alarms.map_err(|error| format!("{error:#}"))?;
@@ -292,8 +290,7 @@ async fn a_member_whose_table_files_rot_takes_its_data_anew_and_no_request_fails
     cluster.finish()
 }
 
-/// A name so long, and so hard to compress, that the keys of a partition take several blocks of a table
-/// file.
+/// Returns a key so long and incompressible that a partition's keys span several blocks of a table file.
 fn long_name(number: u64) -> String {
     let noise: String = (0..120)
         .map(|part| format!("{:016x}", placement::key_hash(format!("{number} {part}").as_bytes())))
@@ -301,16 +298,16 @@ fn long_name(number: u64) -> String {
     format!("copied-{number}-{noise}")
 }
 
-/// Whether a table file says at its end that it belongs to the column family with the groups' logs.
+/// Returns whether the properties at the end of a table file name the Raft log column family.
 fn is_of_the_log(file: &File, length: u64) -> anyhow::Result<bool> {
     let mut end = vec![0; 4 << 10];
     file.read_exact_at(&mut end, length - 4096)?;
     Ok(end.windows(7).any(|bytes| bytes == b"namelog"))
 }
 
-/// Flips a bit in the middle of every table file that holds a copied partition; returns how many there
-/// were. A node reads the first block of each partition when it starts, and whatever describes a file;
-/// it would not start if it were one of these.
+/// Flips a bit in the middle of every table file that holds a transferred partition, and returns the number of files.
+///
+/// At startup a node reads each file's metadata and each partition's first block. Corrupting those would keep the node from starting.
 fn damage_tables(store: &Path) -> anyhow::Result<usize> {
     let mut damaged = 0;
     for entry in fs::read_dir(store)? {

@@ -12,15 +12,15 @@ use integration_tests::plans::{
 use kvapi::plans::{PlanPhase, PlanRecord};
 use placement::PartitionId;
 
-/// Places in which the source is killed and returns.
+/// Stages in which the source is killed and restarted.
 const DEADLY: [Place; 4] = [Place::Copying, Place::CatchingUp, Place::AfterPublish, Place::Grace];
 
-/// A key of each partition for one place: one that is deleted there, one that comes back.
+/// Two keys of one partition for one stage. Both are deleted in that stage, and the second is written again.
 #[derive(Debug)]
 struct Pair {
     doomed: String,
     reborn: String,
-    /// The value that the second must have, and the last version seen with it.
+    /// The expected value of `recreated`. `version` is its last observed version.
     value: u64,
     version: u64,
 }
@@ -55,7 +55,7 @@ async fn what_is_deleted_in_any_stage_of_a_join_stays_deleted_and_versions_go_on
             cluster.restart(source).await?;
         }
         for (_, pairs) in &mut pairs[..=number] {
-            // The one that returned is asked first of all.
+            // If a node was restarted, read through that node.
             check(&mut caller, pairs, source.unwrap_or(number % 4)).await?;
         }
         let reached = newest_plan(&cluster).await?;
@@ -93,10 +93,10 @@ async fn prepare(
     Ok(pairs)
 }
 
-/// Lets the plan go on to a place, and no further.
+/// Advances the plan to a stage and holds it there.
 async fn reach(cluster: &Cluster, hold: &HoldFile, place: Place) -> anyhow::Result<()> {
     match place {
-        // It stays there until it is told to finish.
+        // The plan stays in the grace period until `kvctl migrate finish`.
         Place::Grace => hold.release()?,
         Place::Retiring => {
             hold.set(place.held())?;
@@ -109,14 +109,14 @@ async fn reach(cluster: &Cluster, hold: &HoldFile, place: Place) -> anyhow::Resu
     Ok(())
 }
 
-/// A node that loses a copy by a move that is in this place.
+/// Returns the source node of a move that is in this stage.
 async fn source(cluster: &Cluster, place: Place) -> anyhow::Result<usize> {
     let plan = newest_plan(cluster).await?;
-    let subject = plan.at(place.step()).next().context("no move is there")?;
+    let subject = plan.at(place.step()).next().context("no move is in this stage")?;
     cluster.index_of(subject.lose.as_deref().context("the move has no source")?)
 }
 
-/// Deletes both keys of a pair and writes the second anew, by nodes that live.
+/// Deletes both keys of a pair and writes the second again, through live nodes.
 async fn delete_and_write_again(
     caller: &mut Caller,
     pair: &mut Pair,
@@ -135,7 +135,7 @@ async fn delete_and_write_again(
     Ok(())
 }
 
-/// Deletes a key until that is acknowledged. A delete may be sent again: it is absent either way.
+/// Retries a delete until it is acknowledged. Retrying is safe: the key is absent either way.
 async fn delete_surely(caller: &mut Caller, key: &str, dead: Option<usize>) -> anyhow::Result<()> {
     let mut last = String::new();
     for attempt in 0..60 {
@@ -155,10 +155,10 @@ async fn delete_surely(caller: &mut Caller, key: &str, dead: Option<usize>) -> a
 async fn check(caller: &mut Caller, pairs: &mut [Pair], node: usize) -> anyhow::Result<()> {
     for pair in pairs {
         let read = read_surely(caller, &pair.doomed, node).await?;
-        ensure!(read == Outcome::Absent, "{} came back: {read:?}", pair.doomed);
+        ensure!(read == Outcome::Absent, "{} reappeared: {read:?}", pair.doomed);
         let read = read_surely(caller, &pair.reborn, node).await?;
         match read {
-            // A write whose first answer was lost may have been carried out twice.
+            // A write whose first response was lost may have been applied twice.
             Outcome::Found { value, version } if value == pair.value && version >= pair.version => {
                 pair.version = version;
             }
@@ -168,7 +168,7 @@ async fn check(caller: &mut Caller, pairs: &mut [Pair], node: usize) -> anyhow::
     Ok(())
 }
 
-/// Reads a key through a node until it is answered: leaders may be changing.
+/// Retries a read through a node until it succeeds, because leaders may be changing.
 async fn read_surely(caller: &mut Caller, key: &str, node: usize) -> anyhow::Result<Outcome> {
     let mut last = String::new();
     for _ in 0..60 {

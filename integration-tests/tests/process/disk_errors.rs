@@ -1,4 +1,4 @@
-//! Disks whose reads or writes fail, and work again later.
+//! Disks whose reads or writes fail temporarily.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::larger_than_memory::metric;
 
 const KEYS: u64 = 40;
 const VICTIM: usize = 1;
-/// The system's words for EIO.
+/// The OS error message for EIO.
 const EIO: &str = "Input/output error";
 /// Exit code of a node whose data directory cannot be read or written.
 const EXIT_UNAVAILABLE: i32 = 16;
@@ -43,7 +43,7 @@ async fn a_node_whose_reads_fail_gives_no_wrong_answer_and_recovers_with_its_dis
 -> anyhow::Result<()> {
     let (shim, cluster, ledger) = start().await?;
     let node = cluster.node(VICTIM);
-    // Started once more, a node has in files what was in memory.
+    // A restart flushes the memtables, so that reads reach the disk.
     node.terminate(READY_DEADLINE).await?;
     cluster.restart(VICTIM).await?;
     let (once, lasting) = (Fault::FailOnce(Calls::Reads), Fault::FailFromThenOn(Calls::Reads));
@@ -57,18 +57,18 @@ async fn a_node_whose_reads_fail_gives_no_wrong_answer_and_recovers_with_its_dis
             Reader::Scan => listed(&cluster).await?,
             Reader::Condition => none_is_created(&cluster).await?,
         }
-        ensure!(shim.disarm(&node.name)?, "no read failed, so nothing was shown");
+        ensure!(shim.disarm(&node.name)?, "no read failed, so the test proves nothing");
         write(&cluster, &format!("{reader:?}"), &ledger).await?;
         wait_recovered(&cluster).await?;
         let log = node.log();
         let told = log[said_before..].lines().find(|line| line.contains(EIO));
         println!("{fault:?}, {reader:?}: {}", told.unwrap_or("the read was tried again"));
     }
-    ensure!(node.log().contains(EIO), "it did not say what was wrong");
+    ensure!(node.log().contains(EIO), "the node did not log the error");
     all_is_well(cluster, &ledger).await
 }
 
-/// A node that waits for snapshots has nothing to write either, and cannot install them until its store resumes.
+/// The store must resume without a write: a node that waits for snapshots has nothing to write, and cannot install them until its store resumes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_runs_out_of_space_in_a_flush_resumes_without_a_client_write()
 -> anyhow::Result<()> {
@@ -89,7 +89,7 @@ async fn a_store_that_runs_out_of_space_in_a_flush_resumes_without_a_client_writ
     let tables = count("sst");
     shim.arm(&node.name, &files, Fault::NoSpace, 0)?;
     kvctl(&cluster, &["compact", &node.name]).await?;
-    ensure!(shim.disarm(&node.name)?, "no write failed, so nothing was shown");
+    ensure!(shim.disarm(&node.name)?, "no write failed, so the test proves nothing");
     wait_for("the flush", PLAN_DEADLINE, async || {
         (count("sst") > tables).then_some(()).ok_or_else(|| node.log())
     })
@@ -97,7 +97,7 @@ async fn a_store_that_runs_out_of_space_in_a_flush_resumes_without_a_client_writ
     all_is_well(cluster, &ledger).await
 }
 
-/// What meets the error first.
+/// The operation that hits the read error first.
 #[derive(Clone, Copy, Debug)]
 enum Reader {
     Get,
@@ -105,7 +105,7 @@ enum Reader {
     Condition,
 }
 
-/// The victim takes its data anew, or ends if a compaction has met the error and is started again.
+/// Waits until the victim has restored its data from another replica. If a compaction hit the error, the victim exits instead and is restarted.
 async fn wait_recovered(cluster: &Cluster) -> anyhow::Result<()> {
     let node = cluster.node(VICTIM);
     wait_for("the end of the alarms", PLAN_DEADLINE, async || match cluster.info(VICTIM).await {
@@ -121,7 +121,7 @@ async fn wait_recovered(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until the victim answers for one of the keys.
+/// Waits until the victim leads the partition of one of the keys.
 async fn wait_leading(cluster: &Cluster) -> anyhow::Result<()> {
     wait_check(cluster, PLAN_DEADLINE).await?;
     wait_for("a leadership", READY_DEADLINE, async || {
@@ -140,7 +140,7 @@ async fn start() -> anyhow::Result<(Shim, Cluster, Arc<Ledger>)> {
     let shim = Shim::build()?;
     let options = ClusterOptions {
         partitions: 8,
-        // Blocks in memory would hide the disk.
+        // Cached blocks would keep reads from reaching the disk.
         arguments: vec!["--block-cache-bytes=1KiB".to_owned()],
         preload: Some(shim.clone()),
         ..ClusterOptions::default()
@@ -150,7 +150,7 @@ async fn start() -> anyhow::Result<(Shim, Cluster, Arc<Ledger>)> {
     Ok((shim, cluster, ledger))
 }
 
-/// Long, so that the keys take several blocks of a table file.
+/// Returns a long key, so that the keys span several blocks of a table file.
 fn key(stem: &str, number: u64) -> String {
     format!("{stem}-{number:02}-{}", "k".repeat(2000))
 }
@@ -170,7 +170,7 @@ async fn listed(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A replica that took an error for the absence of a key would apply these writes.
+/// Checks that create-if-absent fails for existing keys. A replica that mistook a read error for an absent key would apply these writes.
 async fn none_is_created(cluster: &Cluster) -> anyhow::Result<()> {
     let mut caller = Caller::new(&cluster.addresses());
     for number in 0..KEYS {
@@ -184,7 +184,7 @@ async fn none_is_created(cluster: &Cluster) -> anyhow::Result<()> {
 async fn ends_with(node: &Node, code: i32) -> anyhow::Result<()> {
     let ended = node.ended(READY_DEADLINE).await?;
     let log = node.log();
-    let last = log.lines().last().context("it said nothing")?;
+    let last = log.lines().last().context("the log is empty")?;
     println!("{last}");
     ensure!(ended.code() == Some(code) && last.contains(EIO), "{ended}: {last}");
     Ok(())

@@ -1,4 +1,4 @@
-//! Disks whose syncs hang or are slow, and how often they are asked.
+//! Disks whose syncs hang or are slow, and the number of syncs per write.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,9 +15,9 @@ use integration_tests::wait::{hold, wait_for};
 use placement::PartitionId;
 use tokio::task::JoinSet;
 
-/// Time in which writes go on although one disk hangs.
+/// Time within which writes must resume while one disk hangs.
 const GOES_ON: Duration = Duration::from_secs(2);
-/// A cluster that does not serve by then does not recover.
+/// A cluster that does not serve within this time counts as stuck.
 const LIVENESS_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Exit code of a node whose store failed.
@@ -59,7 +59,7 @@ async fn while_two_of_three_disks_hang_nothing_is_acknowledged() -> anyhow::Resu
     for node in &cluster.nodes()[1..] {
         ensure!(
             shim.held(&node.name)? > 0,
-            "no sync of {} was held, so nothing was shown",
+            "no sync of {} was held, so the test proves nothing",
             node.name
         );
         shim.hold(&node.name, false)?;
@@ -84,9 +84,9 @@ async fn a_node_whose_sync_fails_ends_at_once_and_says_why() -> anyhow::Result<(
     write_everywhere(&cluster, "during", &ledger).await?;
     let ended = node.ended(LIVENESS_DEADLINE).await?;
     let log = node.log();
-    let last = log.lines().last().context("it said nothing")?;
+    let last = log.lines().last().context("the log is empty")?;
     println!("{last}");
-    ensure!(ended.code() == Some(EXIT_STORE_FAILED), "it ended with {ended}");
+    ensure!(ended.code() == Some(EXIT_STORE_FAILED), "the node exited with {ended}");
     ensure!(last.contains("the store failed") && last.contains("sync"), "{last}");
     shim.hold(&node.name, false)?;
     cluster.restart(1).await?;
@@ -101,8 +101,7 @@ async fn one_disk_that_hangs_holds_up_no_write_for_long() -> anyhow::Result<()> 
     let ledger = Arc::new(Ledger::default());
     write_everywhere(&cluster, "before", &ledger).await?;
     let mut slow = Vec::new();
-    // Each node in turn, and so the leader of group 0 as well, leads some partitions and follows in
-    // the others.
+    // Hang each node's disk in turn, which also covers the leader of group 0. Each node leads some partitions and follows in the others.
     for victim in 0..cluster.nodes().len() {
         let name = cluster.node(victim).name.clone();
         let asked = (victim + 1) % cluster.nodes().len();
@@ -117,7 +116,7 @@ async fn one_disk_that_hangs_holds_up_no_write_for_long() -> anyhow::Result<()> 
         let held = shim.held(&name)?;
         shim.hold(&name, false)?;
         let waited = waited.with_context(|| format!("while the disk of {name} hangs"))?;
-        ensure!(held > 0, "no sync of {name} was held, so nothing was shown");
+        ensure!(held > 0, "no sync of {name} was held, so the test proves nothing");
         let of_role = |is_led: bool| {
             let chosen = waited.iter().zip(&led).filter(|(_, led)| **led == is_led);
             Times::of(chosen.map(|(time, _)| *time).collect())
@@ -129,7 +128,7 @@ async fn one_disk_that_hangs_holds_up_no_write_for_long() -> anyhow::Result<()> 
         cluster.wait_ready().await?;
         write_everywhere(&cluster, &format!("after-{victim}"), &ledger).await?;
     }
-    ensure!(slow.is_empty(), "writes went on only after {slow:?}");
+    ensure!(slow.is_empty(), "writes resumed only after {slow:?}");
     for node in 0..cluster.nodes().len() {
         ledger.check_through(&cluster.addresses(), node).await?;
     }
@@ -141,7 +140,7 @@ async fn writes_go_on_whether_one_disk_is_slow_or_all_are() -> anyhow::Result<()
     let shim = Shim::build()?;
     let cluster = start(&shim).await?;
     let ledger = Arc::new(Ledger::default());
-    // The one is slow enough to give its leaderships away. With all as slow as that, no election would end in time.
+    // The single slow node is slow enough to transfer its leaderships. If all nodes were that slow, no election would finish in time.
     for (prefix, slow, delay_ms) in [("one", 1, 500), ("all", 3, 100)] {
         for node in &cluster.nodes()[..slow] {
             shim.delay(&node.name, Duration::from_millis(delay_ms))?;
@@ -150,12 +149,12 @@ async fn writes_go_on_whether_one_disk_is_slow_or_all_are() -> anyhow::Result<()
         let (pace, timeout) = (Duration::from_millis(100), Duration::from_secs(10));
         let options = LoadOptions { prefix, pace, timeout, ..LoadOptions::default() };
         let load = Load::start(&cluster.addresses(), &options, &ledger);
-        wait_for("writes, and a word about the disk", LIVENESS_DEADLINE, async || {
+        wait_for("writes and a slow disk warning", LIVENESS_DEADLINE, async || {
             let is_told = cluster.node(0).log().contains("disk is slow");
             let totals = ledger.totals();
             match is_told && totals.acknowledged >= before + 48 {
                 true => Ok(()),
-                false => Err(format!("{totals:?}, told: {is_told}")),
+                false => Err(format!("{totals:?}, logged: {is_told}")),
             }
         })
         .await?;
@@ -196,7 +195,7 @@ async fn every_acknowledgement_rests_on_syncs_and_many_share_one() -> anyhow::Re
     cluster.finish()
 }
 
-/// One write to every partition, through every node in turn.
+/// Writes one key to every partition, through each node in turn.
 async fn write_everywhere(
     cluster: &Cluster,
     stem: &str,
@@ -211,7 +210,7 @@ async fn write_everywhere(
     Ok(())
 }
 
-/// Per partition, the time until a write through a node whose disk works is acknowledged.
+/// Returns, per partition, the time until a write through a node with a working disk is acknowledged.
 async fn first_acknowledgements(
     cluster: &Cluster,
     victim: usize,

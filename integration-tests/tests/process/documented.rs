@@ -1,4 +1,4 @@
-//! The examples in the documentation do what they say.
+//! Runs the examples in the documentation and checks their output.
 
 use std::fmt::Write as _;
 
@@ -6,19 +6,19 @@ use anyhow::{Context, anyhow, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use tokio::process::Command;
 
-/// The examples in Rust, which the page includes.
+/// The Rust examples that the documentation includes.
 #[path = "../../../kvapi/examples/tour.rs"]
-#[allow(dead_code)] // It is a program as well.
+#[allow(dead_code)] // The file is also built as a binary.
 mod tour;
 
-/// Pages with examples, which run in one shell: lines that begin with `$` and what they print.
+/// Documentation pages whose examples run in one shell. An example is a line that starts with `$`, followed by its output.
 const PAGE: &str =
     concat!(include_str!("../../../docs/api.md"), include_str!("../../../docs/api-advanced.md"));
 
-/// Stands between what two commands print.
+/// Separates the output of two commands.
 const MARK: &str = "--- next";
 
-/// The commands of the examples, each with what follows.
+/// Returns each example command with its expected output.
 fn examples() -> Vec<(String, String)> {
     let mut examples: Vec<(String, String)> = Vec::new();
     let mut is_code = false;
@@ -66,7 +66,7 @@ async fn the_examples_of_the_api_print_what_they_say() -> anyhow::Result<()> {
     let mut printed = printed.split(&mark);
     for (command, expected) in &examples {
         let found = printed.next().context("the script ended early")?;
-        // A value has no end of line of its own.
+        // A printed value has no trailing newline.
         ensure!(found.trim_end() == expected.trim_end(), "{command}\nprinted:\n{found}");
     }
     cluster.finish()

@@ -1,6 +1,6 @@
-//! Faults at chosen calls to the disk: the power fails before the N-th sync, or the N-th read, write or sync fails.
+//! Faults at chosen disk calls: the power fails before the N-th sync, or the N-th read, write or sync fails.
 //!
-//! The stories try a sample of N, and all of them with `RINGKV_EVERY_CALL=1`.
+//! The tests try a sample of N, or every N with `RINGKV_EVERY_CALL=1`.
 
 mod store;
 
@@ -22,9 +22,9 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
 
-/// Set in a process that is to work on a store, to the directory that holds it.
+/// Set in the child process to the directory of the store that it must use.
 const HOME_VARIABLE: &str = "RINGKV_STORE_HOME";
-/// What the shim calls that process.
+/// The child process's name in the shim.
 const NAME: &str = "store";
 
 #[test]
@@ -55,7 +55,7 @@ async fn a_node_that_starts_and_takes_a_copy_may_lose_power_at_any_sync() -> any
     let mut caller = Caller::new(&cluster.addresses()[..VICTIM]);
     for (strikes, after) in points(16, &mut random).enumerate() {
         node.kill()?;
-        // More than the others keep of their logs.
+        // Write more than the other nodes retain in their logs, so that the victim needs a snapshot.
         for number in 0..40 {
             let key = format!("{after}-{number}-{}", "k".repeat(1000));
             let version = caller.put_surely(key.as_bytes(), number).await?;
@@ -80,7 +80,10 @@ async fn a_node_that_starts_and_takes_a_copy_may_lose_power_at_any_sync() -> any
             let received = |line: &str| {
                 line.starts_with("ringkv_snapshot_received_bytes_total") && !line.ends_with(" 0")
             };
-            ensure!(metrics.lines().any(received), "it took no copy, so nothing was shown");
+            ensure!(
+                metrics.lines().any(received),
+                "the node received no snapshot, so the test proves nothing"
+            );
             println!("it takes at most {after} syncs");
             break;
         }
@@ -89,7 +92,7 @@ async fn a_node_that_starts_and_takes_a_copy_may_lose_power_at_any_sync() -> any
     cluster.finish()
 }
 
-/// Waits until a node has applied as much as the first one, or has ended.
+/// Waits until a node has caught up with node 0's applied index, or has exited.
 async fn wait_level_or_dead(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     let applied = async |node| {
         let info = cluster.info(node).await.map_err(|error| format!("{error:#}"))?;
@@ -105,13 +108,13 @@ async fn wait_level_or_dead(cluster: &Cluster, node: usize) -> anyhow::Result<()
     .await
 }
 
-/// The numbers of calls after which a fault is tried: all, or one in so many.
+/// Returns the call counts after which to inject a fault: every `one_in`-th, or all with `RINGKV_EVERY_CALL`.
 fn points(one_in: u32, random: &mut SmallRng) -> impl Iterator<Item = u32> + use<> {
     let step = if std::env::var_os("RINGKV_EVERY_CALL").is_some() { 1 } else { one_in };
     (random.random_range(0..step)..).step_by(step as usize)
 }
 
-/// The shim can only be loaded into a new process, so the story starts itself again to do the store's part.
+/// The shim can only be loaded into a new process, so the test re-executes itself to run the store workload.
 fn check_store(faults: &[Fault], one_in: u32) -> anyhow::Result<()> {
     if let Some(home) = std::env::var_os(HOME_VARIABLE) {
         store::run(home.as_ref());
@@ -124,7 +127,7 @@ fn check_store(faults: &[Fault], one_in: u32) -> anyhow::Result<()> {
             match strike(&shim, fault, after, &mut random) {
                 Ok(true) => {}
                 Ok(false) => {
-                    ensure!(after >= one_in, "{fault:?} hardly strikes, so nothing was shown");
+                    ensure!(after >= one_in, "{fault:?} rarely fires, so the test proves nothing");
                     println!("{fault:?}: there are at most {after} calls");
                     break;
                 }
@@ -137,8 +140,7 @@ fn check_store(faults: &[Fault], one_in: u32) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A new store is used by two processes in turn until the fault strikes, and by another one after that. Returns whether
-/// it struck.
+/// Runs up to two processes in turn on a new store until the fault fires, then a third process that checks the store. Returns whether the fault fired.
 fn strike(shim: &Shim, fault: Fault, after: u32, random: &mut SmallRng) -> anyhow::Result<bool> {
     let home = tempfile::Builder::new().prefix("ringkv-store-").tempdir()?;
     let disk = home.path().join(store::DISK);
@@ -148,7 +150,7 @@ fn strike(shim: &Shim, fault: Fault, after: u32, random: &mut SmallRng) -> anyho
         .args([
             "--exact",
             "--nocapture",
-            std::thread::current().name().context("a story has a name")?,
+            std::thread::current().name().context("the test thread has no name")?,
         ])
         .env(HOME_VARIABLE, home.path())
         .envs(shim.environment(NAME)?);

@@ -1,4 +1,4 @@
-//! Values that expire, whatever happens to their partitions meanwhile.
+//! Expiry times survive moves, rollbacks and restarts.
 
 use std::time::Duration;
 
@@ -19,12 +19,12 @@ async fn values_expire_when_they_should_through_a_rollback_and_a_restart_of_all_
     cluster.add_spare("z1").await?;
     put_all(&cluster, "hour", 3600).await?;
     let ends = ends_of(&cluster, 0, "hour").await?;
-    ensure!(ends.iter().all(Option::is_some), "no value says when it expires");
+    ensure!(ends.iter().all(Option::is_some), "a value has no expiry time");
     kvctl_ok(&cluster, &["join", "n4"]).await?;
     let plan = serve(&cluster, 0).await?;
     ensure!(ends_of(&cluster, 3, "hour").await? == ends, "the move changed when values expire");
     kvctl_ok(&cluster, &["migrate", "rollback", "--yes"]).await?;
-    wait_plan(&cluster, "the way back", plan.id, PLAN_DEADLINE, PlanRecord::is_serving).await?;
+    wait_plan(&cluster, "the rollback", plan.id, PLAN_DEADLINE, PlanRecord::is_serving).await?;
     put_all(&cluster, "moment", 2).await?;
     for node in cluster.nodes() {
         node.kill()?;
@@ -35,7 +35,10 @@ async fn values_expire_when_they_should_through_a_rollback_and_a_restart_of_all_
     }
     cluster.wait_ready().await?;
     for node in 0..4 {
-        ensure!(ends_of(&cluster, node, "hour").await? == ends, "the restart changed an end");
+        ensure!(
+            ends_of(&cluster, node, "hour").await? == ends,
+            "the restart changed an expiry time"
+        );
         let left = ends_of(&cluster, node, "moment").await?;
         ensure!(left.iter().all(Option::is_none), "{left:?} should have expired");
     }
@@ -51,7 +54,7 @@ async fn put_all(cluster: &Cluster, stem: &str, seconds: u32) -> anyhow::Result<
     Ok(())
 }
 
-/// When each value expires, by its header; none where there is no value.
+/// Returns the `KV-Expires-At` header of each key, or `None` if the key is absent.
 async fn ends_of(
     cluster: &Cluster,
     node: usize,
@@ -67,10 +70,10 @@ async fn ends_of(
     Ok(ends)
 }
 
-/// The answer, once the partition has a leader.
+/// Retries a request until the partition has a leader, and returns the response.
 async fn answered(cluster: &Cluster, node: usize, request: &Request) -> anyhow::Result<Reply> {
     let mut wire = Wire::new(cluster.node(node).client_address());
-    wait_for("an answer", READY_DEADLINE, async || match wire.exchange(request, TIMEOUT).await {
+    wait_for("a response", READY_DEADLINE, async || match wire.exchange(request, TIMEOUT).await {
         Exchange::Answered(reply) if reply.status < 500 => Ok(reply),
         Exchange::Answered(reply) => Err(reply.to_string()),
         Exchange::NotSent(why) | Exchange::Lost(why) => Err(why.to_string()),

@@ -16,7 +16,7 @@ use crate::offline_backup::{backup, restored};
 
 /// The commits with the format versions 1 to 5. Version 6 is the [pinned release](crate::pinned).
 const COMMITS: [&str; 5] = ["da9d107", "005ca76", "14bf45d", "dab677f", "5a89390"];
-/// The first release. It placed keys with braces by another hash.
+/// The first release. It hashed keys with braces differently.
 const FIRST_HASH: &str = "e817817";
 
 fn unpack(commit: &str) -> anyhow::Result<(TempDir, Vec<PathBuf>)> {
@@ -30,7 +30,7 @@ fn unpack(commit: &str) -> anyhow::Result<(TempDir, Vec<PathBuf>)> {
     Ok((directory, nodes))
 }
 
-/// A stopped cluster with these data directories.
+/// Returns a stopped cluster with these data directories.
 async fn install(nodes: &[PathBuf]) -> anyhow::Result<Cluster> {
     let cluster =
         Cluster::start_unfounded(ClusterOptions { is_secure: false, ..Default::default() }).await?;
@@ -42,7 +42,7 @@ async fn install(nodes: &[PathBuf]) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-/// The cluster has exactly the fixture's keys, each in the partition where a get looks for it.
+/// Checks that the cluster has exactly the fixture's keys, each in the partition where a get looks for it.
 async fn check(cluster: &Cluster, fixture: &TempDir) -> anyhow::Result<()> {
     let expected: BTreeMap<String, String> =
         serde_json::from_slice(&fs::read(fixture.path().join("expected.json"))?)?;

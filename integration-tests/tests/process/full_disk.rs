@@ -1,5 +1,6 @@
-//! Disks without room. A target of copies is refused when it is known beforehand, told when it shows later, and no
-//! reason to begin anew once there is room; a member lives on, and misses nothing in the end.
+//! Full disks.
+//!
+//! A plan is rejected if its target is known to be full. If the target fills up later, that is reported, and the plan resumes without starting over once space is freed. A member with a full disk keeps running and eventually catches up.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::plans::{MoveStage, PlanRecord};
 
-/// A reserve that no disk has room for: to the guard, the disk is full.
+/// A reserve larger than any disk, so that the node considers its disk full.
 const NO_ROOM: [&str; 2] = ["--disk-reserve-bytes", "1000000GiB"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -31,8 +32,8 @@ async fn why_names_the_target_whose_disk_is_full_and_with_room_the_plan_goes_on(
     let options = LoadOptions::default();
     let writes = Load::start(&cluster.addresses(), &options, &ledger);
     let target = cluster.add_spare_with("z1", &NO_ROOM).await?;
-    let refusal = wait_for("the join to be refused", PLAN_DEADLINE, async || {
-        // Until nodes have told how much they hold, a copy seems to need no room.
+    let refusal = wait_for("the join to be rejected", PLAN_DEADLINE, async || {
+        // Until the nodes have reported their data sizes, a replica appears to need no space.
         let join = kvctl(&cluster, &["join", "n4"]).await.map_err(|error| format!("{error:#}"))?;
         kvctl_ok(&cluster, &["plan", "clear"]).await.map_err(|error| format!("{error:#}"))?;
         match join.status.code() {
@@ -44,7 +45,7 @@ async fn why_names_the_target_whose_disk_is_full_and_with_room_the_plan_goes_on(
     println!("{refusal}");
     ensure!(refusal.contains("disk-space") && refusal.contains("n4"), "{refusal}");
 
-    // There is room when the plan is made, and none when it begins to copy.
+    // The target has free space when the plan is created, and is full when the transfer starts.
     restart_with(&mut cluster, target, &[]).await?;
     wait_for("the join to be allowed", PLAN_DEADLINE, async || {
         let join = kvctl_ok(&cluster, &["join", "n4"]).await;
@@ -61,7 +62,7 @@ async fn why_names_the_target_whose_disk_is_full_and_with_room_the_plan_goes_on(
         .moves
         .iter()
         .find(|moved| moved.stage == MoveStage::Blocked)
-        .context("none is blocked")?;
+        .context("no move is blocked")?;
     for arguments in [&["migrate", "why", &subject.partition.to_string()][..], &["migrate", "why"]]
     {
         let why = kvctl_ok(&cluster, arguments).await?;
@@ -94,23 +95,23 @@ async fn restart_with(
     cluster.restart(node).await
 }
 
-/// Bytes of a file system that one node has for itself.
+/// Size of one node's private file system.
 const SMALL_DISK: &str = "size=640m";
-/// Less than a node waits for on a large disk.
+/// Smaller than the free space that a node waits for on a large disk.
 const TINY_DISK: &str = "size=100m";
-/// What is written in each round: more than the room that is left.
+/// Number of values written per round. Together they exceed the remaining free space.
 const ROUND_VALUES: u8 = 120;
 const VALUE_BYTES: usize = 1 << 20;
-/// Time for a node to catch up with that.
+/// Time for a node to catch up with one round.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(60);
 
-/// A file system of its own below a directory, until dropped.
+/// A tmpfs that is mounted on a directory until dropped.
 struct SmallDisk {
     path: PathBuf,
 }
 
 impl SmallDisk {
-    /// Mounts one. Where this user may not, the test is [skipped](skip) and the result is `None`.
+    /// Mounts the file system. If this user may not mount, the test is [skipped](skip) and the result is `None`.
     fn mount(path: &Path, size: &str) -> anyhow::Result<Option<Self>> {
         let mount = ["-t", "tmpfs", "-o", size, "tmpfs"];
         let mounted = Command::new("mount").args(mount).arg(path).output()?;
@@ -123,7 +124,7 @@ impl SmallDisk {
         }
     }
 
-    /// Leaves only so many bytes to others, with a file that is returned. It grows if there is one.
+    /// Creates or grows a filler file until only `bytes` are free, and returns its path.
     fn leave(&self, bytes: u64) -> anyhow::Result<PathBuf> {
         let path = self.path.join("filler");
         let file = File::options().create(true).append(true).open(&path)?;
@@ -132,7 +133,7 @@ impl SmallDisk {
             let more = (status.f_bavail * status.f_frsize).saturating_sub(bytes);
             let length = file.metadata()?.len() + more;
             match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, length) {
-                // The node wrote something since the look.
+                // The node wrote something since `statvfs`.
                 Err(rustix::io::Errno::NOSPC) if more > 0 => {}
                 Err(rustix::io::Errno::INVAL) if length == 0 => return Ok(path),
                 done => return Ok(done.map(|()| path)?),
@@ -143,7 +144,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Its files may be open for a moment longer.
+        // Unmount lazily, because files may still be open.
         let _ = Command::new("umount").arg("-l").arg(&self.path).output();
     }
 }
@@ -156,16 +157,15 @@ async fn a_member_whose_disk_fills_up_three_times_lives_and_catches_up_each_time
     };
     for round in 0..3 {
         if round == 1 {
-            // So that memory holds nothing: a node that has no room to write that out when it starts waits for some.
+            // Restart to empty the memtables. A node that has no space to flush them at startup waits for space.
             cluster.node(2).kill()?;
             cluster.restart(2).await?;
         }
-        // In the last round not a byte is left.
+        // The last round leaves no free space at all.
         let left = if round == 2 { 0 } else { 48 << 20 };
         let filler = disk.leave(left)?;
         if round == 1 {
-            // What it takes before it sees that, it would have to write out when it starts. Until then it may still
-            // remove files.
+            // The node would have to flush at startup whatever it accepts before it notices the full disk. Until it notices, it may still delete files, so keep filling.
             wait_for("the node to see that its disk is full", CATCH_UP_DEADLINE, async || {
                 disk.leave(left).map_err(|error| error.to_string())?;
                 match last_word_on_disk(&cluster) {
@@ -185,7 +185,7 @@ async fn a_member_whose_disk_fills_up_three_times_lives_and_catches_up_each_time
         fs::remove_file(filler)?;
         let freed = Instant::now();
         wait_caught_up(&cluster).await?;
-        println!("round {round}: caught up {:?} after there was room", freed.elapsed());
+        println!("round {round}: caught up {:?} after space was freed", freed.elapsed());
     }
     check_round(&cluster, 2).await?;
     wait_check(&cluster, PLAN_DEADLINE).await?;
@@ -203,11 +203,14 @@ async fn a_member_that_keeps_no_reserve_and_writes_until_nothing_is_left_goes_on
         write_round(&cluster, round).await?;
         cluster.node(2).check_running()?;
         let told = cluster.node(2).log();
-        ensure!(told.contains("no free space at all"), "there was room, so nothing was shown");
+        ensure!(
+            told.contains("no free space at all"),
+            "the disk never filled up, so the test proves nothing"
+        );
         fs::remove_file(filler)?;
         let freed = Instant::now();
         wait_caught_up(&cluster).await?;
-        println!("round {round}: caught up {:?} after there was room", freed.elapsed());
+        println!("round {round}: caught up {:?} after space was freed", freed.elapsed());
     }
     check_round(&cluster, 1).await?;
     wait_check(&cluster, PLAN_DEADLINE).await?;
@@ -243,8 +246,7 @@ async fn a_node_that_starts_on_a_tiny_full_disk_resumes_when_space_is_freed() ->
     cluster.finish()
 }
 
-/// A cluster whose third node has a small disk of its own; all keep that much of theirs free. None where this user
-/// may not mount one.
+/// Starts a cluster whose third node has its own small disk. All nodes keep `reserve` free. Returns `None` if this user may not mount.
 async fn one_on_a_small_disk(
     size: &str,
     reserve: &str,
@@ -267,7 +269,7 @@ async fn one_on_a_small_disk(
     Ok(Some((cluster, disk)))
 }
 
-/// What the node with the small disk has said last of the room there, since it was started.
+/// Returns the last log line about free space from the node with the small disk, since that node last started.
 fn last_word_on_disk(cluster: &Cluster) -> Option<String> {
     let words = ["disk is full", "disk is nearly full", "disk has enough free space again"];
     let log = cluster.node(2).log();
@@ -275,7 +277,7 @@ fn last_word_on_disk(cluster: &Cluster) -> Option<String> {
     since.into_iter().find(|line| words.iter().any(|word| line.contains(word))).map(str::to_owned)
 }
 
-/// Writes the same keys each time, so that the disk could hold all that is there in the end.
+/// Writes the same keys in every round, so that the final data fits on the disk.
 async fn write_round(cluster: &Cluster, round: u8) -> anyhow::Result<()> {
     let mut wire = Wire::new(cluster.node(0).client_address());
     for number in 0..ROUND_VALUES {
@@ -285,7 +287,7 @@ async fn write_round(cluster: &Cluster, round: u8) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads them from the node with the small disk.
+/// Checks a round's values with stale reads from the node with the small disk.
 async fn check_round(cluster: &Cluster, round: u8) -> anyhow::Result<()> {
     let mut own = Wire::new(cluster.node(2).client_address());
     for number in 0..ROUND_VALUES {
@@ -296,7 +298,7 @@ async fn check_round(cluster: &Cluster, round: u8) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until the node with the small disk has applied what the first one has.
+/// Waits until the node with the small disk has caught up with node 0's applied indexes.
 async fn wait_caught_up(cluster: &Cluster) -> anyhow::Result<()> {
     wait_for("the node to catch up", CATCH_UP_DEADLINE, async || {
         cluster.node(2).check_running().map_err(|error| error.to_string())?;

@@ -1,4 +1,4 @@
-//! Strangers on the port where nodes talk to each other.
+//! Connections that send garbage to the peer port.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use rand::{RngCore, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Time within which a stranger's connection is closed.
+/// Time within which the node must close such a connection.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(30);
-/// Connections that say nothing or stop half-way.
+/// Number of connections that send nothing or stop halfway.
 const SILENT: usize = 200;
-/// Memory that all of this may cost a node.
+/// Maximum growth of the node's memory during the test.
 const GROWTH_BYTES_MAX: u64 = 64 << 20;
-/// Lines that a node may log about one stranger.
+/// Maximum number of log lines per connection.
 const LINES_PER_STRANGER_MAX: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -36,7 +36,7 @@ async fn garbage_on_the_peer_port_is_closed_and_disturbs_nobody() -> anyhow::Res
     SmallRng::seed_from_u64(seed_from_environment()?).fill_bytes(&mut random);
     let talk: Vec<Vec<u8>> = vec![
         b"GET / HTTP/1.1\r\nhost: h\r\n\r\n".to_vec(),
-        // A TLS client's greeting, the largest length in either byte order, and nothing but zeros.
+        // A TLS ClientHello, the largest length in either byte order, and all zeros.
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".repeat(50),
         vec![0xff; 4096],
         vec![0; 4096],
@@ -47,7 +47,7 @@ async fn garbage_on_the_peer_port_is_closed_and_disturbs_nobody() -> anyhow::Res
         let said = said.clone();
         let mut connection = Connection::open(&node.peer_address()).await?;
         strangers.spawn(async move {
-            // It may be closed while we are still talking.
+            // The node may close the connection during the send.
             let _ = connection.send(&said).await;
             timeout(CLOSE_DEADLINE, connection.read_to_end()).await.map(drop)
         });
@@ -56,7 +56,7 @@ async fn garbage_on_the_peer_port_is_closed_and_disturbs_nobody() -> anyhow::Res
     for number in 0..SILENT {
         let mut connection = Connection::open(&node.peer_address()).await?;
         if number % 2 == 1 {
-            // A refusal at once is as good as one later.
+            // The node may already have closed the connection, which is fine.
             let _ = connection.send(&[0]).await;
         }
         silent.push(connection);
@@ -76,15 +76,15 @@ async fn garbage_on_the_peer_port_is_closed_and_disturbs_nobody() -> anyhow::Res
 
     let lines = node.log().lines().count() - lines_before;
     println!(
-        "{all} strangers: {open} still open after {CLOSE_DEADLINE:?}, {lines} lines of log, memory \
+        "{all} connections: {open} still open after {CLOSE_DEADLINE:?}, {lines} lines of log, memory \
          {} -> {} MiB, longest wait of a writer {gap:?}, writes {:?}",
         memory_before >> 20,
         memory_peak >> 20,
         ledger.totals()
     );
-    ensure!(open == 0, "{open} of {all} strangers were not shown the door");
+    ensure!(open == 0, "{open} of {all} connections were not closed");
     ensure!(memory_peak < memory_before + GROWTH_BYTES_MAX, "memory grew by too much");
-    ensure!(lines <= LINES_PER_STRANGER_MAX * all, "{lines} lines of log about {all} strangers");
+    ensure!(lines <= LINES_PER_STRANGER_MAX * all, "{lines} log lines for {all} connections");
     let totals = ledger.totals();
     ensure!(totals.unknown == 0 && totals.not_applied == 0, "writes failed: {totals:?}");
     ensure!(gap < Duration::from_secs(2), "a writer waited for {gap:?}");

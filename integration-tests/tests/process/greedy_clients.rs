@@ -1,4 +1,4 @@
-//! Clients that ask for too much, read nothing, or keep retrying a dead partition harm no other client.
+//! Clients that request too much, read nothing, or keep retrying a dead partition harm no other client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 const MIB: usize = 1 << 20;
 const MEMORY_BYTES: u64 = 512 << 20;
-/// Longer than a node takes to respond, whatever happens.
+/// Longer than a node ever takes to respond.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -49,7 +49,7 @@ async fn large_requests_wait_for_memory_and_stalled_clients_lose_theirs() -> any
     let replies = try_join_all((0..4).map(|_| succeed(&address, &get))).await?;
     ensure!(replies.iter().all(|reply| reply.body.len() == 16 * MIB));
 
-    // Each script needs more memory than scripts get side by side.
+    // Each script needs more memory than a script gets when several run concurrently.
     let script = "local t = {} for i = 1, 20 do t[i] = string.rep('x', 1048576 + i) end return #t";
     let mut clients = Vec::new();
     for keys in ["0", "1", "0", "1"] {
@@ -96,7 +96,7 @@ async fn idle_connections_keep_no_large_buffer_after_a_large_request() -> anyhow
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_a_dead_partition_hold_up_no_other_partition() -> anyhow::Result<()> {
-    /// Of each kind: more than the request buffer or the turns for scans admit.
+    /// Clients per request type: more than the request buffer or the limit on concurrent scans admits.
     const CLIENTS: usize = 36;
     let options =
         ClusterOptions { nodes: 5, zones: 5, is_secure: false, ..ClusterOptions::default() };
@@ -143,13 +143,13 @@ async fn clients_of_a_dead_partition_hold_up_no_other_partition() -> anyhow::Res
     cluster.finish()
 }
 
-/// The indexes of the nodes that own a tag.
+/// Returns the indexes of the nodes that own a tag.
 async fn owners(cluster: &Cluster, tag: &str) -> anyhow::Result<Vec<usize>> {
     let located = cluster.locate(0, format!("{{{tag}}}").as_bytes()).await?;
     located.owners.iter().map(|owner| cluster.index_of(owner.name.as_str())).collect()
 }
 
-/// A large write, a scan and a batch.
+/// Returns a large write, a scan and a batch.
 fn requests(tag: &str) -> [Request; 3] {
     let put = Request::put(format!("/v1/kv/%7B{tag}%7Dlarge"), vec![b'v'; MIB]);
     let scan = Request::get(format!("/v1/kv?prefix=%7B{tag}%7D&keys_only=true"));

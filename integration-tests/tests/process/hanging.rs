@@ -1,4 +1,4 @@
-//! A node that hangs: its process lives and takes connections, and answers nothing.
+//! A hung node: its process is alive and accepts connections, but never responds.
 
 use std::process::Command;
 
@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::wait::wait_for;
 
-/// Enough keys that the hanging node was the primary of some.
+/// Enough keys that the hung node is the primary of some.
 const KEYS: usize = 48;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,4 +1,4 @@
-//! Another cluster or another history appears at the same addresses, and partitions are lost for good.
+//! Another cluster or another history appears at the same addresses, or partitions are permanently lost.
 
 use std::process::{Output, Stdio};
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub async fn fill(cluster: &Cluster, value: &'static str) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// How many of the keys that [`fill`] writes have this value.
+/// Counts the keys written by [`fill`] that have this value.
 pub async fn count(cluster: &Cluster, value: &str) -> anyhow::Result<usize> {
     let listed = kvctl_ok(cluster, &["scan", "--values", "k"]).await?;
     Ok(listed.lines().filter(|line| line.ends_with(&format!("\t{value}"))).count())
@@ -37,7 +37,7 @@ pub fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Recovers through one node, once the others count as down.
+/// Runs `kvctl recover` through one node, retrying until the other nodes count as down.
 pub async fn recover_on(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     let mut has_failed = false;
     wait_for("the recovery", READY_DEADLINE, async || {
@@ -58,7 +58,7 @@ pub async fn recover_on(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     .await
 }
 
-/// Starts nodes again with empty disks.
+/// Restarts nodes with empty disks.
 async fn wipe(cluster: &Cluster, nodes: &[usize]) -> anyhow::Result<()> {
     nodes.iter().try_for_each(|node| cluster.node(*node).kill())?;
     for &node in nodes {
@@ -182,7 +182,7 @@ async fn a_mirror_stops_and_a_watch_starts_over_when_their_cluster_is_restored_f
     source.nodes().iter().try_for_each(|node| node.start())?;
     source.wait_ready().await?;
     check_stops(following, "restored from disk snapshots").await?;
-    // The partitions pass the versions and indexes in the tokens.
+    // Write until the partitions pass the versions and indexes in the tokens.
     for _ in 0..3 {
         fill(&source, "new").await?;
     }
@@ -229,7 +229,7 @@ async fn a_restore_is_noticed_although_no_token_followed_the_lost_write() -> any
     source.finish().and(copy.finish())
 }
 
-/// A resume token for all keys.
+/// Returns a resume token for all keys.
 async fn token(cluster: &Cluster) -> anyhow::Result<String> {
     match Box::pin(cluster.client().watch(WatchOptions::default())).next().await {
         Some(Ok(Watched::Token(token))) => Ok(token),

@@ -1,4 +1,4 @@
-//! One key that everybody reads.
+//! Many clients read the same key.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -17,8 +17,7 @@ use tokio::task::JoinSet;
 const KEY: &[u8] = b"everybody";
 const READERS_PER_NODE: usize = 8;
 
-/// Reads the key until told to stop. Nothing that was acknowledged before a read may be missing in it. Adds the nodes
-/// that serve the reads to `servers`.
+/// Reads the key until `is_over` is set, and checks that each read sees every write acknowledged before it. Adds the nodes that serve the reads to `servers`.
 async fn read(
     client: Client,
     acknowledged: Arc<AtomicI64>,
@@ -30,7 +29,7 @@ async fn read(
         let value = client.get(KEY, GetOptions::default()).await?.into_value().context("absent")?;
         let number: i64 = std::str::from_utf8(&value.bytes)?.parse()?;
         ensure!(number >= at_least, "{number} was read after {at_least}: {:?}", value.meta);
-        let server = value.meta.served_by.context("nobody served it")?;
+        let server = value.meta.served_by.context("the response names no node")?;
         servers.lock().expect("no reader panics").insert(server);
     }
     Ok(())
@@ -56,7 +55,7 @@ async fn all_replicas_serve_a_hot_key_and_none_an_old_value() -> anyhow::Result<
         let (number, _) = writer.increment(KEY, 1, &IncrementOptions::default()).await?;
         acknowledged.store(number, Ordering::SeqCst);
     }
-    // Without writes, nobody has to wait for a follower.
+    // Once writes stop, no read has to wait for a follower to catch up.
     let served_by_all = wait_for("reads from all three replicas", READY_DEADLINE, async || {
         let seen = servers.lock().expect("no reader panics").clone();
         if seen.len() == 3 { Ok(()) } else { Err(format!("{seen:?}")) }
@@ -151,7 +150,7 @@ async fn each_reader_of_a_hot_key_is_answered_in_its_own_time() -> anyhow::Resul
         ensure!(matches!(&answer, Exchange::Answered(it) if it.status == 503), "{answer:?}");
         order.push(time);
     }
-    ensure!(order[..10] == [SHORT; 10], "answered in this order: {order:?}");
+    ensure!(order[..10] == [SHORT; 10], "responses arrived in this order: {order:?}");
     for node in &cluster.nodes()[1..] {
         node.resume()?;
     }

@@ -1,4 +1,4 @@
-//! Disks are cloned, and clusters are restored from snapshots: one process is the node, and one history is served.
+//! Cloned disks, and clusters restored from disk snapshots. Only one process runs as a given node, and only one history is served.
 
 use std::ffi::OsStr;
 use std::process::{Command, Output};
@@ -19,7 +19,7 @@ pub const EXIT_FENCED: i32 = 21;
 const EXIT_OLD_COPY: i32 = 74;
 const EXIT_DAMAGED: i32 = 15;
 
-/// Runs a command of `kvnode` on the data directories of nodes.
+/// Runs a `kvnode` subcommand on the data directories of these nodes.
 pub fn offline(arguments: &[&str], nodes: &[&Node]) -> anyhow::Result<Output> {
     let directories = nodes.iter().map(|node| OsStr::new(&node.data_dir));
     Ok(Command::new(find_program("kvnode", "KVNODE")?)
@@ -92,7 +92,7 @@ async fn a_staging_copy_is_rejected_until_it_has_a_cluster_id_of_its_own() -> an
         check_fenced(clone, EXIT_FENCED, "new-cluster-id").await?;
     }
     wait_alarm(&cluster, 0, "duplicate-node", "a copy of a running node").await?;
-    // The rejection is on record, so it holds when the original is away.
+    // The rejection is persisted, so it still applies while the original node is down.
     cluster.node(0).kill()?;
     clones[0].start()?;
     check_fenced(clones[0], EXIT_FENCED, "fenced").await?;
@@ -138,12 +138,12 @@ async fn of_two_copies_of_a_stopped_node_the_first_is_the_node_until_an_operator
     wait_alarm(&cluster, 0, "duplicate-node", &cluster.node(2).peer_address()).await?;
     ensure!(count(&cluster, "v").await? == KEYS);
 
-    // The leaders stay, and must forget what the clone has acknowledged.
+    // The leaders do not change, so they must forget what the clone acknowledged.
     cluster.node(clone).kill()?;
     unfence(cluster.node(2))?;
     cluster.restart(2).await?;
     wait_check(&cluster, READY_DEADLINE).await?;
-    // It has n3 among its seeds, and must not stop it.
+    // The clone has n3 among its seeds, and must not stop n3.
     cluster.node(clone).start()?;
     check_fenced(cluster.node(clone), EXIT_OLD_COPY, "old copy").await?;
     ensure!(count(&cluster, "v").await? == KEYS);
@@ -154,7 +154,7 @@ async fn of_two_copies_of_a_stopped_node_the_first_is_the_node_until_an_operator
 async fn a_copy_succeeds_a_process_whose_sockets_are_open_but_silent() -> anyhow::Result<()> {
     let mut cluster = start(3, 4).await?;
     fill(&cluster, "old").await?;
-    // Nothing is written after the snapshot: the comparison is the last entry, and waits for every replica.
+    // Nothing is written after the snapshot: the scrub is the last log entry, and it waits for every replica.
     kvctl_ok(&cluster, &["scrub"]).await?;
     hold(Duration::from_secs(1)).await;
     let clone = cluster.add_clone(2, "n3")?;
@@ -175,7 +175,7 @@ async fn crash_loops_moves_and_absences_reject_no_node() -> anyhow::Result<()> {
     for round in 0..12 {
         cluster.node(2).kill()?;
         cluster.node(2).start()?;
-        // Kills fall before, into and after the first meetings.
+        // The kills happen before, during and after the node's first handshakes with its peers.
         hold(Duration::from_millis(round * round * 3)).await;
     }
     cluster.node(2).kill()?;
@@ -188,7 +188,7 @@ async fn crash_loops_moves_and_absences_reject_no_node() -> anyhow::Result<()> {
     cluster.finish()
 }
 
-/// A cluster in which n3 is restored from a later snapshot, with the value `lost`, and which has written `new` since.
+/// Returns a cluster restored from disk snapshots. Only n3's later snapshot has the value `lost`, and the cluster has written `new` since the restore.
 async fn restored_seconds_apart() -> anyhow::Result<Cluster> {
     let (cluster, snapshots) = (start(3, 4).await?, tempfile::tempdir()?);
     let snapshot = |node: usize| snapshots.path().join(node.to_string());
@@ -215,7 +215,7 @@ async fn restored_seconds_apart() -> anyhow::Result<Cluster> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_from_a_later_snapshot_serves_nothing_of_the_lost_writes() -> anyhow::Result<()> {
     let cluster = restored_seconds_apart().await?;
-    // Concurrent reads are what a follower serves itself.
+    // A follower serves reads itself only if they are concurrent.
     let read = async |number: usize| {
         let (mut wire, request) = (
             Wire::new(cluster.node(2).client_address()),

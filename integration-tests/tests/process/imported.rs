@@ -1,4 +1,4 @@
-//! `kvctl import` and `kvctl batch` with files as people bring them, and with real servers as sources.
+//! `kvctl import` and `kvctl batch` with real-world files, and with real servers as sources.
 
 mod servers;
 mod sources;
@@ -177,7 +177,7 @@ async fn what_is_ambiguous_stops_the_import_with_its_cause() -> anyhow::Result<(
 async fn ordinary_files_are_read_exactly() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let flagged = r#"{"key":"a","value":"true","flags":0}"#;
-    // The file, the flags, the values of the keys a and b, and a part of the output.
+    // Each case: the file, the flags, the expected values of the keys a and b, and a part of the output.
     let cases: [(&str, &[&str], &[&str], &str); 18] = [
         ("key,value\n;note,\n-- note,\na,1\n", &[], &["1"], "skipped 2 comment"),
         ("key, value\n \n\"a\", 1\n  \n  b, 2\n \n", &[], &["1", "2"], ""),

@@ -1,7 +1,6 @@
-//! The failure isolation matrix: one thing is sick, and every feature keeps working on the healthy partitions, through
-//! every healthy node.
+//! The failure isolation matrix: under one fault, every feature keeps working on the healthy partitions, through every healthy node.
 //!
-//! Each test here is a sickness. [`features`] has the features, and [`matrix`] runs them.
+//! Each test injects one fault. [`features`] defines the features, and [`matrix`] runs them.
 
 mod clients;
 mod cut_off;
@@ -31,9 +30,9 @@ const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// Large writes in flight at the leader that loses its majority. They fill its write budget.
 const LARGE_WRITERS_AT_LEADER: usize = 12;
-/// Large writes, and scans, that each surviving node keeps routing to the partition without a majority.
+/// Number of large writes, and of scans, that each surviving node keeps routing to the partition without a majority.
 const CLIENTS_PER_NODE: usize = 2;
-/// Scripts that each surviving node keeps routing there. A node runs four scripts at a time.
+/// Number of scripts that each surviving node keeps routing to that partition. A node runs four scripts at a time.
 const SCRIPTS_PER_NODE: usize = 8;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -72,7 +71,7 @@ async fn a_node_with_a_slow_link_harms_nothing_else() -> anyhow::Result<()> {
     let (fixture, links) = Fixture::start_with_links(options(NODES, PARTITIONS)).await?;
     let sick = fixture.cluster.cluster_leader(0).await?;
     links.impair(&fixture.cluster, sick, LinkFault::Slow).await?;
-    // A slow link moves no leadership, so the partitions that the node leads are slow with it.
+    // A slow link causes no leadership transfer, so the partitions that the node leads are slow too.
     let mut healthy = fixture.healthy_without(&[sick]);
     healthy.partitions.retain(|partition| fixture.primary(*partition) != sick);
     matrix::check(&fixture, "a node with a slow link", &healthy).await?;

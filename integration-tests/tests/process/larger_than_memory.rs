@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
-/// Bytes of a value that goes to a blob file.
+/// Size of a value that is stored in a blob file.
 const LARGE: usize = 64 << 10;
 
 async fn start(partitions: u32, arguments: &[&str]) -> anyhow::Result<Cluster> {
@@ -26,7 +26,7 @@ async fn start(partitions: u32, arguments: &[&str]) -> anyhow::Result<Cluster> {
     Cluster::start(ClusterOptions { partitions, arguments, ..ClusterOptions::default() }).await
 }
 
-/// A value that LZ4 cannot compress.
+/// Returns a value that LZ4 cannot compress.
 fn value(number: u64, bytes: usize) -> String {
     let mut random = vec![0; bytes / 4 * 3];
     SmallRng::seed_from_u64(number).fill_bytes(&mut random);
@@ -37,7 +37,7 @@ fn put(number: u64, bytes: usize) -> Value {
     json!({"op": "put", "key": format!("k{number}"), "value": value(number, bytes)})
 }
 
-/// Sends one batch through the first node, under an idempotency key if there is one. Returns its results.
+/// Sends one batch through the first node, with an optional idempotency key, and returns its results.
 async fn batch(
     cluster: &Cluster,
     ops: Vec<Value>,
@@ -52,7 +52,7 @@ async fn batch(
     Ok(answer["results"].as_array().with_context(|| format!("no results: {answer}"))?.clone())
 }
 
-/// As [`batch`], and every operation must succeed.
+/// Like [`batch`], but every operation must succeed.
 async fn batch_ok(
     cluster: &Cluster,
     ops: Vec<Value>,
@@ -83,7 +83,7 @@ async fn check_large(cluster: &Cluster, numbers: impl Iterator<Item = u64>) -> a
     Ok(())
 }
 
-/// The sum over all series of a metric whose lines start with `name`.
+/// Returns the sum of all metric series whose lines start with `name`.
 pub async fn metric(cluster: &Cluster, node: usize, name: &str) -> anyhow::Result<f64> {
     let text = String::from_utf8(cluster.ask(node, "/metrics").await?)?;
     let lines = text.lines().filter(|line| line.starts_with(name));
@@ -103,7 +103,7 @@ async fn wait_metric(
     .await
 }
 
-/// The files of a node's store with their sizes, but for its write-ahead log.
+/// Returns the files of a node's store with their sizes, except for the write-ahead log.
 fn store_files(cluster: &Cluster, node: usize) -> Vec<(PathBuf, u64)> {
     let entries = fs::read_dir(cluster.node(node).data_dir.join("db")).into_iter().flatten();
     let files = entries.flatten().filter_map(|it| Some((it.path(), it.metadata().ok()?.len())));
@@ -111,7 +111,7 @@ fn store_files(cluster: &Cluster, node: usize) -> Vec<(PathBuf, u64)> {
 }
 
 async fn wait_smaller(cluster: &Cluster, node: usize, bytes_max: u64) -> anyhow::Result<()> {
-    wait_for("space to come back", DEADLINE, async || {
+    wait_for("space to be reclaimed", DEADLINE, async || {
         match store_files(cluster, node).iter().map(|(_, bytes)| bytes).sum::<u64>() {
             bytes if bytes <= bytes_max => Ok(()),
             bytes => Err(format!("n{} uses {bytes} bytes, more than {bytes_max}", node + 1)),
@@ -120,7 +120,7 @@ async fn wait_smaller(cluster: &Cluster, node: usize, bytes_max: u64) -> anyhow:
     .await
 }
 
-/// How many system calls that read the core thread of a node has made.
+/// Returns the number of read system calls that a node's core thread has made.
 fn core_reads(cluster: &Cluster, node: usize) -> anyhow::Result<u64> {
     let pid = cluster.node(node).pid().context("the node does not run")?;
     for task in fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
@@ -135,7 +135,7 @@ fn core_reads(cluster: &Cluster, node: usize) -> anyhow::Result<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_that_read_cold_keys_read_nothing_on_the_core_thread() -> anyhow::Result<()> {
-    /// The allocator reads a setting of the kernel's once.
+    /// The allocator reads a kernel setting once.
     const OTHER_READS_MAX: u64 = 2;
     let cluster = start(8, &["--block-cache-bytes", "64KiB"]).await?;
     let each = |op: &dyn Fn(u64) -> Value| (0..1000).map(op).collect::<Vec<_>>();
@@ -164,7 +164,7 @@ async fn writes_that_read_cold_keys_read_nothing_on_the_core_thread() -> anyhow:
     ensure!(made <= 3 * OTHER_READS_MAX, "the core threads made {made} reads");
     for node in 0..3 {
         wait_metric(&cluster, node, "ringkv_prefetched_rows_total", |rows| rows >= 1000.0).await?;
-        // Beside them are 5,500 rows for expiry and idempotency keys, and 2,000 old versions.
+        // The store also holds 5,500 rows for expiry and idempotency keys, and 2,000 old versions, which must not be counted.
         wait_metric(&cluster, node, "ringkv_keys{", |keys| keys == 2000.0).await?;
     }
     cluster.finish()
@@ -209,7 +209,7 @@ async fn a_damaged_blob_is_found_and_repaired_from_another_node() -> anyhow::Res
     File::options().write(true).open(&damaged)?.write_all_at(b"rot", bytes / 2 + 1000)?;
     cluster.restart(1).await?;
 
-    // A compaction that met the damage would stop the node.
+    // A compaction that hit the corruption would stop the node.
     wait_for("a compaction that succeeds", DEADLINE, async || {
         let output = kvctl(&cluster, &["compact", "n2"]).await.map_err(|it| format!("{it:#}"))?;
         output.status.success().then_some(()).ok_or(format!("{output:?}"))
@@ -235,11 +235,11 @@ async fn one_node_that_cannot_flush_is_left_behind_and_two_make_writes_fail_clea
         cluster.restart(node).await
     };
     restart(&mut cluster, 2, &STUCK).await?;
-    // Its leaderships are handed over a moment after it falls behind; until then they may reject writes.
+    // The node transfers its leaderships shortly after it falls behind. Until then, the partitions that it leads may reject writes.
     let mut next = 0;
     let mut write = async |cluster: &Cluster| {
         next += 16;
-        ensure!(next < 20_000, "flow control did not set in");
+        ensure!(next < 20_000, "flow control never started");
         batch(cluster, (next - 16..next).map(|it| put(it % 64, LARGE)).collect(), None).await
     };
     while metric(&cluster, 2, "ringkv_refusing_entries").await? == 0.0 {

@@ -9,6 +9,6 @@ async fn a_killed_leader_is_replaced_and_no_acknowledged_write_is_lost() -> anyh
     println!("signal to first acknowledgement, per partition: {}", report.outages);
     println!("the slowest partition of each kill: {}", report.slowest);
     println!("writes: {:?}", report.totals);
-    ensure!(report.totals.acknowledged > 100, "hardly anything was at stake");
+    ensure!(report.totals.acknowledged > 100, "too few writes were acknowledged to prove anything");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Nodes that are asked to leave: in time, and without a failed write.
+//! Graceful shutdown: a node exits in time, and no write fails.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -17,9 +17,9 @@ use kvapi::{Client, ClientError, PutOptions};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// Time that a node has to leave.
+/// Time within which a node must exit after SIGTERM.
 const LEAVE_DEADLINE: Duration = Duration::from_secs(10);
-/// Clients of the rolling restart.
+/// Number of clients during the rolling restart.
 const CLIENTS: u64 = 8;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -41,8 +41,8 @@ async fn a_rolling_restart_under_load_fails_no_write() -> anyhow::Result<()> {
     ledger.wait_acknowledged(300).await?;
     for (index, node) in cluster.nodes().iter().enumerate() {
         let (took, status) = node.terminate(LEAVE_DEADLINE).await?;
-        println!("{} left within {took:?} under load", node.name);
-        ensure!(status.success(), "{} left with {}", node.name, describe(status));
+        println!("{} exited within {took:?} under load", node.name);
+        ensure!(status.success(), "{} exited with {}", node.name, describe(status));
         cluster.restart(index).await?;
         cluster.wait_ready().await?;
         ledger.wait_acknowledged(300).await?;
@@ -68,8 +68,9 @@ struct RoutingWriter {
 }
 
 impl RoutingWriter {
-    /// Writes until told to stop. Every write succeeds or its outcome is unknown; nothing else may
-    /// come of it, as the client sends again what was not applied. The times of the successful ones.
+    /// Writes until `stop` is set, and returns the latencies of the successful writes.
+    ///
+    /// Every write must succeed or have an unknown outcome, because the client retries writes that were not applied.
     async fn run(self, stop: Arc<AtomicBool>) -> anyhow::Result<Vec<Duration>> {
         let mut pace = interval(Duration::from_millis(5));
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -116,8 +117,7 @@ async fn a_node_leaves_in_time_although_clients_hold_on_to_it() -> anyhow::Resul
             &ledger,
         );
         let address = node.client_address();
-        // Connections that say nothing, half a head, half a body, a long poll, and an answer that
-        // nobody reads.
+        // Hold connections open with no request, half a header, half a body, a long poll, and an unread response.
         let mut held = Vec::new();
         for said in [
             "",
@@ -132,8 +132,8 @@ async fn a_node_leaves_in_time_although_clients_hold_on_to_it() -> anyhow::Resul
         }
         hold(Duration::from_millis(300)).await;
         let (took, status) = node.terminate(LEAVE_DEADLINE).await?;
-        println!("{} left within {took:?} with connections held open", node.name);
-        ensure!(status.success(), "{} left with {}", node.name, describe(status));
+        println!("{} exited within {took:?} with connections held open", node.name);
+        ensure!(status.success(), "{} exited with {}", node.name, describe(status));
         load.stop().await?;
         cluster.restart(index).await?;
     }

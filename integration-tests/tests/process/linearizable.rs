@@ -1,4 +1,4 @@
-//! What clients see under faults could have come from one copy of the data.
+//! Client histories are linearizable under faults.
 
 use std::path::PathBuf;
 
@@ -21,7 +21,7 @@ async fn hot_keys_stay_linearizable_while_processes_die_and_hang() -> anyhow::Re
 async fn hot_keys_stay_linearizable_while_three_nodes_join_and_leave() -> anyhow::Result<()> {
     let report = run(&RunOptions::growing(seed_from_environment()?)).await?;
     println!("{report:#?}");
-    ensure!(report.plans.len() >= 2, "only {} plans came to serve", report.plans.len());
+    ensure!(report.plans.len() >= 2, "only {} plans reached the serving phase", report.plans.len());
     Ok(())
 }
 
@@ -56,7 +56,7 @@ mod from_b1dad7d {
     }
 }
 
-/// The checker is worth something only if it objects to a store that is wrong.
+/// The checker is only useful if it detects a store that is incorrect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_lease_check_stale_reads_are_noticed() -> anyhow::Result<()> {
     is_noticed(
@@ -86,7 +86,7 @@ async fn stale_reads_of_followers_that_do_not_ask_their_leader_are_noticed() -> 
     .await
 }
 
-/// Runs nodes with a deliberate fault until somebody sees what is wrong.
+/// Runs nodes with a deliberate fault, and checks that a violation is detected.
 async fn is_noticed(fault: &str, options: RunOptions) -> anyhow::Result<()> {
     let options = RunOptions {
         program: Some(find_program("kvnode-faults", "KVNODE_FAULTS")?),
@@ -96,14 +96,14 @@ async fn is_noticed(fault: &str, options: RunOptions) -> anyhow::Result<()> {
         ..options
     };
     match run(&options).await {
-        Ok(report) => anyhow::bail!("nobody noticed {fault}: {report:#?}"),
+        Ok(report) => anyhow::bail!("the checker missed {fault}: {report:#?}"),
         Err(error) => {
             let said = format!("{error:#}");
             println!("noticed: {said}");
-            // A search that times out finds no order either, and proves nothing.
+            // A search that times out also finds no linearization, but proves nothing.
             let is_violation =
                 said.contains("no order of the operations") || said.contains("was known");
-            ensure!(is_violation, "it failed for another reason: {said}");
+            ensure!(is_violation, "the run failed for another reason: {said}");
             Ok(())
         }
     }

@@ -1,4 +1,4 @@
-//! Keys that are listed, while their partitions move and their values change.
+//! Scans while partitions move and values change.
 
 mod ranges;
 
@@ -15,7 +15,7 @@ use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::scan::ScanPage;
 use serde_json::json;
 
-/// More than a page has.
+/// More than one page.
 const KEYS: usize = 2500;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -34,7 +34,9 @@ async fn keys_that_nobody_touches_are_listed_once_and_in_order_while_nodes_join_
             let served = serve(&cluster, 0).await?;
             // The end of the plan cancels the listing that is in progress.
             wait_for("a listing during the plan", PLAN_DEADLINE, async || {
-                (listings.get() > listings_before).then_some(()).ok_or("none has ended".to_owned())
+                (listings.get() > listings_before)
+                    .then_some(())
+                    .ok_or("no listing has finished".to_owned())
             })
             .await?;
             finish(&cluster, served.id - 1).await
@@ -71,7 +73,7 @@ async fn keys_that_nobody_touches_are_listed_once_and_in_order_while_nodes_join_
     ensure!(listed == "{one}/00000\tvalue\n{one}/00001\tvalue\n", "{listed}");
     kvctl_ok(&cluster, &["del", "--prefix", "still/", "--yes"]).await?;
 
-    // The fourth is the last one, and does not fit on the first page.
+    // The fourth value is the last key, and does not fit on the first page.
     for number in 0..4 {
         let mut wire = Wire::new(cluster.node(1).client_address());
         let put = Request::put(format!("/v1/kv/large/{number}"), vec![b'x'; 1 << 20]);
@@ -90,7 +92,7 @@ async fn keys_that_nobody_touches_are_listed_once_and_in_order_while_nodes_join_
     cluster.finish()
 }
 
-/// Writes so many keys that begin alike.
+/// Writes `count` keys with the prefix `prefix`.
 async fn put(cluster: &Cluster, prefix: &str, count: usize) -> anyhow::Result<()> {
     let mut lines = String::new();
     for number in 0..count {
@@ -140,7 +142,7 @@ async fn each_page_shows_what_was_written_after_the_page_before() -> anyhow::Res
             keys.clone().into_iter().filter(|(key, _)| *key > after).take(60).collect();
         ensure!(found.eq(next.iter().take(50).cloned()), "the page after {after} is wrong");
         let Some(last) = page.next.filter(|_| next.len() == 60) else { break };
-        // Nodes have read these ahead.
+        // The nodes have already prefetched these keys.
         let (deleted, changed, added) = (&next[51].0, &next[53].0, format!("{}x", next[55].0));
         send(Request::new("DELETE", format!("/v1/kv/{deleted}"))).await?;
         keys.remove(deleted);

@@ -1,4 +1,4 @@
-//! What an operator reads in the log of one node while others come, die and go.
+//! The log of one node while other nodes join, die and shut down.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use integration_tests::plans::{finish, kvctl_ok, serve};
 use integration_tests::wait::{hold, wait_for};
 use kvapi::PutOptions;
 
-/// Longer than anything that the node looks at or tells from time to time.
+/// Longer than the interval of any periodic check or log message.
 const IDLE: Duration = Duration::from_secs(12);
-/// Time for a node to end when it is asked to.
+/// Time within which a node must exit after SIGTERM.
 const LEAVE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Waits for a line with all of these words, and returns it.
+/// Waits for a log line that contains all of `words`, and returns it.
 async fn line(node: &Node, words: &[&str]) -> anyhow::Result<String> {
     wait_for(&format!("{words:?} in the log of {}", node.name), READY_DEADLINE, async || {
         let log = node.log();
@@ -23,7 +23,7 @@ async fn line(node: &Node, words: &[&str]) -> anyhow::Result<String> {
     .await
 }
 
-/// Whether a line has a UUID: 36 characters with hyphens in four places.
+/// Returns whether a line contains a UUID: 36 characters with hyphens at four positions.
 fn has_uuid(line: &str) -> bool {
     let is_uuid = |part: &[u8]| {
         part.iter().enumerate().all(|(place, byte)| match place {
@@ -38,17 +38,17 @@ fn check_names(cluster: &Cluster) -> anyhow::Result<()> {
     for node in cluster.nodes() {
         let log = node.log();
         let found = log.lines().find(|line| has_uuid(line));
-        ensure!(found.is_none(), "{} names no name: {found:?}", node.name);
+        ensure!(found.is_none(), "{} logs a UUID instead of a name: {found:?}", node.name);
     }
     Ok(())
 }
 
-/// Nothing in a log asks for attention.
+/// Checks that no log has a warning or an error.
 fn check_calm(cluster: &Cluster) -> anyhow::Result<()> {
     for node in cluster.nodes() {
         let log = node.log();
         let found = log.lines().find(|line| line.contains(" WARN ") || line.contains(" ERROR "));
-        ensure!(found.is_none(), "{} is alarmed: {found:?}", node.name);
+        ensure!(found.is_none(), "{} logs a warning or an error: {found:?}", node.name);
     }
     Ok(())
 }
@@ -88,7 +88,7 @@ async fn a_log_tells_the_life_of_the_cluster_and_is_quiet_without_events() -> an
 
     cluster.node(1).kill()?;
     line(cluster.node(0), &["node is down", "node=n2"]).await?;
-    // Who comes next in rank leads: with few partitions that may pass a node over.
+    // The next replica in rank takes over. With few partitions a given node may win none, so search all logs.
     wait_for("leaderships won from n2", READY_DEADLINE, async || {
         let logs: Vec<String> = cluster.nodes().iter().map(Node::log).collect();
         let mut lines = logs.iter().flat_map(|log| log.lines());
@@ -113,7 +113,7 @@ async fn a_slow_request_leaves_a_line_without_key_and_value() -> anyhow::Result<
     let cluster = Cluster::start(options).await?;
     let node = cluster.node(0);
     let told = wait_for("a slow request", READY_DEADLINE, async || {
-        // A write waits for the disk: sooner or later one takes a millisecond.
+        // A write waits for the disk, so eventually one takes a millisecond.
         let options = PutOptions::default();
         let put = cluster.client().put(b"the-key", "the-value".into(), &options);
         put.await.map_err(|error| error.to_string())?;

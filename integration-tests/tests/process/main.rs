@@ -1,15 +1,12 @@
-//! Stories about real processes on loopback, one file each.
+//! Tests with real processes on loopback, one file per topic.
 //!
-//! Each starts a cluster of its own, on ports and in a directory of its own, so several run at a time.
-//! `.config/nextest.toml` lists those that must run alone.
+//! Each test starts its own cluster, with its own ports and directory, so tests run concurrently. `.config/nextest.toml` lists the tests that must run alone.
 //!
 //! ```text
 //! make processes
 //! ```
 //!
-//! `RINGKV_SEED=N` repeats the plan of the runs that draw random numbers; they print it. `KVNODE` and
-//! `KVNODE_FAULTS` name other binaries than the test build's. `NEXTEST_SUCCESS_OUTPUT=immediate` shows what was
-//! measured. The logs of a story that fails are kept, and with `RINGKV_KEEP_DATA=1` its data as well.
+//! Randomized tests print their seed, and `RINGKV_SEED=N` repeats their schedule. `KVNODE` and `KVNODE_FAULTS` override the binaries of the test build. `NEXTEST_SUCCESS_OUTPUT=immediate` shows the measurements. The logs of a failed test are kept, and with `RINGKV_KEEP_DATA=1` so is its data.
 
 mod advised;
 mod any_node;

@@ -1,4 +1,4 @@
-//! A cluster in use is copied into another one, which then takes its place.
+//! A cluster under load is mirrored into another cluster, which then replaces it.
 
 use std::fmt::Write as _;
 use std::process::{Output, Stdio};
@@ -21,16 +21,15 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
-/// Keys that nobody touches.
+/// Number of keys that the load does not change.
 const STILL: usize = 20_000;
-/// Time to copy and to follow.
+/// Time for the mirror to finish the initial copy and start following.
 const COPY_DEADLINE: Duration = Duration::from_secs(90);
-/// Time for one call.
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
-/// The longest time for which clients may have to wait at the cut-over.
+/// The longest write pause allowed during the cutover.
 const PAUSE_MAX_MS: u64 = 1000;
 
-/// A cluster as the command line names it.
+/// Returns the `kvctl mirror` argument that identifies a cluster.
 fn named(cluster: &Cluster) -> String {
     match cluster.credentials() {
         Some(credentials) => credentials.directory.display().to_string(),
@@ -53,14 +52,14 @@ fn words(output: &Output) -> String {
     [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat()
 }
 
-/// What the mirror notes of itself in the cluster that it writes to; none if there is nothing.
+/// Returns the marker that the mirror stores in its target cluster, if there is one.
 async fn noted(client: &Client) -> Result<Option<Value>, String> {
     let found = client.get(b"ringkv/mirror", GetOptions::default()).await;
     let found = found.map_err(|error| error.to_string())?.into_value();
     Ok(found.and_then(|value| serde_json::from_slice(&value.bytes).ok()))
 }
 
-/// Waits until the mirror has noted another token than this one.
+/// Waits until the mirror's marker has a resume token other than `last`.
 async fn wait_token(client: &Client, last: &Value) -> anyhow::Result<Value> {
     wait_for("the mirror to follow", COPY_DEADLINE, async || match noted(client).await? {
         Some(noted) if noted["token"].is_string() && noted["token"] != *last => {
@@ -71,14 +70,14 @@ async fn wait_token(client: &Client, last: &Value) -> anyhow::Result<Value> {
     .await
 }
 
-/// All keys with what they have, but for their versions.
+/// Returns all keys with their values and metadata, with the versions zeroed.
 async fn contents(cluster: &Cluster) -> anyhow::Result<Vec<ListedKey>> {
     let client = cluster.routing_client(CALL_DEADLINE).await?;
     let keys: Vec<ListedKey> = client.scan(ScanOptions::default()).try_collect().await?;
     Ok(keys.into_iter().map(|key| ListedKey { version: 0, ..key }).collect())
 }
 
-/// Puts, touches, counts and deletes a few keys again and again, until the cluster takes no more writes.
+/// Repeatedly puts, touches, appends to and deletes a few keys, until the cluster stops accepting writes.
 async fn churn(client: Client, is_over: Arc<AtomicBool>) -> anyhow::Result<u64> {
     let hour = Ttl::Millis(3_600_000);
     for turn in 0_u64.. {
@@ -96,7 +95,7 @@ async fn churn(client: Client, is_over: Arc<AtomicBool>) -> anyhow::Result<u64> 
         };
         match done {
             Ok(_) => {}
-            // What becomes of the last one is as open as for any client.
+            // The last write may be rejected or have an unknown outcome, as for any client.
             Err(ClientError::Problem(_) | ClientError::Unknown { .. })
                 if is_over.load(Ordering::Relaxed) =>
             {
@@ -106,7 +105,7 @@ async fn churn(client: Client, is_over: Arc<AtomicBool>) -> anyhow::Result<u64> 
         }
         hold(Duration::from_millis(1)).await;
     }
-    unreachable!("the turns do not end")
+    unreachable!("the loop is endless")
 }
 
 async fn put_still(cluster: &Cluster) -> anyhow::Result<()> {
@@ -121,7 +120,7 @@ async fn put_still(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Has a partition forget what happened before.
+/// Overflows a partition's event history, so that earlier events are lost.
 async fn overflow(cluster: &Cluster) -> anyhow::Result<()> {
     let mut wire = Wire::new(cluster.node(0).client_address());
     let ops = vec![json!({"op": "put", "key": "{t}/busy", "value": "2"}); 1000];
@@ -151,18 +150,18 @@ async fn a_cluster_in_use_is_replaced_by_one_with_other_partitions_and_nothing_i
     let is_over = Arc::new(AtomicBool::new(false));
     let churned = tokio::spawn(churn(client.clone(), Arc::clone(&is_over)));
 
-    // It is killed while it copies, and what it has copied is deleted.
+    // Kill the mirror during the initial copy, then delete keys that it has copied.
     let copied = ScanOptions { prefix: "still/".into(), ..ScanOptions::default() };
     let mut killed = begin(&from, &to)?;
     wait_for("a first key", COPY_DEADLINE, async || {
         let (found, _) = other.scan_page(&copied).await.map_err(|error| error.to_string())?;
-        if found.is_empty() { Err("there is none".to_owned()) } else { Ok(()) }
+        if found.is_empty() { Err("no key yet".to_owned()) } else { Ok(()) }
     })
     .await?;
     killed.kill().await?;
     kvctl_ok(&from, &["del", "--prefix", "still/1", "--yes"]).await?;
 
-    // It is killed while it follows, and goes on where it was.
+    // Kill the mirror while it follows. It must resume from its token.
     let mut killed = begin(&from, &to)?;
     let token = wait_token(&other, &Value::Null).await?;
     killed.kill().await?;
@@ -171,7 +170,7 @@ async fn a_cluster_in_use_is_replaced_by_one_with_other_partitions_and_nothing_i
     wait_token(&other, &token).await?;
     killed.kill().await?;
 
-    // It is gone for so long that the cluster does not remember all that changed.
+    // The mirror stays down until the source's event history no longer covers all changes.
     client.delete(b"still/3", Precondition::None).await?;
     overflow(&from).await?;
     is_over.store(true, Ordering::Relaxed);
@@ -185,7 +184,7 @@ async fn a_cluster_in_use_is_replaced_by_one_with_other_partitions_and_nothing_i
         ensure!(millis < PAUSE_MAX_MS, "{pause}: {millis} ms");
     }
 
-    // The old cluster takes no more writes, and the new one has all that it took.
+    // The old cluster rejects writes, and the new cluster has every write that the old one accepted.
     let churned = churned.await??;
     load.stop().await?;
     println!("{:?}, {churned} other writes", ledger.totals());
@@ -198,7 +197,7 @@ async fn a_cluster_in_use_is_replaced_by_one_with_other_partitions_and_nothing_i
     ledger.check_copy(&to.addresses(), 0).await?;
     kvctl_ok(&to, &["put", "late", "v"]).await?;
 
-    // Nobody takes it for a mirror any more.
+    // The target is no longer marked as a mirror.
     let again = mirror(&from, &to, &[])?.output().await?;
     ensure!(again.status.code() == Some(4) && words(&again).contains("not empty"));
     ensure!(noted(&other).await.map_err(anyhow::Error::msg)?.is_none());
@@ -242,7 +241,7 @@ async fn a_cut_over_passes_a_node_that_hangs_and_keeps_a_cluster_read_only() -> 
     for node in [0, 2] {
         wait_for("n2 to count as down", COPY_DEADLINE, async || {
             let ring = from.ask(node, "/v1/ring").await.map_err(|error| error.to_string())?;
-            String::from_utf8_lossy(&ring).find("\"down\"").ok_or("none is".to_owned())
+            String::from_utf8_lossy(&ring).find("\"down\"").ok_or("no node is down".to_owned())
         })
         .await?;
     }

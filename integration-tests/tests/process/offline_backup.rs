@@ -1,4 +1,4 @@
-//! `kvnode backup`: what stopped nodes have on their disks can be restored.
+//! `kvnode backup` creates a restorable backup from the data directories of stopped nodes.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::histories::{KEYS, count, fill, recover_on, start, stderr};
 
-/// Runs the command, and checks that it has changed no file of the directories.
+/// Runs `kvnode backup`, and checks that it changed no file in the data directories.
 pub fn backup(directories: &[PathBuf], arguments: &[&OsStr]) -> anyhow::Result<(TempDir, Output)> {
     let snapshot = || directories.iter().map(|it| files(it)).collect::<anyhow::Result<Vec<_>>>();
     let (target, before) = (tempfile::tempdir()?, snapshot()?);
@@ -40,7 +40,7 @@ fn files(directory: &Path) -> anyhow::Result<BTreeMap<PathBuf, Vec<u8>>> {
     Ok(found)
 }
 
-/// A new cluster with the contents of a backup that must have succeeded.
+/// Checks that a backup succeeded, and restores it into a new cluster.
 pub async fn restored((target, output): &(TempDir, Output)) -> anyhow::Result<Cluster> {
     ensure!(output.status.success(), "{output:?}");
     let cluster = start(1, 2).await?;
@@ -59,7 +59,7 @@ fn directories(cluster: &Cluster) -> Vec<PathBuf> {
     cluster.nodes().iter().map(|node| node.data_dir.clone()).collect()
 }
 
-/// The largest file of a store with this extension, and its size.
+/// Returns the largest file of a store with this extension, and its size.
 fn largest(directory: &Path, extension: &str) -> anyhow::Result<(File, u64)> {
     let all = files(&directory.join("db"))?;
     let wanted = all.iter().filter(|(path, _)| path.extension().is_some_and(|it| it == extension));
@@ -76,7 +76,7 @@ async fn the_most_advanced_replica_is_taken_and_a_recovery_makes_another_history
     kvctl_ok(&cluster, &["scrub"]).await?;
     cluster.node(0).terminate(READY_DEADLINE).await?;
     fill(&cluster, "new").await?;
-    // Followers have acknowledged the last writes, and not yet heard that they are committed.
+    // The followers have acknowledged the last writes, but have not yet learned that they are committed.
     cluster.node(1).kill()?;
     let running = Command::new(find_program("kvnode", "KVNODE")?)
         .args(["backup", "--to"])
@@ -181,7 +181,7 @@ async fn a_directory_is_read_without_its_small_files_and_without_its_log() -> an
     let cluster = start(1, 4).await?;
     let node = cluster.node(0);
     fill(&cluster, "v").await?;
-    // A start flushes the log.
+    // A restart flushes the WAL.
     node.kill()?;
     node.start()?;
     cluster.wait_ready().await?;
@@ -195,7 +195,7 @@ async fn a_directory_is_read_without_its_small_files_and_without_its_log() -> an
     let made = backup(&directories(&cluster), &[])?;
     let said = stderr(&made.1);
     ensure!(said.contains("FORMAT") && said.contains("CURRENT"), "{said}");
-    // The log is named only if the node had marked it before the kill.
+    // The WAL file is named only if the node had marked it before the kill.
     ensure!(said.contains(".log") || said.contains("no WAL files"), "{said}");
     check_has(&made, "v", KEYS).await?;
     cluster.finish()

@@ -1,4 +1,4 @@
-//! Nodes that all carry the same zone's label: it works, and nobody can overlook what it is worth.
+//! A cluster whose nodes are all in one zone works, and warns prominently that it cannot survive a zone failure.
 
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions};
@@ -24,7 +24,7 @@ async fn a_cluster_in_one_zone_is_told_so_wherever_it_is_looked_at() -> anyhow::
     let zones = check.lines().find(|line| line.contains(" zones ")).unwrap_or_default();
     ensure!(zones.starts_with("WARN"), "{check}");
 
-    // One more node of the same zone mends nothing.
+    // Another node in the same zone does not help.
     cluster.add_spare("z1").await?;
     kvctl_ok(&cluster, &["join", "n4"]).await?;
     let show = kvctl_ok(&cluster, &["plan", "show"]).await?;
@@ -37,7 +37,7 @@ async fn a_cluster_in_one_zone_is_told_so_wherever_it_is_looked_at() -> anyhow::
     ensure!(now.status.success() && said.contains("one-zone"), "{now:?}");
     let plan = finish(&cluster, 0).await?;
 
-    // Nodes of other zones do, and the warnings go.
+    // Nodes in other zones do, and the warnings disappear.
     cluster.add_spare("z2").await?;
     cluster.add_spare("z3").await?;
     kvctl_ok(&cluster, &["join", "n5", "n6"]).await?;
@@ -55,7 +55,7 @@ async fn a_cluster_in_one_zone_is_told_so_wherever_it_is_looked_at() -> anyhow::
     let check = kvctl_ok(&cluster, &["check"]).await?;
     ensure!(!check.contains("WARN"), "{check}");
 
-    // The way back is one of the plans that are refused.
+    // A plan that would reduce the zone coverage again is rejected.
     let refused = kvctl(&cluster, &["drain", "n5"]).await?;
     let said = String::from_utf8_lossy(&refused.stderr);
     ensure!(refused.status.code() == Some(5) && said.contains("zone-cover"), "{refused:?}");

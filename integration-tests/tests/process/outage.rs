@@ -1,5 +1,4 @@
-//! Nodes that are away harm nothing else: not the other nodes' disks, not the memory of any node when they return,
-//! and not the partitions that keep their majority.
+//! An absent node harms nothing else: not the other nodes' disks, not any node's memory when it returns, and not the partitions that keep their majority.
 
 mod disk;
 mod lost_majority;
@@ -13,7 +12,7 @@ use integration_tests::outage::Commits;
 use integration_tests::outage::bulk::Bulk;
 
 const MIB: u64 = 1 << 20;
-/// In a cluster of three, the nodes that stay and the node that is away.
+/// In a cluster of three, the nodes that stay up and the absent node.
 const OTHERS: [usize; 2] = [0, 1];
 const AWAY: usize = 2;
 const VALUE_BYTES: usize = 64 << 10;

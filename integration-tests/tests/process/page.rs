@@ -1,4 +1,4 @@
-//! The page under `/ui/`, in a real browser.
+//! The web UI under `/ui/`, in a real browser.
 
 use anyhow::{Context, ensure};
 use integration_tests::browser::Browser;
@@ -37,12 +37,12 @@ async fn the_page_shows_what_happens_without_being_loaded_again() -> anyhow::Res
     browser.shows("#node-n4", "of 8").await?;
     browser.shows("#plan", "old replicas are kept").await?;
 
-    // A step of the charts takes ten seconds.
+    // The charts have one data point every ten seconds.
     browser.shows("#traffic", "Median: ").await?;
     cluster.node(1).kill()?;
     browser.shows(".verdict", "n2 (z2) is down").await?;
     browser.shows("#node-n2", "down").await?;
-    ensure!(browser.run("return window.isFirst").await? == true, "the page was loaded again");
+    ensure!(browser.run("return window.isFirst").await? == true, "the page was reloaded");
     let complaints = browser.complaints().await?;
     ensure!(complaints.is_empty(), "{complaints:?}");
 
@@ -65,7 +65,7 @@ async fn a_secure_cluster_is_shown_to_those_who_log_in() -> anyhow::Result<()> {
     let (id, secret) = token.trim().trim_start_matches("rk_").split_once('_').context("a token")?;
     browser.open(&format!("https://{id}:{secret}@{address}/ui/")).await?;
     browser.shows("h1", "all 16 partitions").await?;
-    // The script has to log in as well.
+    // The page's script must also authenticate to fetch updates.
     cluster.node(2).kill()?;
     browser.shows(".verdict", "n3 (z3) is down").await?;
     browser.close().await?;

@@ -80,7 +80,7 @@ mod v97a9986 {
 struct Release(&'static str);
 
 impl Release {
-    /// The path of one of the release's fixtures.
+    /// Returns the path of one of the release's fixtures.
     fn fixture(self, name: &str) -> PathBuf {
         Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(self.0).join(name)
     }

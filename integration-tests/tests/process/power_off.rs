@@ -1,4 +1,4 @@
-//! Everything dies at once, and what was not synced is lost.
+//! All nodes lose power at the same time, and unsynced data is lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ async fn survives(loss: Loss) -> anyhow::Result<()> {
         let options = LoadOptions { prefix, ..LoadOptions::default() };
         let load = Load::start(&cluster.addresses(), &options, &ledger);
         ledger.wait_acknowledged(1000).await?;
-        // So that each has written something since its last sync.
+        // Block syncs, so that every node has unsynced writes.
         for node in cluster.nodes() {
             disks.hold(&node.name, true)?;
             hold(Duration::from_millis(50)).await;
@@ -57,12 +57,15 @@ async fn survives(loss: Loss) -> anyhow::Result<()> {
     }
     let totals = ledger.totals();
     println!("writes over two power cuts: {totals:?}");
-    ensure!(totals.acknowledged > 200, "hardly anything was at stake: {totals:?}");
+    ensure!(
+        totals.acknowledged > 200,
+        "too few writes were acknowledged to prove anything: {totals:?}"
+    );
     replicas_agree(&cluster).await?;
     cluster.finish()
 }
 
-/// Once nothing is written any more, all replicas of a partition are at the same index.
+/// Waits until all replicas of each partition have the same applied index. Writes must have stopped.
 async fn replicas_agree(cluster: &Cluster) -> anyhow::Result<()> {
     wait_for("replicas at the same index", READY_DEADLINE, async || {
         let applied = applied_indexes(cluster).await.map_err(|error| format!("{error:#}"))?;
@@ -78,7 +81,7 @@ async fn replicas_agree(cluster: &Cluster) -> anyhow::Result<()> {
     .await
 }
 
-/// The applied indexes of each partition's replicas.
+/// Returns the applied indexes of each partition's replicas.
 async fn applied_indexes(cluster: &Cluster) -> anyhow::Result<Vec<Vec<u64>>> {
     let mut applied = vec![Vec::new(); cluster.partitions() as usize];
     for node in 0..cluster.nodes().len() {

@@ -17,7 +17,7 @@ const HAPROXY: &str = include_str!("../../../deploy/haproxy.cfg");
 const BARE_NGINX: &str =
     "server { listen 10.0.0.9:7400; location / { proxy_pass http://10.0.0.1:7400; } }";
 
-/// A proxy that `scripts/proxies` has unpacked.
+/// Returns a command for a proxy binary that `scripts/proxies` has unpacked.
 fn program(name: &str) -> Command {
     let root = std::env::var_os("PROXIES").map_or(PathBuf::from("/"), PathBuf::from);
     let libraries = root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
@@ -80,7 +80,7 @@ async fn check_through(cluster: &Cluster, proxy: &str) -> anyhow::Result<()> {
             while !lines.next_line().await?.context("the watch ended")?.contains("changed") {}
             anyhow::Ok(())
         };
-        // So seldom that the events fill no proxy's buffer before the deadline.
+        // Write rarely enough that the events cannot fill a proxy's buffer before the deadline.
         let write = async {
             loop {
                 kvctl(cluster, proxy, &["put", "changed", "v"])?.output().await?;

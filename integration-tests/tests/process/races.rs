@@ -1,4 +1,4 @@
-//! Many clients with conditions on the same key at the same time.
+//! Many clients send conditional writes to the same key concurrently.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +22,7 @@ async fn of_racing_conditional_writes_exactly_one_wins_per_version() -> anyhow::
     let mut refused = 0;
     let mut current = None;
     for round in 0..ROUNDS {
-        // The key is created in the first round, and in every tenth after it was deleted.
+        // The key is created in the first round, and deleted and recreated in every tenth round.
         if round % 10 == 0
             && let Some(version) = current.take()
         {
@@ -40,8 +40,7 @@ async fn of_racing_conditional_writes_exactly_one_wins_per_version() -> anyhow::
     cluster.finish()
 }
 
-/// All clients write under the same condition, each through another node than its neighbours. The
-/// version of the winner, and the number of others.
+/// All clients write with the same condition, round-robin across the nodes. Returns the winner's version and the number of losers.
 async fn race(
     callers: &mut Vec<Caller>,
     current: Option<u64>,
@@ -73,7 +72,7 @@ async fn race(
     }
     ensure!(won.len() == 1, "round {round}: the winners are {won:?}");
     let (version, value) = won[0];
-    // A refusal names the version that stood in the way: the winner's, as there was one before.
+    // A rejection reports the conflicting version, which must be the winner's.
     ensure!(lost.iter().all(|other| *other == Some(version)), "round {round}: {lost:?}");
     let told = callers[0].call(1, b"raced", Call::Get, TIMEOUT).await?;
     ensure!(told.outcome == Outcome::Found { value, version }, "round {round}: {told:?}");

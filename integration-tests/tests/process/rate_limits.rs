@@ -1,4 +1,4 @@
-//! A tenant who asks for far more than it may have.
+//! A tenant sends far more requests than its rate limit allows.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,13 +10,13 @@ use integration_tests::wait::{hold, wait_for};
 use integration_tests::wire::{Exchange, Request, Wire};
 use tokio::task::JoinSet;
 
-/// Writes per second that the tenant may make, and how long that is looked at.
+/// The tenant's limit in writes per second, and the measurement period.
 const LIMIT: u32 = 100;
 const SPAN: Duration = Duration::from_secs(10);
-/// Time for the nodes to hear of a limit and to share it out.
+/// Time for the nodes to learn of a limit and divide it among themselves.
 const SETTLE: Duration = Duration::from_secs(5);
 
-/// Answers by status.
+/// Response counts by status code.
 type Answers = BTreeMap<u16, u32>;
 
 async fn write(
@@ -32,14 +32,14 @@ async fn write(
                 ensure!(reply.status != 429 || reply.header("retry-after") == Some("1"));
                 *answers.entry(reply.status).or_default() += 1;
             }
-            Exchange::NotSent(why) | Exchange::Lost(why) => anyhow::bail!("no answer: {why}"),
+            Exchange::NotSent(why) | Exchange::Lost(why) => anyhow::bail!("no response: {why}"),
         }
         tokio::time::sleep(pause).await;
     }
     Ok(answers)
 }
 
-/// Has the tenant write as much as it can, mostly through the first node, and another one a little.
+/// Runs a greedy tenant that writes as fast as it can, mostly through the first node, and a modest tenant that writes slowly.
 async fn load(cluster: &Cluster, span: Duration) -> anyhow::Result<(Answers, Answers)> {
     let end = Instant::now() + span;
     let mut writers = JoinSet::new();
@@ -73,15 +73,15 @@ async fn a_tenant_gets_its_limit_wherever_it_asks_and_others_do_not_notice() -> 
     let written = *greedy.get(&204).context("the tenant got nothing")?;
     let expected = LIMIT * SPAN.as_secs() as u32;
     ensure!(written.abs_diff(expected) <= expected / 10, "{written} writes, not {expected}");
-    ensure!(greedy[&429] > written, "the tenant did not ask for more than it may have");
+    ensure!(greedy[&429] > written, "the tenant did not exceed its limit");
 
-    // No way around it: neither a longer list, nor a node that has just been started.
+    // The limit cannot be bypassed by a scan with a shorter prefix, or through a node that has just started.
     kvctl_ok(&cluster, &["limit", "set", "greedy/", "--reads", "0", "--writes", "0"]).await?;
     hold(Duration::from_secs(2)).await;
     cluster.node(0).kill()?;
     cluster.node(0).start()?;
     for request in [Request::put("/v1/kv/greedy/1", "value"), Request::get("/v1/kv?prefix=gre")] {
-        let status = wait_for("an answer of the node", SPAN, async || {
+        let status = wait_for("a response from the node", SPAN, async || {
             let mut wire = Wire::new(cluster.node(0).client_address());
             match wire.exchange(&request, SPAN).await {
                 Exchange::Answered(reply) if reply.status != 503 => Ok(reply.status),

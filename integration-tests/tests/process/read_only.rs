@@ -1,4 +1,4 @@
-//! A cluster that takes no writes for a while.
+//! Read-only mode.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use integration_tests::plans::{kvctl, kvctl_ok};
 use integration_tests::wait::wait_for;
 use kvapi::{GetOptions, PutOptions};
 
-/// Time for a call that may be refused for a moment.
+/// Time for a call that may be rejected briefly.
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -18,15 +18,15 @@ async fn a_cluster_is_read_only_whoever_leads_until_its_time_is_over() -> anyhow
     client.put(b"k", "before".into(), &PutOptions::default()).await?;
     kvctl_ok(&cluster, &["read-only", "on"]).await?;
 
-    // What leads from now on has heard of it by the log alone.
+    // The next leader learns of read-only mode only from the log.
     let leader = cluster.leader_of(0, b"k").await?;
     cluster.node(leader).kill()?;
     let other = (leader + 1) % 3;
-    wait_for("another leader to refuse writes", READY_DEADLINE, async || {
+    wait_for("another leader to reject writes", READY_DEADLINE, async || {
         let refused = kvctl(&cluster, &["put", "k", "during", "--timeout", "1s"]).await;
         let refused = refused.map_err(|error| format!("{error:#}"))?;
         let words = String::from_utf8_lossy(&refused.stderr).into_owned();
-        assert!(!refused.status.success(), "a write was taken");
+        assert!(!refused.status.success(), "a write was accepted");
         let is_told = refused.status.code() == Some(4) && words.contains("kvctl read-only off");
         if is_told { Ok(()) } else { Err(words) }
     })
@@ -39,7 +39,7 @@ async fn a_cluster_is_read_only_whoever_leads_until_its_time_is_over() -> anyhow
 
     kvctl_ok(&cluster, &["read-only", "off"]).await?;
     client.put(b"k", "between".into(), &PutOptions::default()).await?;
-    // Clients wait for the end of a short pause by themselves.
+    // Clients automatically wait out a short read-only period.
     kvctl_ok(&cluster, &["read-only", "on", "--for", "2s"]).await?;
     client.put(b"k", "after".into(), &PutOptions::default()).await?;
     ensure!(cluster.status(other).await?.read_only_until_ms.is_none());

@@ -1,4 +1,4 @@
-//! Disk space comes back automatically, whatever freed it.
+//! Disk space is reclaimed automatically, whatever freed it.
 
 use std::fs;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const MIB: u64 = 1 << 20;
 const VALUE_BYTES: usize = 256 << 10;
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Writes so many keys with values that do not compress, evenly across the partitions.
+/// Writes `keys` keys with incompressible values, evenly across the partitions.
 async fn fill(cluster: &Cluster, keys: u32, value_bytes: usize) -> anyhow::Result<()> {
     let mut value = vec![0_u8; value_bytes];
     rand::rng().fill(&mut value[..]);
@@ -33,14 +33,14 @@ async fn fill(cluster: &Cluster, keys: u32, value_bytes: usize) -> anyhow::Resul
     Ok(())
 }
 
-/// Moves everything that n1 holds in memory into files.
+/// Flushes n1's memtables to files.
 async fn flush_first(cluster: &Cluster) -> anyhow::Result<()> {
     let output = kvctl_through(&[cluster.node(0)], &["compact", "n1"]).await?;
     ensure!(output.status.success(), "{output:?}");
     Ok(())
 }
 
-/// Bytes of a node's store, without the WAL.
+/// Returns the size of a node's store, without the WAL.
 fn stored_bytes(node: &Node) -> u64 {
     let entries = fs::read_dir(node.data_dir.join("db")).into_iter().flatten().flatten();
     let files = entries.filter(|it| it.path().extension().is_none_or(|found| found != "log"));
@@ -48,7 +48,7 @@ fn stored_bytes(node: &Node) -> u64 {
 }
 
 async fn wait_until_at_most(node: &Node, bytes_max: u64) -> anyhow::Result<()> {
-    wait_for("the space to come back", DEADLINE, async || match stored_bytes(node) {
+    wait_for("the space to be reclaimed", DEADLINE, async || match stored_bytes(node) {
         bytes if bytes <= bytes_max => Ok(()),
         bytes => Err(format!("{} MiB instead of {}", bytes / MIB, bytes_max / MIB)),
     })
@@ -88,7 +88,7 @@ async fn a_node_that_restarts_right_after_a_plan_frees_the_replicas_that_have_le
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     fill(&cluster, 160, VALUE_BYTES).await?;
     flush_first(&cluster).await?;
-    // In the zone of n1, which loses about half of its 40 MiB.
+    // The spare joins n1's zone, so n1 loses about half of its 40 MiB.
     let guest = cluster.add_spare("z1").await?;
     kvctl_ok(&cluster, &["join", &cluster.node(guest).name]).await?;
     serve(&cluster, 0).await?;

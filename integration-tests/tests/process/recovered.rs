@@ -1,4 +1,4 @@
-//! The last resort: nodes that held a majority are gone for good.
+//! `kvctl recover`, the last resort after the permanent loss of a majority.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use integration_tests::plans::{PLAN_DEADLINE, kvctl, kvctl_ok, wait_check, wait_
 use integration_tests::wait::{hold, wait_for};
 use kvapi::plans::{PlanPhase, PlanRecord};
 
-/// Writes for a while; what every replica has of it afterwards is all of it.
+/// Writes for a while, and waits until every replica has all the writes.
 async fn written(cluster: &Cluster) -> anyhow::Result<Arc<Ledger>> {
     let ledger = Arc::new(Ledger::default());
     let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
@@ -22,7 +22,7 @@ async fn written(cluster: &Cluster) -> anyhow::Result<Arc<Ledger>> {
     Ok(ledger)
 }
 
-/// Until the nodes count as down, an order to give them up is refused.
+/// Retries `kvctl recover`, which is rejected until the lost nodes count as down.
 async fn recover(cluster: &Cluster) -> anyhow::Result<String> {
     wait_for("the recovery", READY_DEADLINE, async || {
         let told = kvctl(cluster, &["recover", "--yes"]).await.map_err(|it| it.to_string())?;
@@ -35,7 +35,7 @@ async fn recover(cluster: &Cluster) -> anyhow::Result<String> {
     .await
 }
 
-/// They start with their old disks, together, and are told that they are given up.
+/// Starts the evicted nodes together with their old disks, and checks that they exit, log why, and keep their data.
 async fn come_back_in_vain(cluster: &Cluster, gone: &[usize]) -> anyhow::Result<()> {
     for node in gone {
         cluster.node(*node).start()?;
@@ -45,7 +45,7 @@ async fn come_back_in_vain(cluster: &Cluster, gone: &[usize]) -> anyhow::Result<
         let status = node.ended(READY_DEADLINE).await?;
         ensure!(status.success(), "{} ended with {status}", node.name);
         let log = node.log();
-        ensure!(log.contains("empty data directory"), "{} is not told why", node.name);
+        ensure!(log.contains("empty data directory"), "{} did not log the reason", node.name);
         ensure!(node.data_dir.join("FORMAT").exists(), "the data of {} is gone", node.name);
     }
     Ok(())
@@ -76,7 +76,7 @@ async fn partitions_go_on_from_the_copy_that_is_left() -> anyhow::Result<()> {
     cluster.finish()
 }
 
-/// While the node is down that a cluster went on from, its old majority comes back, and even takes in a new node.
+/// While the recovery's surviving node is down, the old majority returns and even adds a new node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_majority_overwrites_nothing_of_what_was_recovered() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
@@ -104,7 +104,7 @@ async fn an_old_majority_overwrites_nothing_of_what_was_recovered() -> anyhow::R
         let status = cluster.node(old).ended(READY_DEADLINE).await?;
         ensure!(status.success(), "n{} ended with {status}", old + 1);
     }
-    // The recovery knows nothing of n4, which keeps what the old majority gave it if it hears of the recovery at all.
+    // The recovery does not cover n4, which keeps the old majority's data even if it learns of the recovery.
     cluster.node(3).kill()?;
     ledger.check_through(&cluster.addresses(), 0).await?;
     cluster.finish()
@@ -147,7 +147,7 @@ async fn an_old_majority_learns_from_its_seeds_of_a_recovery_at_another_address(
     (0..3).for_each(|it| cluster.set_seeds(it, &seeds));
     cluster.node(2).start()?;
     recover(&cluster).await?;
-    // From its next start on it does not dial them, which would tell them where it is.
+    // After a restart, n3 stops dialing the evicted nodes. Dialing would reveal its new address to them.
     hold(Duration::from_secs(4)).await;
     cluster.node(2).kill()?;
     cluster.restart(2).await?;

@@ -1,4 +1,4 @@
-//! Clients of Redis and of HTTP use the same keys, and are told the truth when a leader is killed.
+//! Redis and HTTP clients share the same keys, and get accurate replies when a leader is killed.
 
 use std::time::{Duration, Instant};
 
@@ -10,12 +10,12 @@ use integration_tests::redis::Redis;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Reply, Request, Wire};
 
-/// Longer than a node takes to answer, whatever happens.
+/// Longer than a node ever takes to respond.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 pub async fn http(cluster: &Cluster, request: &Request) -> anyhow::Result<Reply> {
     let mut wire = Wire::new(cluster.node(0).client_address());
-    wait_for("an answer", READY_DEADLINE, async || match wire.exchange(request, PATIENCE).await {
+    wait_for("a response", READY_DEADLINE, async || match wire.exchange(request, PATIENCE).await {
         Exchange::Answered(reply) if reply.status < 500 => Ok(reply),
         Exchange::Answered(reply) => Err(reply.to_string()),
         Exchange::NotSent(why) | Exchange::Lost(why) => Err(why.to_string()),
@@ -29,11 +29,11 @@ async fn redis_clients_use_the_same_keys_and_count_right_while_a_leader_is_kille
     let options = ClusterOptions { is_secure: false, ..ClusterOptions::default() };
     let mut cluster = Cluster::start(options).await?;
     let port = ports::reserve()?;
-    // It holds no data itself, so every command goes to another node.
+    // A spare holds no data, so it forwards every command to another node.
     cluster.add_spare_with("z1", &["--redis-addr", &port.address()]).await?;
     let mut redis = Redis::connect(&port.address()).await?;
 
-    // What is stored here is there for HTTP with its end, and the other way round; keys are any bytes.
+    // A key written through Redis is visible over HTTP with its expiry time, and vice versa. Keys are arbitrary bytes.
     let set_at = Instant::now();
     ensure!(redis.ask("SET greeting hello EX 100").await? == "+OK");
     let found = http(&cluster, &Request::get("/v1/kv/greeting")).await?;
@@ -48,7 +48,7 @@ async fn redis_clients_use_the_same_keys_and_count_right_while_a_leader_is_kille
     ensure!(redis.reply().await? == "\\r\\n");
     ensure!(http(&cluster, &Request::get("/v1/kv/%00%ff")).await?.status == 404);
 
-    // Requests that are sent together are answered in their order.
+    // Replies to pipelined commands arrive in order.
     for line in ["MSET a{t} 1 b{t} 2", "INCR a{t}", "INCR a{t}", "NONSENSE", "GET a{t}"] {
         redis.send(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>()).await?;
     }
@@ -57,7 +57,7 @@ async fn redis_clients_use_the_same_keys_and_count_right_while_a_leader_is_kille
     ensure!(redis.reply().await?.starts_with("-ERR unknown command 'NONSENSE'"));
     ensure!(redis.reply().await? == "3");
 
-    // Each answer is the truth, and the connection outlives the leader.
+    // Every reply is accurate, and the connection survives the loss of the leader.
     let leader = cluster.leader_of(0, b"counter").await?;
     let (mut counted, mut unknown) = (0, 0);
     let deadline = Instant::now() + 2 * READY_DEADLINE;

@@ -1,4 +1,4 @@
-//! Every command of a pipeline gets a reply that tells whether it was executed, and pipelines stay within their memory.
+//! Every command of a pipeline gets a reply that states whether it was executed, and pipelines stay within their memory budget.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 /// With this memory, one connection can buffer 16 MiB.
 const MEMORY_BYTES: u64 = 512 << 20;
 const VALUE_BYTES: usize = 100_000;
-/// So many values exceed the node's buffer and the kernel's.
+/// This many values exceed the node's and the kernel's buffers.
 const OVERFLOWING: usize = 600;
 const OVERFLOW: &str = "-ERR not executed: the pipeline exceeds the node's buffer";
 const STOPPING: &str = "-ERR not executed: the node is stopping";
@@ -46,7 +46,7 @@ async fn a_pipeline_beyond_the_buffer_ends_with_an_error_for_each_unexecuted_com
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_stalls_gets_errors_and_its_open_transaction_is_discarded()
 -> anyhow::Result<()> {
-    /// Their replies exceed the kernel's buffers.
+    /// The replies to this many commands exceed the kernel's buffers.
     const QUEUED: usize = 400_000;
     let (cluster, port) = start(&["--body-idle-timeout", "1s"]).await?;
     let mut redis = Redis::connect(&port.address()).await?;
@@ -178,7 +178,7 @@ async fn a_client_that_pauses_after_its_last_command_still_gets_all_replies() ->
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stops_ends_a_parallel_run_between_its_commands() -> anyhow::Result<()> {
-    /// Each of them waits for the request timeout, so together they outlast the shutdown.
+    /// Each command waits for the request timeout, so together they outlast the shutdown.
     const COMMANDS: usize = 200;
     let arguments = ["--redis-pipeline", "parallel", "--request-timeout", "300ms"];
     let (cluster, spare, mut redis) = start_without_majority(&arguments).await?;
@@ -194,7 +194,7 @@ async fn a_node_that_stops_ends_a_parallel_run_between_its_commands() -> anyhow:
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reply_in_a_parallel_run_does_not_wait_for_the_timeouts_of_all_later_commands()
 -> anyhow::Result<()> {
-    /// Their timeouts add up to more than the client waits for a reply.
+    /// The timeouts of this many commands add up to more than the client waits for a reply.
     const COMMANDS: usize = 200;
     let arguments = ["--redis-pipeline", "parallel", "--request-timeout", "300ms"];
     let (cluster, _, mut redis) = start_without_majority(&arguments).await?;
@@ -314,12 +314,12 @@ async fn a_hundred_pipelines_of_100_mb_that_read_nothing_stay_within_the_memory_
     cluster.finish()
 }
 
-/// One node with a Redis port.
+/// Starts one node with a Redis port.
 async fn start(more_arguments: &[&str]) -> anyhow::Result<(Cluster, Reservation)> {
     start_with(false, more_arguments).await
 }
 
-/// One node with a Redis port, and a TLS connection to it that has no token.
+/// Starts one node with a Redis port, and opens an unauthenticated TLS connection to it.
 async fn start_secure(more_arguments: &[&str]) -> anyhow::Result<(Cluster, Reservation, Redis)> {
     let (cluster, port) = start_with(true, more_arguments).await?;
     let security = &cluster.credentials().context("no credentials")?.security;
@@ -338,7 +338,7 @@ async fn start_with(
     Ok((Cluster::start(options).await?, port))
 }
 
-/// A spare, and a connection to its Redis port. The three other nodes are paused.
+/// Starts a spare with a Redis port, connects to it, and pauses the three other nodes.
 async fn start_without_majority(
     more_arguments: &[&str],
 ) -> anyhow::Result<(Cluster, usize, Redis)> {
@@ -358,7 +358,7 @@ async fn start_without_majority(
     Ok((cluster, spare, redis))
 }
 
-/// A large command with a large reply.
+/// Returns a large command with a large reply.
 fn echo() -> Vec<u8> {
     encode(&[b"ECHO", &vec![b'v'; VALUE_BYTES]])
 }
@@ -371,7 +371,7 @@ async fn replies(redis: &mut Redis, count: usize) -> anyhow::Result<Vec<String>>
     Ok(replies)
 }
 
-/// The number of replies before the first `error`. All replies after it must be that error too.
+/// Returns the number of replies before the first `error`, and checks that all later replies are that error too.
 fn executed_before(error: &str, replies: &[String]) -> anyhow::Result<usize> {
     let first = replies.iter().position(|reply| reply == error).context("nothing was rejected")?;
     ensure!(first > 0, "nothing was executed");

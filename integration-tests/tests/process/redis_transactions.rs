@@ -12,7 +12,7 @@ use integration_tests::redis::Redis;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::Request;
 
-/// A spare node with a Redis port. It holds no data, so every command goes to another node.
+/// A spare node with a Redis port. It holds no data, so it forwards every command to another node.
 struct Gateway(Reservation);
 
 impl Gateway {
@@ -90,7 +90,7 @@ async fn queued_commands_take_effect_together_or_not_at_all() -> anyhow::Result<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_error_makes_a_client_repeat_what_took_effect() -> anyhow::Result<()> {
-    // With one replica of each partition, a stopped node takes only some keys with it.
+    // With one replica per partition, a stopped node makes only some keys unavailable.
     let mut cluster = Cluster::start_unfounded(options()).await?;
     let nodes: Vec<_> = cluster.nodes().iter().map(|node| node.peer_address()).collect();
     kvctl_ok(
@@ -238,7 +238,7 @@ async fn a_transaction_that_runs_out_of_time_changes_nothing_and_frees_its_tag()
     let mut cluster = Cluster::start(options()).await?;
     let gateway = Gateway::add(&mut cluster, &["--request-timeout", "1s"]).await?;
     let mut redis = gateway.connect().await?;
-    // Each script keeps to its limits. Together they take minutes.
+    // Each script stays within its limits. Together they take minutes.
     let mut lines = vec!["MULTI", "INCR n"];
     lines.extend(["EVAL 'for i = 1, 15000000 do end' 1 n"; 2000]);
     lines.push("EXEC");

@@ -1,4 +1,4 @@
-//! A node is gone for good, and nobody is at the keyboard.
+//! Automatic repair: a permanently lost node is evicted and its replicas are restored without an operator.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use integration_tests::plans::{
 use integration_tests::wait::{hold, wait_for};
 use kvapi::plans::{PlanPhase, PlanRecord};
 
-/// The node that dies. With four nodes it shares its zone with n1, which can take its copies.
+/// The node that dies. With four nodes it shares its zone with n1, which can take over its replicas.
 const LOST: usize = 3;
 
 async fn repair_after(cluster: &Cluster, after: &str) -> anyhow::Result<()> {
@@ -27,7 +27,7 @@ async fn the_copies_of_a_node_that_is_gone_are_restored_without_an_operator() ->
 {
     let cluster = Cluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::default() }).await?;
     repair_after(&cluster, "3s").await?;
-    // What operators have paused is their own plans.
+    // The throttle pauses only operators' plans, not repairs.
     kvctl_ok(&cluster, &["migrate", "throttle", "--bytes-per-second", "0"]).await?;
     let ledger = Arc::new(Ledger::default());
     let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
@@ -37,7 +37,7 @@ async fn the_copies_of_a_node_that_is_gone_are_restored_without_an_operator() ->
     let finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
     let plan = wait_plan(&cluster, "the repair", 0, PLAN_DEADLINE, finished).await?;
     println!(
-        "{} copies were restored {:?} after the node died",
+        "{} replicas were restored {:?} after the node died",
         plan.moves.len(),
         killed.elapsed()
     );
@@ -49,12 +49,15 @@ async fn the_copies_of_a_node_that_is_gone_are_restored_without_an_operator() ->
     }
     println!("writes: {:?}", ledger.totals());
 
-    // It comes back too late: it is told so, and keeps its data.
+    // The node returns too late: it learns of its eviction, exits, and keeps its data.
     cluster.node(LOST).start()?;
     let status = cluster.node(LOST).ended(READY_DEADLINE).await?;
-    ensure!(status.success(), "the node that came too late ended with {status}");
-    ensure!(cluster.node(LOST).log().contains("empty data directory"), "it is not told why");
-    ensure!(cluster.node(LOST).data_dir.join("FORMAT").exists(), "its data is gone");
+    ensure!(status.success(), "the evicted node exited with {status}");
+    ensure!(
+        cluster.node(LOST).log().contains("empty data directory"),
+        "the node did not log the reason"
+    );
+    ensure!(cluster.node(LOST).data_dir.join("FORMAT").exists(), "the node's data was deleted");
     cluster.finish()
 }
 
@@ -83,7 +86,7 @@ async fn a_repair_starts_over_when_a_node_dies_that_it_copies_to() -> anyhow::Re
     cluster.finish()
 }
 
-/// Of six nodes in three zones two die at once, so that some partitions keep one of three copies.
+/// Two of six nodes in three zones die together, so that some partitions keep only one of three replicas.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitions_without_a_majority_keep_no_other_from_being_repaired() -> anyhow::Result<()> {
     let options = ClusterOptions { nodes: 6, partitions: 32, ..ClusterOptions::default() };
@@ -93,7 +96,7 @@ async fn partitions_without_a_majority_keep_no_other_from_being_repaired() -> an
     ledger.wait_acknowledged(500).await?;
     load.stop().await?;
     repair_after(&cluster, "3s").await?;
-    // Of each zone's two nodes one votes in group 0, which must go on.
+    // One node of each zone votes in group 0. Kill the non-voters, so that group 0 keeps its majority.
     let voters = cluster.status(0).await?.group0.voters;
     let votes = |name: &str| voters.iter().any(|voter| voter.as_str() == name);
     let [first, second] =
@@ -119,7 +122,7 @@ async fn partitions_without_a_majority_keep_no_other_from_being_repaired() -> an
     let why = kvctl_ok(&cluster, &["migrate", "why"]).await?;
     ensure!(why.contains("a majority of the partition's replicas is down"), "{why}");
 
-    // One of them has the second copy of each.
+    // Either lost node has a second replica of every stuck partition.
     cluster.node(lost[0]).start()?;
     let finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
     wait_plan(&cluster, "the end of the repairs", 1, PLAN_DEADLINE, finished).await?;
@@ -142,7 +145,7 @@ async fn a_node_that_comes_and_goes_moves_nothing_and_without_a_place_for_copies
     repair_after(&cluster, "8s").await?;
     let lost = cluster.node(2);
     lost.kill()?;
-    let told = wait_for("the alarm that says what is missing", READY_DEADLINE, async || {
+    let told = wait_for("the not-repaired alarm", READY_DEADLINE, async || {
         let check = kvctl(&cluster, &["check"]).await.map_err(|error| error.to_string())?;
         let text = String::from_utf8_lossy(&check.stdout).into_owned();
         let is_told = text.contains("not-repaired") && check.status.code() == Some(1);
@@ -158,14 +161,17 @@ async fn a_node_that_comes_and_goes_moves_nothing_and_without_a_place_for_copies
         text.contains("`kvctl replace n3 n4 --now`. Automatic").then_some(()).ok_or(text)
     })
     .await?;
-    ensure!(plans(&cluster, 0).await?.is_empty(), "nobody can take the copies");
+    ensure!(
+        plans(&cluster, 0).await?.is_empty(),
+        "a plan exists although no node can take the replicas"
+    );
     cluster.node(2).start()?;
     cluster.wait_node_ready(2).await?;
     wait_check(&cluster, PLAN_DEADLINE).await?;
     cluster.finish()
 }
 
-/// The cluster has four nodes, so that a repair would have somewhere to put the replicas.
+/// Uses four nodes, so that a repair would have somewhere to put the replicas.
 async fn check_short_outages_move_nothing() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::default() }).await?;
     repair_after(&cluster, "8s").await?;

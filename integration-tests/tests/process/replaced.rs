@@ -12,11 +12,10 @@ use integration_tests::wait::wait_for;
 use kvapi::NodeStage;
 use kvapi::plans::PlanPhase;
 
-/// The node that loses its disk, the only one of its zone.
+/// The node that loses its disk. It is the only node in its zone.
 const LOST: usize = 1;
 
-/// Starts the node with an empty data directory and waits until it is there to replace the old one; the
-/// old data directory stays beside it under another name.
+/// Restarts the node with an empty data directory, and waits until it has registered as a replacement. The old data directory is kept beside it with the extension `kept_as`.
 async fn lose_disk(cluster: &Cluster, kept_as: &str) -> anyhow::Result<()> {
     let node = cluster.node(LOST);
     node.kill()?;
@@ -46,7 +45,7 @@ async fn a_dead_node_is_replaced_under_its_name_by_one_command_and_again() -> an
         kvctl_ok(&cluster, &["replace", "n2", "--now", "--yes"]).await?;
         let plan = newest_plan(&cluster).await?;
         ensure!(plan.phase == PlanPhase::Finished, "plan {} is {}", plan.id, plan.phase);
-        ensure!(plan.moves.len() == 16, "{} copies were made", plan.moves.len());
+        ensure!(plan.moves.len() == 16, "{} replicas were transferred", plan.moves.len());
         wait_check(&cluster, PLAN_DEADLINE).await?;
     }
     load.stop().await?;
@@ -57,28 +56,28 @@ async fn a_dead_node_is_replaced_under_its_name_by_one_command_and_again() -> an
         let warnings = log.lines().filter(|line| line.contains(" WARN ") || line.contains("ERROR"));
         let warnings: Vec<&str> = warnings.collect();
         println!("{}: {warnings:#?}", node.name);
-        ensure!(warnings.len() < 8, "{} complains again and again", node.name);
+        ensure!(warnings.len() < 8, "{} logs too many warnings", node.name);
     }
     old_disk_changes_nothing(&cluster, "first").await?;
     ledger.check_everywhere(&cluster).await?;
     cluster.finish()
 }
 
-/// The old disk is put back: its node is told, and ends; the new one goes on with its own.
+/// Puts the old disk back, and checks that the old node learns of its eviction and exits. The new node then continues with its own disk.
 async fn old_disk_changes_nothing(cluster: &Cluster, kept_as: &str) -> anyhow::Result<()> {
     let node = cluster.node(LOST);
     let (old, new) = (node.data_dir.with_extension(kept_as), node.data_dir.with_extension("new"));
     node.kill()?;
     fs::rename(&node.data_dir, &new)?;
     fs::rename(&old, &node.data_dir)?;
-    // Also when it is started once more.
+    // A second start has the same result.
     for _ in 0..2 {
         let logged_before = node.log().len();
         node.start()?;
         let status = node.ended(READY_DEADLINE).await?;
         ensure!(status.success(), "the old node ended with {status}");
         let log = node.log().split_off(logged_before);
-        ensure!(log.contains("empty data directory"), "it is not told how to join anew");
+        ensure!(log.contains("empty data directory"), "the log does not explain how to rejoin");
     }
     let replaced = kvctl(cluster, &["replace", "n2", "--yes"]).await?;
     let said = String::from_utf8_lossy(&replaced.stderr);

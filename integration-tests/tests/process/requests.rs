@@ -1,7 +1,6 @@
-//! Requests byte by byte against real nodes: what stands in the contract, through a node of each kind.
+//! Raw HTTP requests against real nodes, checked against the API contract on every node.
 //!
-//! The long table is tested against the HTTP face alone, in its crate; here stands one row of each
-//! sort, asked at every node, so that forwarding is part of it.
+//! The full table is tested against the HTTP frontend alone, in `kvnode`. This module has one row of each kind and sends it to every node, so that forwarding is covered.
 
 use std::time::Duration;
 
@@ -13,13 +12,13 @@ use tokio::time::timeout;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A request and what must come back.
+/// A request and its expected response.
 struct Row {
     line: String,
     headers: &'static str,
     body: Vec<u8>,
     status: u16,
-    /// Code of the problem; empty where the answer is none.
+    /// The expected problem code, or empty if the response has no problem document.
     code: &'static str,
 }
 
@@ -27,7 +26,7 @@ fn row(line: &str, headers: &'static str, body: &[u8], status: u16, code: &'stat
     Row { line: line.to_owned(), headers, body: body.to_vec(), status, code }
 }
 
-/// In this order, on a key that is fresh at each node: `{k}` stands for it.
+/// Returns the rows in the order in which they must run. `{k}` stands for a key that is new for each node.
 fn rows() -> Vec<Row> {
     let long = "%41".repeat(4097);
     vec![
@@ -122,7 +121,7 @@ async fn requests_are_answered_as_the_contract_says_by_every_node() -> anyhow::R
 }
 
 fn check(row: &Row, reply: &Reply) -> anyhow::Result<()> {
-    ensure!(reply.status == row.status, "answered with {reply}");
+    ensure!(reply.status == row.status, "unexpected response: {reply}");
     ensure!(reply.header("kv-ring-epoch") == Some("1"), "the epoch: {reply:?}");
     if !row.code.is_empty() {
         let problem = reply.problem().with_context(|| format!("no problem: {reply:?}"))?;
@@ -173,7 +172,7 @@ async fn any_bytes_make_a_key_and_every_node_finds_it() -> anyhow::Result<()> {
         let got = ask(&mut connections[(number + 1) % count], &line, "", b"").await?;
         ensure!(got.status == 200 && got.body == *key, "{line}: {got}");
     }
-    // Unescaped, as only a raw socket sends them.
+    // Unescaped keys, which only a raw socket can send.
     for key in ["..", "a/../b", "//", "a//b"] {
         let got = ask(&mut connections[0], &format!("GET /v1/kv/{key}"), "", b"").await?;
         ensure!(got.status == 200 && got.body == key.as_bytes(), "{key}: {got}");
@@ -206,7 +205,7 @@ async fn requests_in_a_row_are_answered_in_order_and_heads_have_a_limit() -> any
         "GET /v1/kv/k HTTP/1.1\r\nhost: localhost\r\nlarge: {}\r\n\r\n",
         "x".repeat(200_000)
     );
-    // The node may refuse before it has read everything.
+    // The node may reject the request before it has read all of it.
     let _ = connection.send(head.as_bytes()).await;
     let refused = timeout(PATIENCE, connection.receive(false)).await??;
     ensure!(refused.status == 431, "{refused}");
@@ -218,7 +217,7 @@ async fn requests_in_a_row_are_answered_in_order_and_heads_have_a_limit() -> any
     cluster.finish()
 }
 
-/// Sends a request and reads its answer.
+/// Sends a request and reads the response.
 async fn ask(
     connection: &mut Connection,
     line: &str,
@@ -231,5 +230,5 @@ async fn ask(
     };
     let head = format!("{line} HTTP/1.1\r\nHost: localhost\r\n{headers}{length}\r\n");
     connection.send(&[head.as_bytes(), body].concat()).await?;
-    timeout(PATIENCE, connection.receive(line.starts_with("HEAD"))).await.context("no answer")?
+    timeout(PATIENCE, connection.receive(line.starts_with("HEAD"))).await.context("no response")?
 }

@@ -1,4 +1,4 @@
-//! Nodes restarted in turn, as for new settings or a new version, while clients write.
+//! Rolling restarts, as for new settings or a new version, while clients write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const STOP_DEADLINE: Duration = Duration::from_secs(10);
 /// After this long without a connection, a node pauses for 600 to 800 ms between dials.
 const LONGEST_BACK_OFF_AFTER: Duration = Duration::from_millis(800);
 
-/// Load with a name of its own for each node that is restarted.
+/// A separate key prefix for the load during each node's restart.
 const PREFIXES: [&str; 3] = ["while-n1", "while-n2", "while-n3"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -93,7 +93,7 @@ async fn a_majority_may_come_back_at_other_addresses() -> anyhow::Result<()> {
     let value = kvctl_ok(&cluster, &["get", "k"]).await?;
     ensure!(value.trim_end() == "before", "{value}");
 
-    // If all have moved, they have to be told where.
+    // If all nodes have moved, they need the new addresses as seeds.
     cluster.nodes().iter().try_for_each(|node| node.kill())?;
     let _unused: Vec<_> =
         (0..3).map(|it| cluster.change_peer_port(it)).collect::<Result<_, _>>()?;
@@ -118,7 +118,7 @@ async fn a_node_that_is_behind_is_not_ready_and_nobody_may_stop_beside_it() -> a
     for _ in 0..48 {
         cluster.client().put(b"k", vec![7; 512 << 10].into(), &PutOptions::default()).await?;
     }
-    // n1 meets the others only once its disk takes nothing.
+    // n1 must not reach the other nodes until its syncs are blocked.
     cluster.nodes()[1..].iter().try_for_each(|node| node.pause())?;
     cluster.node(0).start()?;
     cluster.wait_status(0, "/livez", 200).await?;
@@ -126,7 +126,7 @@ async fn a_node_that_is_behind_is_not_ready_and_nobody_may_stop_beside_it() -> a
     cluster.nodes()[1..].iter().try_for_each(|node| node.resume())?;
 
     let mut wire = Wire::new(cluster.node(0).client_address());
-    wait_for("n1 to say that it is behind", READY_DEADLINE, async || {
+    wait_for("n1 to report that it is catching up", READY_DEADLINE, async || {
         match wire.exchange(&Request::get("/readyz"), STOP_DEADLINE).await {
             Exchange::Answered(reply) if reply.status == 503 => {
                 let body = String::from_utf8_lossy(&reply.body).into_owned();

@@ -31,7 +31,7 @@ async fn wait_old_replicas(cluster: &Cluster) -> anyhow::Result<()> {
     .await
 }
 
-/// Three nodes with the value `old`, and a fourth beside n1.
+/// Starts three nodes with the value `old`, adds a spare in n1's zone, and stages its join and n1's drain.
 async fn with_a_spare() -> anyhow::Result<Cluster> {
     let mut cluster = start(3, 4).await?;
     fill(&cluster, "old").await?;
@@ -41,10 +41,10 @@ async fn with_a_spare() -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-/// Takes snapshots of nodes that know everything so far to be committed.
+/// Takes disk snapshots of nodes, once they know that all entries so far are committed.
 async fn snapshot(cluster: &Cluster, nodes: &[usize], to: &Path) -> anyhow::Result<()> {
     kvctl_ok(cluster, &["scrub"]).await?;
-    // All at one moment. A later snapshot with one more committed entry would be set aside.
+    // Pause all nodes first. A later snapshot with one more committed entry would be set aside.
     nodes.iter().try_for_each(|it| cluster.node(*it).pause())?;
     nodes.iter().try_for_each(|it| cluster.node(*it).snapshot(&to.join(it.to_string())))
 }
@@ -77,7 +77,7 @@ async fn the_end_of_a_grace_period_deletes_no_write_that_only_the_drained_node_h
         plan.moves.iter().all(is_retiring)
     })
     .await?;
-    // The groups remove n1 meanwhile, and no longer send it entries.
+    // Meanwhile the groups remove n1 and stop sending it entries.
     fill(&cluster, "new").await?;
     cluster.node(0).start()?;
     wait_alarm(&cluster, 1, "history-differs", "partitions 0, 1, 2, 3").await?;

@@ -1,4 +1,4 @@
-//! A node that was away for too long, or forgot what it knew.
+//! A node returns after its log entries were truncated, or with an outdated disk.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ async fn a_follower_whose_log_is_gone_comes_back_by_snapshot_although_copies_are
     .await?;
     println!("{report:#?}");
     for (before, peak) in report.memory_before.iter().zip(report.memory_peak) {
-        // What a whole copy in memory would take is more than this.
+        // Holding a whole snapshot in memory would exceed this limit.
         ensure!(peak < before.max(&(96 * MIB)) + 64 * MIB, "memory grew: {report:?}");
     }
     Ok(())
@@ -66,8 +66,11 @@ async fn a_node_with_an_old_copy_of_its_disk_stops_and_says_why() -> anyhow::Res
     let status = node.ended(READY_DEADLINE).await?;
     ensure!(status.code() == Some(74), "it ended with {status}");
     let log = node.log();
-    ensure!(log.contains("The data directory is an old copy"), "it does not say why: {log}");
-    // It does not wait to be told again: the leader that knows may be gone.
+    ensure!(
+        log.contains("The data directory is an old copy"),
+        "the node did not log the reason: {log}"
+    );
+    // The node does not wait for another notification, because the leader that detected the old disk may be gone.
     node.start()?;
     let status = node.ended(READY_DEADLINE).await?;
     ensure!(status.code() == Some(15), "started again, it ended with {status}");

@@ -17,7 +17,7 @@ pub async fn wait_ok(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<St
     .await
 }
 
-/// n4 has replaced n3, and is fenced by a recovery on n3. Returns the index of n4.
+/// Returns a cluster in which n4 has replaced n3 and is then fenced by a recovery on n3, and the index of n4.
 async fn recovered_on_a_replaced_node() -> anyhow::Result<(Cluster, usize)> {
     let mut cluster = start(3, 4).await?;
     fill(&cluster, "old").await?;
@@ -105,7 +105,7 @@ async fn rival_recoveries_both_stop_until_one_is_chosen() -> anyhow::Result<()> 
     let discarded = offline(&["unfence", "--discard", "--yes"], &[cluster.node(0)])?;
     ensure!(discarded.status.code() == Some(2), "{discarded:?}");
 
-    // The operator changes their mind: the later decision holds.
+    // The operator chooses one history and then the other. The later decision wins.
     for (chosen, value) in [(0, "first"), (1, "second")] {
         unfence(cluster.node(chosen))?;
         cluster.node(chosen).start()?;

@@ -1,4 +1,4 @@
-//! Writers who give the cluster no rest.
+//! Writers that saturate the cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,9 +14,9 @@ use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::ProblemCode;
 use serde_json::{Value, json};
 
-/// Time that a writer gives a request, and the longest that it may go without an acknowledgement.
+/// A writer's request timeout, and the longest allowed gap between its acknowledgements.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
-/// Time under load before the join, so that there is something to copy.
+/// Time under load before the join, so that there is data to transfer.
 const BEFORE: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -33,7 +33,7 @@ async fn a_join_under_write_saturation_converges_and_no_writer_falls_silent() ->
     cluster.add_spare("z1").await?;
     let writes = Load::start(&cluster.addresses()[..3], &options, &ledger);
     hold(BEFORE).await;
-    // One move at a time: the longer it takes, the more the writes are in its way.
+    // One move at a time: the longer the join takes, the more the writes interfere with it.
     kvctl_ok(&cluster, &["migrate", "throttle", "--moves-per-node", "1"]).await?;
     let before = ledger.totals();
     let began = Instant::now();
@@ -62,7 +62,7 @@ async fn a_join_under_write_saturation_converges_and_no_writer_falls_silent() ->
     cluster.finish()
 }
 
-/// Many more than the disk can write at a time.
+/// Far more writers than the disk can serve at a time.
 const LARGE_WRITERS: u8 = 200;
 const LARGE_BYTES: usize = 1 << 20;
 /// An overload lasts at least this long, and until [`SMALL_WRITES_MIN`] small writes are acknowledged.
@@ -70,10 +70,10 @@ const OVERLOAD: Duration = Duration::from_secs(10);
 const SMALL_WRITES_MIN: u32 = 5;
 /// When the test stops waiting for the small writes.
 const OVERLOAD_DEADLINE: Duration = Duration::from_secs(60);
-/// How long whoever was refused waits.
+/// Backoff after a rejection.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What the answers to a writer were.
+/// A writer's response counts and its longest latency.
 #[derive(Clone, Copy, Debug, Default)]
 struct Answers {
     written: u32,
@@ -107,10 +107,12 @@ async fn more_large_values_than_can_be_written_are_refused_at_once_and_small_one
         all.longest = all.longest.max(it.longest);
     }
     println!("large: {all:?}\nsmall: {small:?}");
-    ensure!(all.written > 0 && all.overloaded > 0, "there was no overload, so nothing was shown");
+    ensure!(
+        all.written > 0 && all.overloaded > 0,
+        "there was no overload, so the test proves nothing"
+    );
     ensure!(all.refused > 10 * all.other, "more is accepted than can be written");
-    // Where even the nodes' signs of life come late, leaders are replaced. What the old one had accepted may then be of
-    // unknown outcome, and small writes wait for the new one like all others.
+    // If even heartbeats are late, leaders are replaced. Writes that the old leader had accepted may then have an unknown outcome, and small writes wait for the new leader like all others.
     if leaderships_lost(&cluster) == lost_before {
         ensure!(all.other == 0 && small.other == 0, "the outcome of writes is unknown");
         ensure!(small.written > small.refused, "small writes have to wait for large ones");
@@ -120,9 +122,9 @@ async fn more_large_values_than_can_be_written_are_refused_at_once_and_small_one
     cluster.finish()
 }
 
-/// Values of which short batches ask for more than can be written.
+/// Number of large values that each short batch touches. The batches cause more writes than the disk can sustain.
 const TOUCHED: usize = 40;
-/// Memory that a node may take meanwhile.
+/// Maximum resident memory of a node during the overload.
 const RESIDENT_BYTES_MAX: u64 = 1500 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -157,7 +159,7 @@ async fn batches_that_write_many_long_values_anew_leave_others_their_turn() -> a
     }
     println!("small: {small:?}");
     ensure!(small.written > 10 * (small.refused + small.other), "small writes do not get through");
-    // One such batch alone has no reason to fail.
+    // On its own, such a batch must succeed.
     let answer = wire.exchange(&batch, REQUEST_DEADLINE).await;
     let Exchange::Answered(answer) = &answer else { bail!("{answer:?}") };
     let answer: Value = serde_json::from_slice(&answer.body)?;
@@ -166,7 +168,7 @@ async fn batches_that_write_many_long_values_anew_leave_others_their_turn() -> a
     cluster.finish()
 }
 
-/// How often nodes have logged that others took leaderships over from them.
+/// Counts the log lines in which a node reports losing leaderships.
 fn leaderships_lost(cluster: &Cluster) -> usize {
     cluster.nodes().iter().map(|node| node.log().matches(": lost ").count()).sum()
 }
@@ -212,7 +214,7 @@ async fn write_until(
                 println!("{reply}");
                 answers.other += 1;
             }
-            Exchange::NotSent(why) | Exchange::Lost(why) => anyhow::bail!("no answer: {why}"),
+            Exchange::NotSent(why) | Exchange::Lost(why) => anyhow::bail!("no response: {why}"),
         }
         answers.longest = answers.longest.max(began.elapsed());
     }

@@ -1,4 +1,4 @@
-//! Nodes come and go while clients write.
+//! Nodes join and leave while clients write.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -45,8 +45,8 @@ async fn three_nodes_join_under_load_and_two_leave_at_once() -> anyhow::Result<(
     kvctl_ok(&cluster, &["join", "n4", "n5", "n6"]).await?;
     let plan = serve(&cluster, 0).await?;
     let plan = finish(&cluster, plan.id - 1).await?;
-    // Each zone holds one copy of each partition, and half of them go to its second node.
-    ensure!(plan.moves.len() == 3 * 8, "{} copies were moved", plan.moves.len());
+    // Each zone has one replica of each partition, and half of them move to the zone's second node.
+    ensure!(plan.moves.len() == 3 * 8, "{} replicas were moved", plan.moves.len());
     growing.stop().await?;
     wait_check(&cluster, PLAN_DEADLINE).await?;
     ledger.check_everywhere(&cluster).await?;
@@ -83,7 +83,7 @@ async fn a_rollback_after_the_cut_over_keeps_what_was_written_since() -> anyhow:
     cluster.ask(0, &format!("{ROLLBACK_CHECK_PATH}?plan={}", plan.id)).await?;
     kvctl_ok(&cluster, &["migrate", "rollback", "--yes"]).await?;
     let back =
-        wait_plan(&cluster, "the way back", plan.id, PLAN_DEADLINE, PlanRecord::is_serving).await?;
+        wait_plan(&cluster, "the rollback", plan.id, PLAN_DEADLINE, PlanRecord::is_serving).await?;
     after.stop().await?;
     let gates = |plan: &PlanRecord| {
         let copies = plan.moves.iter().filter(|it| it.gain.is_some());
@@ -108,7 +108,7 @@ async fn a_join_waits_for_its_node_and_an_impossible_rollback_is_not_offered() -
     cluster.add_spare("z3").await?;
     let plan = wait_plan(&cluster, "the join", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
 
-    // The rollback would give up the third zone.
+    // The rollback would lose the third zone.
     let check = cluster.ask(1, &format!("{ROLLBACK_CHECK_PATH}?plan={}", plan.id)).await;
     ensure!(check.as_ref().is_err_and(|it| it.to_string().contains("plan-refused")), "{check:?}");
     ensure!(!kvctl(&cluster, &["migrate", "rollback", "--yes"]).await?.status.success());
@@ -139,7 +139,7 @@ async fn a_rollback_does_not_report_the_transfers_of_an_earlier_plan() -> anyhow
     kvctl_ok(&cluster, &["join", "n4"]).await?;
     let mut plan = serve(&cluster, 0).await?;
     ensure!(plan.bytes_done > 0, "{plan:?}");
-    // The second one returns to the replicas that the join has transferred.
+    // The second rollback returns to the replicas that the join transferred.
     for _ in 0..2 {
         kvctl_ok(&cluster, &["migrate", "rollback", "--yes"]).await?;
         plan = wait_plan(&cluster, "a rollback", plan.id, PLAN_DEADLINE, PlanRecord::is_serving)
@@ -167,7 +167,7 @@ async fn join_cancel_and_join_again_bring_no_stale_key_back() -> anyhow::Result<
     kvctl_ok(&cluster, &["migrate", "cancel", "--yes"]).await?;
     let given_up = |plan: &PlanRecord| plan.phase == PlanPhase::Aborted;
     wait_plan(&cluster, "the end of the plan", plan.id - 1, PLAN_DEADLINE, given_up).await?;
-    wait_for("the copies to be gone", PLAN_DEADLINE, async || {
+    wait_for("the replicas to be removed", PLAN_DEADLINE, async || {
         let info = cluster.info(3).await.map_err(|error| format!("{error:#}"))?;
         match info.partitions {
             0 => Ok(()),
@@ -255,7 +255,7 @@ async fn a_drain_that_would_cost_redundancy_or_a_zone_is_refused_by_the_rules_na
     ensure!(plans(&cluster, 0).await?.is_empty());
     cluster.finish()?;
 
-    // Four nodes hold enough copies, but the only node of a zone may not go.
+    // Four nodes are enough for three replicas, but the only node of a zone cannot be drained.
     let four = ClusterOptions { nodes: 4, ..ClusterOptions::default() };
     let cluster = Cluster::start(four).await?;
     let refused = kvctl(&cluster, &["drain", "n2"]).await?;
@@ -274,7 +274,7 @@ async fn one_node_grows_to_three_and_spares_never_hold_an_epoch_up() -> anyhow::
     for zone in ["z2", "z3", "z1"] {
         cluster.add_spare(zone).await?;
     }
-    // The fourth stays a spare, and is killed besides.
+    // The fourth node stays a spare, and is also killed.
     cluster.node(3).kill()?;
     kvctl_ok(&cluster, &["join", "n2", "n3"]).await?;
     let plan = serve(&cluster, 0).await?;
@@ -301,7 +301,7 @@ async fn progress_can_be_asked_for_at_any_time() -> anyhow::Result<()> {
     wait_plan(&cluster, "a plan that waits", 0, PLAN_DEADLINE, pending).await?;
     kvctl_ok(&cluster, &["migrate", "ls"]).await?;
 
-    // Without a quorum of group 0.
+    // Progress is available even without a quorum in group 0.
     cluster.node(1).kill()?;
     cluster.node(2).kill()?;
     let ask = ["migrate", "ls", "-o", "json"];
@@ -341,7 +341,7 @@ async fn why_names_what_holds_a_move_up_and_what_to_do() -> anyhow::Result<()> {
     ensure!(throttled.contains("throttle is 0"), "{throttled}");
     ensure!(throttled.contains("kvctl migrate throttle"), "{throttled}");
 
-    // A voter that stays is dead: no move of its partitions can be verified.
+    // Kill a voter that stays, so that no move of its partitions can be verified.
     cluster.node(1).kill()?;
     kvctl_ok(&cluster, &["migrate", "throttle", "--bytes-per-second", "100000000"]).await?;
     let blocked =
@@ -351,7 +351,7 @@ async fn why_names_what_holds_a_move_up_and_what_to_do() -> anyhow::Result<()> {
         .moves
         .iter()
         .find(|moved| moved.stage == MoveStage::Blocked)
-        .context("none is blocked")?;
+        .context("no move is blocked")?;
     let partition = subject.partition.to_string();
     let held_up = kvctl_ok(&cluster, &["migrate", "why", &partition]).await?;
     ensure!(held_up.contains("n2") && held_up.contains("down"), "{held_up}");

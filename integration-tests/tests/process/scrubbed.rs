@@ -1,4 +1,4 @@
-//! A disk has lost a record silently: it is found by comparing the copies, and taken from another node.
+//! A disk silently loses a record. A scrub finds the difference, and a repair restores the record from another node.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,16 +15,19 @@ use tokio::time::timeout;
 
 /// The key that is lost.
 const KEY: &str = "precious";
-/// Time for everything to be compared and repaired.
+/// Time for a scrub and repair of all partitions.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Removes a record from the store of a node that does not run, as a faulty disk or memory may.
+/// Removes a record from the store of a stopped node, as a faulty disk or memory might.
 fn lose(data_dir: &Path, partition: PartitionId) -> anyhow::Result<()> {
     let (database, boot, _) = Database::open(data_dir, StorageSettings::default())?;
     let group = GroupId::of_partition(partition);
     let replica = boot.replicas.iter().find(|replica| replica.group == group);
     let generation = replica.context("the node has no such replica")?.record.generation;
-    ensure!(database.get(partition, generation, KEY.as_bytes())?.is_some(), "it is not there");
+    ensure!(
+        database.get(partition, generation, KEY.as_bytes())?.is_some(),
+        "the record does not exist"
+    );
     let key = bytes::Bytes::from_static(KEY.as_bytes());
     let ops = vec![WriteOp::DeleteRecord { partition, generation, key }];
     let mut store = StoreHandle::new(database.clone());
@@ -35,7 +38,7 @@ fn lose(data_dir: &Path, partition: PartitionId) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What a node answers from its own copy.
+/// Returns the HTTP status of a stale read from a node's own replica.
 async fn stale(cluster: &Cluster, node: usize) -> anyhow::Result<u16> {
     let address = cluster.node(node).client_address();
     let url = format!("http://{address}/v1/kv/{KEY}?consistency=stale");
@@ -75,10 +78,10 @@ async fn a_record_that_a_disk_has_lost_is_found_and_taken_from_another_node() ->
     let repaired = kvctl_ok(&cluster, &["scrub", "--repair", "n2", "--yes"]).await?;
     ensure!(repaired == "1 partition repaired\n", "{repaired}");
     wait_check(&cluster, DEADLINE).await?;
-    wait_for("the value from n2's own copy", DEADLINE, async || {
+    wait_for("the value from n2's own replica", DEADLINE, async || {
         match stale(&cluster, wrong).await.map_err(|error| format!("{error:#}"))? {
             200 => Ok(()),
-            status => Err(format!("it answers {status}")),
+            status => Err(format!("n2 returns {status}")),
         }
     })
     .await?;

@@ -1,4 +1,4 @@
-//! Clusters with credentials, through the programs and other people's clients.
+//! Clusters with TLS and tokens, used through ringkv's binaries and third-party clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,9 +13,8 @@ use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-/// Time for one request.
 const REQUEST: Duration = Duration::from_secs(5);
-/// A revoked token is refused everywhere after this.
+/// Time within which every node rejects a revoked token.
 const REVOKED_WITHIN: Duration = Duration::from_secs(3);
 
 async fn secure_cluster() -> anyhow::Result<Cluster> {
@@ -26,7 +25,7 @@ fn bearer(token: &str) -> String {
     format!("Bearer {}", token.trim())
 }
 
-/// The status that a node answers a request with, sent on a connection of its own.
+/// Sends a request to a node on a new connection, and returns the HTTP status.
 async fn status(cluster: &Cluster, node: usize, request: &Request) -> anyhow::Result<u16> {
     let mut wire = Wire::new(cluster.node(node).client_address());
     match wire.exchange(request, REQUEST).await {
@@ -54,17 +53,17 @@ async fn tokens_open_what_they_allow_until_they_are_revoked() -> anyhow::Result<
     let token = kvctl_ok(&cluster, &create).await?;
     let header = format!("Authorization: {}", bearer(&token));
     let told = curl(&header, &url).await?;
-    ensure!(told == "204 2", "curl was told {told}");
+    ensure!(told == "204 2", "curl got {told}");
     ensure!(curl("X: y", &url).await?.starts_with("401"), "without a token");
     for attempt in 0..10 {
-        // A refusal comes before the body is read, and must not get lost on the way.
+        // The node rejects the request before it reads the body. The response must still reach the client.
         let told = curl(&header, &url.replace("app/1", "other")).await?;
-        ensure!(told == "403 2", "elsewhere, curl was told {told} at attempt {attempt}");
+        ensure!(told == "403 2", "elsewhere, curl got {told} at attempt {attempt}");
     }
     let plain = url.replace("https", "http");
     ensure!(curl(&header, &plain).await?.starts_with("400"), "without encryption");
 
-    // The secret is nowhere but with its owner.
+    // The secret appears neither in a log nor in the token list.
     let secret = token.trim().rsplit('_').next().context("a token")?;
     for node in cluster.nodes() {
         ensure!(!node.log().contains(secret), "{} has logged a secret", node.name);
@@ -85,14 +84,14 @@ async fn tokens_open_what_they_allow_until_they_are_revoked() -> anyhow::Result<
         .args(["-H", &header, &url.replace("kv/app/1", "watch?prefix=app/&values=true")])
         .stdout(std::process::Stdio::piped())
         .spawn()?;
-    let mut events = BufReader::new(watch.stdout.take().context("it has a stdout")?).lines();
+    let mut events = BufReader::new(watch.stdout.take().context("curl has no stdout")?).lines();
     while !events.next_line().await?.context("the watch has ended")?.contains("progress") {}
     ensure!(status(&cluster, 1, &put).await? == 204);
     while !events.next_line().await?.context("the watch has ended")?.contains("app/1") {}
     kvctl_ok(&cluster, &["token", "revoke", "app"]).await?;
     let revoked = Instant::now();
     for node in 0..3 {
-        wait_for("the token to be refused", REVOKED_WITHIN, async || {
+        wait_for("the token to be rejected", REVOKED_WITHIN, async || {
             match status(&cluster, node, &put).await {
                 Ok(401) => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -100,14 +99,14 @@ async fn tokens_open_what_they_allow_until_they_are_revoked() -> anyhow::Result<
         })
         .await?;
     }
-    println!("refused everywhere {:?} after it was revoked", revoked.elapsed());
+    println!("rejected everywhere {:?} after it was revoked", revoked.elapsed());
     kvctl_ok(&cluster, &["put", "app/1", "secret"]).await?;
     while let Some(line) = events.next_line().await? {
-        ensure!(!line.contains("secret"), "who has a revoked token still watches");
+        ensure!(!line.contains("secret"), "a watch with a revoked token still receives events");
     }
     ensure!(watch.wait().await?.success(), "the node does not end the watch");
 
-    // What one node alone knows still holds, also after it was killed.
+    // A node without a majority still enforces the revocation, even after a restart.
     cluster.node(1).kill()?;
     cluster.node(2).kill()?;
     ensure!(status(&cluster, 0, &put).await? == 401, "without group 0");
@@ -118,9 +117,9 @@ async fn tokens_open_what_they_allow_until_they_are_revoked() -> anyhow::Result<
     cluster.restart(1).await?;
     cluster.restart(2).await?;
 
-    // Whoever holds the authority's key is never locked out.
+    // The holder of the CA key is never locked out.
     kvctl_ok(&cluster, &["token", "revoke", "admin"]).await?;
-    wait_for("the revoked token of kvctl to be refused", REVOKED_WITHIN, async || {
+    wait_for("the revoked token of kvctl to be rejected", REVOKED_WITHIN, async || {
         match kvctl(&cluster, &["status"]).await {
             Ok(refused) if refused.status.code() == Some(6) => Ok(()),
             other => Err(format!("{other:?}")),
@@ -131,7 +130,7 @@ async fn tokens_open_what_they_allow_until_they_are_revoked() -> anyhow::Result<
     cluster.finish()
 }
 
-/// Writes through all nodes, each time on a connection of its own, until told to end.
+/// A task that writes through all nodes, with a new connection for each write, until it is stopped.
 struct Load {
     is_over: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<anyhow::Result<u64>>,
@@ -163,7 +162,7 @@ impl Load {
     }
 }
 
-/// Waits until all nodes have taken new files into use so many times.
+/// Sends SIGHUP to each node, and waits until the node has reloaded its credentials `times` times in total.
 async fn taken(cluster: &Cluster, times: usize) -> anyhow::Result<()> {
     for node in cluster.nodes() {
         node.signal(Signal::HUP)?;
@@ -197,7 +196,7 @@ async fn authority_and_certificates_are_replaced_and_no_request_fails() -> anyho
     taken(&cluster, 3).await?;
     clients_follow()?;
     load.end().await?;
-    // Nodes meet each other again under the new authority alone.
+    // A restarted node reconnects to its peers with only the new CA.
     cluster.node(2).kill()?;
     cluster.node(2).start()?;
     cluster.wait_node_ready(2).await?;
@@ -223,10 +222,10 @@ async fn a_plain_cluster_becomes_secure_without_stopping() -> anyhow::Result<()>
                 wire::secure(cluster.node(node).client_address(), credentials.security.clone());
             }
             cluster.wait_node_ready(node).await?;
-            // The others serve meanwhile, whatever each of them takes.
+            // All nodes keep serving, whichever mix of plaintext and TLS they accept.
             for other in 0..3 {
                 let read = status(&cluster, other, &Request::get("/v1/kv/before")).await?;
-                ensure!(read == 200, "node {other} answers {read} while node {node} changes");
+                ensure!(read == 200, "node {other} returns {read} while node {node} changes");
             }
         }
     }

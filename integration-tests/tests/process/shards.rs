@@ -9,7 +9,7 @@ use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{finish, kvctl_ok, serve, wait_check};
 
-/// How many threads of a node run a shard.
+/// Returns the number of a node's threads that run a shard.
 fn shards_of(cluster: &Cluster, node: usize) -> anyhow::Result<usize> {
     let pid = cluster.node(node).pid().context("the node does not run")?;
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?;

@@ -1,4 +1,4 @@
-//! Plans and transfers count bytes as the disk does.
+//! Plans and transfers count on-disk bytes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,11 +14,11 @@ use rand::RngCore;
 
 const MIB: usize = 1 << 20;
 
-/// A file system of 160 MiB, until it is dropped.
+/// A tmpfs of 160 MiB that stays mounted until it is dropped.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts it. Where this user may not, the test is [skipped](skip) and the result is `None`.
+    /// Mounts the file system. If this user may not mount, the test is [skipped](skip) and the result is `None`.
     fn mount(path: &Path) -> anyhow::Result<Option<Self>> {
         std::fs::create_dir_all(path)?;
         let arguments = ["-t", "tmpfs", "-o", "size=160m", "tmpfs"];
@@ -48,7 +48,7 @@ async fn put(wire: &mut Wire, key: &str, value: Vec<u8>) -> anyhow::Result<()> {
     .await
 }
 
-/// Writes values of 1 MiB under one tag. Each starts with so many random bytes, and the rest is zeros.
+/// Writes values of 1 MiB under one tag. Each starts with `random_bytes` random bytes, and the rest is zeros.
 async fn fill_tag(cluster: &Cluster, values: usize, random_bytes: usize) -> anyhow::Result<()> {
     let mut wire = Wire::new(cluster.node(0).client_address());
     for number in 0..values {
@@ -62,7 +62,7 @@ async fn fill_tag(cluster: &Cluster, values: usize, random_bytes: usize) -> anyh
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_holds_the_data_only_compressed_is_accepted_as_a_replacement()
 -> anyhow::Result<()> {
-    // It leaves 48 MiB for 64 MiB of values, which compress to 4 MiB.
+    // The reserve leaves 48 MiB for 64 MiB of values, which compress to 4 MiB.
     let arguments = vec!["--disk-reserve-bytes=112MiB".to_owned()];
     let options = ClusterOptions { partitions: 4, arguments, ..ClusterOptions::default() };
     let cluster = Cluster::start(options).await?;

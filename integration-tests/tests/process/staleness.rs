@@ -1,4 +1,4 @@
-//! What watchers and mirrors report while their cluster is silent.
+//! Watchers and mirrors report their staleness while their cluster is unresponsive.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,7 +27,7 @@ struct Cache {
 impl Cache {
     async fn open(cluster: &Cluster) -> anyhow::Result<Self> {
         let options = WatchOptions { all: true, ..WatchOptions::default() };
-        // The watch starts on the first node. A request makes the client learn of the others.
+        // The watch starts on the first node. A request makes the client discover the other nodes.
         let client = Client::new(&[cluster.node(0).client_address().parse()?], Default::default());
         client.get(b"any", Default::default()).await?;
         let mut watch = client.watch_with_status(options);

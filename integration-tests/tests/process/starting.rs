@@ -1,4 +1,4 @@
-//! Starts that fail: one line that says why, and a code of their own.
+//! Node startup. A failed start prints one line with the reason, and exits with a code specific to that reason.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -23,7 +23,7 @@ fn run(arguments: &[&str], environment: &[(&str, &str)]) -> anyhow::Result<Outpu
 fn check(output: &Output, code: i32, part: &str) -> anyhow::Result<()> {
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.code() == Some(code), "{:?}, not {code}: {errors}", output.status);
-    ensure!(output.stdout.is_empty(), "standard output is for data that was asked for");
+    ensure!(output.stdout.is_empty(), "a failed start wrote to standard output");
     let mut reasons = errors.lines().filter(|line| line.starts_with("kvnode: "));
     let reason = reasons.next().with_context(|| format!("no reason in {errors:?}"))?;
     ensure!(reasons.next().is_none(), "more than one reason: {errors}");

@@ -1,4 +1,4 @@
-//! What operators are told: counted over the nodes that live.
+//! The status, checks and metrics that operators see. Availability is computed from the live nodes.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +8,10 @@ use integration_tests::plans::{finish, kvctl, kvctl_ok, kvctl_through, serve};
 use integration_tests::wait::wait_for;
 use serde_json::Value;
 
-/// Partitions that a node of the story shares with a node of another zone, or none.
+/// Enough partitions that the two nodes which a test kills in different zones share some.
 const PARTITIONS: u32 = 32;
 
-/// What `kvctl status` says in its first lines, once they begin like this.
+/// Waits until the output of `kvctl status` starts with `prefix`, and returns its first three lines.
 async fn first_lines(cluster: &Cluster, begin: &str) -> anyhow::Result<Vec<String>> {
     wait_for(begin, READY_DEADLINE, async || {
         let status = kvctl_ok(cluster, &["status"]).await.map_err(|error| format!("{error:#}"))?;
@@ -21,7 +21,7 @@ async fn first_lines(cluster: &Cluster, begin: &str) -> anyhow::Result<Vec<Strin
     .await
 }
 
-/// The checks that fail, and the exit code.
+/// Returns the failed checks of `kvctl check`, and its exit code.
 async fn complaints(cluster: &Cluster) -> anyhow::Result<(Vec<String>, Option<i32>)> {
     let output = kvctl(cluster, &["check"]).await?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -34,7 +34,7 @@ async fn a_node_that_has_just_registered_is_listed_with_its_report() -> anyhow::
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     for _ in 0..3 {
         let spare = cluster.add_spare_with("z1", &[]).await?;
-        // Newest first: a spare hears of the next one later than the members of the membership service do.
+        // Query the newest node first: a spare learns of the next spare later than the members of the membership service do.
         for asked in (0..spare).rev() {
             let output = kvctl_through(&[cluster.node(asked)], &["status", "-o", "json"]).await?;
             let status: Value = serde_json::from_slice(&output.stdout)?;
@@ -126,22 +126,26 @@ async fn dead_nodes_are_told_by_name_with_what_they_stop() -> anyhow::Result<()>
     let (failed, _) = complaints(&cluster).await?;
     ensure!(failed[0].contains("have no leader"), "{failed:?}");
     ensure!(failed.iter().filter(|line| line.contains("n2")).count() == 1, "{failed:?}");
-    // The others stay in a load balancer for the partitions that are left.
+    // The other nodes stay ready, so that a load balancer keeps using them for the remaining partitions.
     cluster.wait_ready().await?;
 
     cluster.restart(n2).await?;
     cluster.restart(n4).await?;
     first_lines(&cluster, &all).await?;
 
-    // Those of a zone that is left alone reach each other, and can serve nothing.
+    // The nodes of the only surviving zone reach each other, but can serve nothing.
     for node in cluster.nodes().iter().filter(|node| node.zone != "z1") {
         node.kill()?;
     }
-    wait_for("n1 to give up", READY_DEADLINE, async || match cluster.ask(0, "/readyz").await {
-        Err(refusal) if refusal.to_string().contains("no partition has a reachable majority") => {
-            Ok(())
+    wait_for("n1 to become unready", READY_DEADLINE, async || {
+        match cluster.ask(0, "/readyz").await {
+            Err(refusal)
+                if refusal.to_string().contains("no partition has a reachable majority") =>
+            {
+                Ok(())
+            }
+            other => Err(format!("{other:?}")),
         }
-        other => Err(format!("{other:?}")),
     })
     .await?;
     cluster.finish()
@@ -209,7 +213,7 @@ async fn a_node_that_reaches_nobody_is_neither_ready_nor_believed() -> anyhow::R
     cut_off.node(0).kill()?;
     cut_off.wait_status(spare, "/readyz", 503).await?;
 
-    // It stands for the side of a cut that has the majority.
+    // This cluster stands in for the majority side of a network partition.
     let well = single().await?;
     let endpoints =
         [cut_off.node(spare).client_address().parse()?, well.node(0).client_address().parse()?];

@@ -1,4 +1,4 @@
-//! What surrounds the process fails: nobody reads its log, or it has few file descriptors.
+//! Faults in the process's environment: its log is not read, or it has few file descriptors.
 
 use std::path::Path;
 use std::process::Command;
@@ -17,12 +17,12 @@ use crate::histories::{KEYS, count, fill};
 
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 
-/// One node, started by a shell that first runs `prelude` in `directory`.
+/// Starts one node through a shell script that first runs `prelude` in `directory`.
 async fn start_after(prelude: &str, directory: &Path, flags: &[&str]) -> anyhow::Result<Cluster> {
     let script = directory.join("kvnode");
     std::os::unix::fs::symlink(find_program("kvnode", "KVNODE")?, directory.join("real"))?;
     let text = format!("#!/bin/sh\ncd \"$(dirname \"$0\")\"\n{prelude}\nexec ./real \"$@\"\n");
-    // A file that this process had open for writing while another test forked could not be executed.
+    // Write the script from a child process. If this process had it open for writing while another test forked, executing it would fail with `ETXTBSY`.
     let write = r#"printf %s "$1" >"$0" && chmod +x "$0""#;
     ensure!(Command::new("sh").args(["-c", write]).arg(&script).arg(text).status()?.success());
     let (program, arguments) = (Some(script), flags.iter().map(ToString::to_string).collect());

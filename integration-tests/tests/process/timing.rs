@@ -16,7 +16,7 @@ use crate::clock::{Clock, now_ms};
 
 const DAY_SECONDS: i64 = 86_400;
 
-/// The line of `kvctl check` about a topic, once it has this text.
+/// Waits until the line of `kvctl check` about `topic` contains `text`, and returns the line.
 async fn wait_line(cluster: &Cluster, topic: &str, text: &str) -> anyhow::Result<String> {
     wait_for(&format!("`check` to say {text:?}"), READY_DEADLINE, async || {
         let check = kvctl(cluster, &["check"]).await.map_err(|error| error.to_string())?;
@@ -31,11 +31,11 @@ async fn wait_line(cluster: &Cluster, topic: &str, text: &str) -> anyhow::Result
 async fn set_recommended_timeout(cluster: &Cluster) -> anyhow::Result<()> {
     let line = wait_line(cluster, "timeouts", "`kvctl settings").await?;
     ensure!(line.starts_with("a sync on n"), "{line}");
-    let command = line.split('`').nth(1).context("it names a command")?;
+    let command = line.split('`').nth(1).context("the line names no command")?;
     kvctl_ok(cluster, &command.split(' ').skip(1).collect::<Vec<_>>()).await.map(drop)
 }
 
-/// The Raft term of each replica on n1, or `None` if the replica knows no leader.
+/// Returns the Raft term of each replica on n1, or `None` if the replica knows no leader.
 async fn terms(cluster: &Cluster) -> anyhow::Result<Vec<Option<u64>>> {
     let replicas = cluster.info(0).await?.replicas.context("n1 does not list its replicas")?;
     Ok(replicas.iter().map(|it| it.leader.is_some().then_some(it.term)).collect())
@@ -110,20 +110,23 @@ async fn answer(cluster: &Cluster, request: Request) -> anyhow::Result<Reply> {
     }
 }
 
-/// Relative and absolute expiry times mean what they say.
+/// Checks that relative and absolute expiry times are accurate.
 async fn check_expiry(cluster: &Cluster) -> anyhow::Result<()> {
     let at = now_ms()? + 3_600_000;
     answer(cluster, Request::put(format!("/v1/kv/hour?ttl=@{at}"), "v".to_owned())).await?;
     let read = answer(cluster, Request::get("/v1/kv/hour")).await?;
     let expires_ms = read.header("kv-expires-at").and_then(|it| it.parse::<u64>().ok());
-    ensure!(expires_ms == Some(at), "it was to expire at {at}: {read:?}");
+    ensure!(expires_ms == Some(at), "expected expiry at {at}: {read:?}");
     let written_at = Instant::now();
     answer(cluster, Request::put("/v1/kv/lock?ttl=2", "v".to_owned())).await?;
     let status = answer(cluster, Request::get("/v1/kv/lock")).await?.status;
     let elapsed = written_at.elapsed();
     ensure!(status == 200 || elapsed >= Duration::from_secs(2), "{status} after {elapsed:?}");
     hold(Duration::from_secs(3)).await;
-    ensure!(answer(cluster, Request::get("/v1/kv/lock")).await?.status == 404, "the lock lives on");
+    ensure!(
+        answer(cluster, Request::get("/v1/kv/lock")).await?.status == 404,
+        "the lock did not expire"
+    );
     Ok(())
 }
 
@@ -150,10 +153,10 @@ async fn expiry_is_right_after_all_clocks_were_a_day_ahead() -> anyhow::Result<(
     answer(&cluster, put("meanwhile")).await?;
     clock.shift(0)?;
     wait_line(&cluster, "clocks", "the jump was ignored").await?;
-    ensure!(session().await?.status == 200, "a short leap made a key expire");
+    ensure!(session().await?.status == 200, "a brief clock jump made a key expire");
     check_expiry(&cluster).await?;
 
-    // Nodes that start with a wrong clock cannot know it.
+    // Nodes that start with a wrong clock cannot detect it.
     restart(DAY_SECONDS).await?;
     answer(&cluster, put("meanwhile")).await?;
     ensure!(session().await?.status == 404, "a day has passed");

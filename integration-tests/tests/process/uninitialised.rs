@@ -1,4 +1,4 @@
-//! Nodes that were started and not founded.
+//! Nodes that are running but not yet bootstrapped.
 
 use std::time::Duration;
 
@@ -28,9 +28,9 @@ async fn before_it_is_founded_a_cluster_names_the_command_that_founds_it() -> an
             check_refusal(&reply).context(what)?;
         }
         let live = answer(&mut wire, &Request::get("/livez")).await?;
-        ensure!(live.status == 200, "a node that waits to be founded lives: {live}");
+        ensure!(live.status == 200, "the node is not live before bootstrap: {live}");
         let ready = answer(&mut wire, &Request::get("/readyz")).await?;
-        ensure!(ready.status == 503, "it is not ready: {ready}");
+        ensure!(ready.status == 503, "the node is ready before bootstrap: {ready}");
     }
 
     cluster.found().await?;
@@ -38,7 +38,7 @@ async fn before_it_is_founded_a_cluster_names_the_command_that_founds_it() -> an
     for node in cluster.nodes() {
         let mut wire = Wire::new(node.client_address());
         let written = answer(&mut wire, &Request::put("/v1/kv/k", "v")).await?;
-        ensure!(written.status == 204, "a founded cluster takes writes: {written}");
+        ensure!(written.status == 204, "a write failed after bootstrap: {written}");
         ensure!(written.header("kv-ring-epoch") == Some("1"), "{written:?}");
     }
     cluster.finish()
@@ -48,7 +48,7 @@ async fn before_it_is_founded_a_cluster_names_the_command_that_founds_it() -> an
 async fn a_cluster_is_founded_once() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let before = cluster.client().status().await?;
-    let error = cluster.found().await.expect_err("it was founded before");
+    let error = cluster.found().await.expect_err("the second bootstrap succeeded");
     let problem = error.downcast_ref::<kvapi::ClientError>().and_then(|error| error.problem());
     let code = problem.map(|problem| problem.code);
     ensure!(code == Some(ProblemCode::AlreadyInitialised), "{error:#}");
@@ -82,7 +82,7 @@ fn check_refusal(reply: &Reply) -> anyhow::Result<()> {
     ensure!(problem.code == ProblemCode::ClusterNotInitialised, "{problem:?}");
     ensure!(problem.outcome == Outcome::NotApplied && problem.retry == Retry::Safe, "{problem:?}");
     let hint = problem.hint.context("no hint")?;
-    ensure!(hint.contains("kvctl init"), "the hint names the command: {hint}");
+    ensure!(hint.contains("kvctl init"), "the hint does not name the command: {hint}");
     ensure!(reply.header("retry-after").is_some(), "no Retry-After");
     ensure!(reply.header("kv-ring-epoch") == Some("0"), "no epoch 0");
     Ok(())

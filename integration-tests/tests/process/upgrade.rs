@@ -25,7 +25,7 @@ use serde::Deserialize;
 
 use crate::identities::{EXIT_FENCED, check_fenced};
 
-/// Time for a node to stop in order.
+/// Time for a graceful shutdown.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 /// Exit code of a node whose data directory belongs to an upgraded cluster.
 const EXIT_NEWER_LEVEL: i32 = 14;
@@ -146,7 +146,7 @@ async fn restart_with(cluster: &mut Cluster, node: usize, program: &Path) -> any
     cluster.restart(node).await
 }
 
-/// The newest feature level that a node's binary supports.
+/// Returns the newest feature level that a node's binary supports.
 async fn newest_level_of(cluster: &Cluster, node: usize) -> anyhow::Result<u8> {
     #[derive(Deserialize)]
     struct Version {
@@ -170,7 +170,7 @@ async fn wait_hint(cluster: &Cluster, hint: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// With only n1 upgraded, the command fails through both versions, although an old node knows no newer level.
+/// Checks that `kvctl upgrade finish` fails through both versions while only n1 is upgraded, although an old node knows no newer level.
 async fn check_finish_is_rejected(cluster: &Cluster) -> anyhow::Result<()> {
     for (node, named) in [(0, "n2, n3"), (1, "n1")] {
         let output = kvctl_through(&[cluster.node(node)], &["upgrade", "finish", "--yes"]).await?;
@@ -181,7 +181,7 @@ async fn check_finish_is_rejected(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// After the upgrade is finished, the old binary exits before it changes any data. Leaves the node stopped.
+/// Checks that after the upgrade is finished, the old binary exits before it changes any data. Leaves the node stopped.
 async fn check_rollback_is_rejected(
     cluster: &Cluster,
     node: usize,

@@ -1,4 +1,4 @@
-//! Watches beside a partition without a majority, and beside watchers that read nothing.
+//! Watches keep working despite partitions without a majority, and despite watchers that read nothing.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ struct Watch {
 }
 
 impl Watch {
-    /// Returns after the first token.
+    /// Opens the watch, and waits for its first token.
     async fn open(cluster: &Cluster, node: usize, query: &str) -> anyhow::Result<Self> {
         let address = cluster.node(node).client_address();
         let mut socket = TcpStream::connect(&address).await?;
@@ -52,7 +52,7 @@ impl Watch {
         }
     }
 
-    /// Reads `progress` events from a position on, until one is as wanted.
+    /// Reads `progress` events starting at position `from`, until one satisfies `is_wanted`.
     async fn read_freshness(
         &mut self,
         mut from: usize,
@@ -189,7 +189,7 @@ async fn watchers_that_read_nothing_share_one_value_and_do_not_stop_another_watc
     let grown = cluster.node(0).resident_bytes()?.saturating_sub(before);
     ensure!(grown < (WATCHERS * VALUE_BYTES / 2) as u64, "memory grew by {} MiB", grown >> 20);
 
-    // The second value needs the room of the first.
+    // The second value needs the memory that the first one holds.
     let mut reading = Watch::open(&cluster, 0, "&values=true").await?;
     client.put(b"w/second", value.clone().into(), &put).await?;
     let start = reading.read_until("\"key\":\"w/second\"", 0).await?;

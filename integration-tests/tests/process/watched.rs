@@ -1,4 +1,4 @@
-//! Keys that are watched, while nodes die and partitions move.
+//! Watches while nodes die and partitions move.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,13 +24,13 @@ use tokio::time::timeout;
 const WRITERS: usize = 4;
 const KEYS_OF_EACH: usize = 8;
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
-/// Time for a watcher to hear of everything after the last write.
+/// Time for a watcher to receive all events after the last write.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(30);
 
-/// What happened to each key, in order: the version of each value, and none where it was deleted.
+/// Each key's changes in order: the version of each put, or `None` for a delete.
 type Histories = BTreeMap<String, Vec<Option<u64>>>;
 
-/// Puts and deletes its own keys in turn, each write after the answer to the last one.
+/// Puts and deletes this writer's own keys in turn, one write at a time.
 async fn write(
     client: Client,
     number: usize,
@@ -47,9 +47,10 @@ async fn write(
         let history = written.entry(key.clone()).or_default();
         if is_put {
             let answer = client.put(key.as_bytes(), turn.to_string().into(), &options).await?;
-            history.push(Some(answer.version.context("a value has a version")?));
+            history.push(Some(answer.version.context("the put returned no version")?));
         } else {
-            let last = history.last().copied().flatten().context("it was written before")?;
+            let last =
+                history.last().copied().flatten().context("the key was not written before")?;
             client.delete(key.as_bytes(), Precondition::Version(last)).await?;
             history.push(None);
         }
@@ -58,7 +59,7 @@ async fn write(
     Ok(written)
 }
 
-/// Takes note of what a watch tells, until it has told all of `expected`.
+/// Records a watch's events until they equal `expected`.
 async fn hear(
     watch: impl Stream<Item = Result<Watched, ClientError>>,
     expected: &Mutex<Option<Histories>>,
@@ -69,7 +70,7 @@ async fn hear(
         let (key, version, is_put) = match watched? {
             Watched::Put { key, version, .. } => (key, version, true),
             Watched::Removed { key, version, .. } => (key, version, false),
-            // One comes after each burst.
+            // A token follows each burst of events.
             Watched::Token(_) => {
                 if expected.lock().expect("no panic").as_ref() == Some(&heard) {
                     return Ok(heard);
@@ -110,7 +111,7 @@ async fn a_watch_tells_everything_once_while_nodes_die_join_leave_and_come_back(
     kvctl_ok(&cluster, &["join", "n4"]).await?;
     let joined = serve(&cluster, 0).await?;
     for node in 0..3 {
-        // One of them serves the watch.
+        // One of these nodes serves the watch.
         cluster.node(node).kill()?;
         hold(Duration::from_millis(500)).await;
         cluster.restart(node).await?;
@@ -121,7 +122,7 @@ async fn a_watch_tells_everything_once_while_nodes_die_join_leave_and_come_back(
     let drained = serve(&cluster, joined.id).await?;
     kvctl_ok(&cluster, &["migrate", "rollback", "--yes"]).await?;
     let is_serving = PlanRecord::is_serving;
-    wait_plan(&cluster, "the way back", drained.id, PLAN_DEADLINE, is_serving).await?;
+    wait_plan(&cluster, "the rollback", drained.id, PLAN_DEADLINE, is_serving).await?;
 
     is_over.store(true, Ordering::Relaxed);
     let mut written = Histories::new();
@@ -132,13 +133,15 @@ async fn a_watch_tells_everything_once_while_nodes_die_join_leave_and_come_back(
     println!("{writes} changes of {} keys", written.len());
     *expected.lock().expect("no panic") = Some(written.clone());
     let found = tokio::time::timeout(CATCH_UP_DEADLINE, heard).await;
-    found.context("the watch did not tell all that was written")???;
+    found.context("the watch did not deliver all writes")???;
 
-    // The first token still holds, on a node that was not there then.
+    // The first token is still valid, even on a node that joined after it was issued.
     let again = WatchOptions { from: Some(first), ..options };
     let other = Client::new(&[cluster.node(3).client_address().parse()?], ClientOptions::default());
     let heard = hear(other.watch(again), &expected);
-    tokio::time::timeout(CATCH_UP_DEADLINE, heard).await.context("not all is told again")??;
+    tokio::time::timeout(CATCH_UP_DEADLINE, heard)
+        .await
+        .context("the resumed watch did not deliver all writes")??;
     cluster.finish()
 }
 
@@ -151,7 +154,7 @@ async fn a_watcher_whose_token_is_too_old_is_told_all_keys_that_there_are() -> a
     let mut watch = Box::pin(client.watch(options.clone()));
     let Some(Ok(Watched::Token(token))) = watch.next().await else { bail!("no token") };
     drop(watch);
-    // More than a partition keeps.
+    // Write more events than a partition retains.
     let mut wire = Wire::new(cluster.node(0).client_address());
     let ops = vec![json!({"op": "put", "key": "{t}/busy", "value": "2"}); 1000];
     let body = serde_json::to_vec(&json!({"ops": ops, "atomic": true}))?;
@@ -163,7 +166,7 @@ async fn a_watcher_whose_token_is_too_old_is_told_all_keys_that_there_are() -> a
     }
 
     let options = WatchOptions { from: Some(token), ..options };
-    // A replica that is behind can still tell all of it.
+    // Retry, because a lagging replica may still have all events since the token.
     let mut watch = wait_for("the token to be too old", CALL_DEADLINE, async || {
         let mut watch = Box::pin(client.watch(options.clone()));
         match watch.next().await {
@@ -185,7 +188,7 @@ async fn a_watcher_whose_token_is_too_old_is_told_all_keys_that_there_are() -> a
         while told.len() < events {
             match watch.next().await {
                 Some(Ok(Watched::Token(_))) => {}
-                // What happened while the keys were listed may come again.
+                // Changes made during the listing may be delivered again.
                 Some(Ok(Watched::Put { key, .. })) if key == "{t}/busy" => {}
                 Some(Ok(watched)) => told.push(watched),
                 other => bail!("{other:?}"),
@@ -200,7 +203,7 @@ async fn a_watcher_whose_token_is_too_old_is_told_all_keys_that_there_are() -> a
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_goes_on_at_once_at_any_other_node() -> anyhow::Result<()> {
-    /// Below the time after which a client gives up on a node.
+    /// Less than the timeout after which a client abandons a node.
     const AT_ONCE: Duration = Duration::from_secs(5);
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let mut options = WatchOptions { prefix: "{t}/".into(), ..WatchOptions::default() };
@@ -223,11 +226,11 @@ async fn watchers_that_go_on_while_no_copy_can_be_reached_leave_their_node_alive
         Cluster::start(ClusterOptions { partitions: 1, ..Default::default() }).await?;
     let spare = cluster.add_spare("z1").await?;
     let address = cluster.node(spare).client_address();
-    // It keeps the spare following the partition.
+    // This watch keeps the spare following the partition.
     let client = Client::new(&[address.parse()?], ClientOptions::default());
     let mut first =
         Box::pin(client.watch(WatchOptions { prefix: "{t}/".into(), ..Default::default() }));
-    let Some(Ok(Watched::Token(token))) = first.next().await else { bail!("it has no token") };
+    let Some(Ok(Watched::Token(token))) = first.next().await else { bail!("no token") };
     let from = format!("&from={token}");
     kvctl_ok(&cluster, &["put", "{t}/1", "value"]).await?;
     watch_until(&address, &from, "", "{t}/1").await?;
@@ -247,7 +250,7 @@ async fn watchers_that_go_on_while_no_copy_can_be_reached_leave_their_node_alive
     cluster.finish()
 }
 
-/// Watches until a token comes after this text, and hangs up. Returns what was told, and the token.
+/// Watches until a token follows `text`, then disconnects. Returns the received text and the token.
 async fn watch_until(
     address: &str,
     from: &str,
@@ -282,7 +285,7 @@ async fn browsers_go_on_where_they_were_and_those_that_left_free_their_connectio
     kvctl_ok(&cluster, &["put", "{t}/1", "value"]).await?;
     let (_, second) = watch_until(address, &from, "", "{t}/1").await?;
     kvctl_ok(&cluster, &["put", "{t}/2", "value"]).await?;
-    // A browser repeats the path with the first token.
+    // A reconnecting browser repeats the URL with the first token, and sends the latest token in `Last-Event-ID`.
     let header = format!("Last-Event-ID: {second}\r\n");
     let (told, _) = watch_until(address, &from, &header, "{t}/2").await?;
     ensure!(!told.contains("{t}/1"), "{told}");

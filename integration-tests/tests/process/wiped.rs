@@ -1,4 +1,4 @@
-//! A node comes back with an empty disk.
+//! A node restarts with an empty disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::wait::{hold, wait_for};
 
-/// The node that loses its disk, the one that dies later, and the one that stays.
+/// The node that loses its disk, the node that is killed later, and the node that stays up.
 const WIPED: usize = 2;
 const KILLED: usize = 1;
 const STAYS: usize = 0;
@@ -29,7 +29,7 @@ async fn a_wiped_node_does_not_come_back_as_the_old_one() -> anyhow::Result<()> 
     cluster.node(WIPED).kill()?;
     cluster.node(WIPED).wipe()?;
     cluster.node(WIPED).start()?;
-    let new = wait_for("the wiped node's name to be refused", READY_DEADLINE, async || {
+    let new = wait_for("the wiped node's name to be rejected", READY_DEADLINE, async || {
         cluster.node(WIPED).check_running().map_err(|error| error.to_string())?;
         let info = cluster.info(WIPED).await.map_err(|error| format!("{error:#}"))?;
         let is_refused = info
@@ -39,9 +39,12 @@ async fn a_wiped_node_does_not_come_back_as_the_old_one() -> anyhow::Result<()> 
         if is_refused { Ok(info) } else { Err(format!("{info:?}")) }
     })
     .await?;
-    println!("the wiped node says: {:?}", new.alarms);
-    ensure!(new.id != old.id, "it has the identity that was on the lost disk");
-    ensure!(new.partitions == 0, "it holds replicas although it is no member: {new:?}");
+    println!("alarms of the wiped node: {:?}", new.alarms);
+    ensure!(new.id != old.id, "the wiped node has its old identity");
+    ensure!(
+        new.partitions == 0,
+        "the wiped node has replicas although it is not a member: {new:?}"
+    );
 
     serves_on_two(&cluster, &ledger).await?;
     no_vote_comes_from_it(&cluster).await?;
@@ -54,7 +57,7 @@ async fn a_wiped_node_does_not_come_back_as_the_old_one() -> anyhow::Result<()> 
     cluster.finish()
 }
 
-/// The two others take every write and have every earlier one.
+/// Checks that the two other nodes accept every write and have all earlier writes.
 async fn serves_on_two(cluster: &Cluster, ledger: &Arc<Ledger>) -> anyhow::Result<()> {
     let mut caller = Caller::new(&cluster.addresses());
     for number in 0..200_u64 {
@@ -68,8 +71,7 @@ async fn serves_on_two(cluster: &Cluster, ledger: &Arc<Ledger>) -> anyhow::Resul
     ledger.check_through(&cluster.addresses(), STAYS).await
 }
 
-/// With one more node dead there is no majority. If the wiped one voted under the old one's name,
-/// there would seem to be one.
+/// Kills a second node and checks that no write is acknowledged. If the wiped node voted under its old identity, there would appear to be a majority.
 async fn no_vote_comes_from_it(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.node(KILLED).kill()?;
     let mut caller = Caller::new(&cluster.addresses());

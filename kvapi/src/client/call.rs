@@ -1,5 +1,4 @@
-//! The loop around exchanges: choose a node, send, learn from the answer, and decide whether to
-//! send again. Every decision about repetition is in [`judge`] and in the match of [`Client::call`].
+//! The retry loop: chooses a node, sends the request, updates the routes from the response, and decides whether to retry. All retry decisions are in [`classify`] and [`Client::call`].
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, PoisonError};
@@ -17,26 +16,23 @@ use crate::headers::{CONTENT_TYPE_PROBLEM, KV_RING_EPOCH, KV_ROUTE, KV_SERVED_BY
 use crate::kv::Health;
 use crate::problem::{Outcome, Problem, ProblemCode, Retry};
 
-/// Refusals that name another leader are followed at once this often in a row, then with a pause:
-/// while a leader changes, two nodes may name each other.
+/// Number of consecutive redirects that are followed without backoff. The limit is needed because two nodes may name each other during a leader change.
 const REDIRECTS_AT_ONCE_MAX: u32 = 2;
-/// Nodes are told to answer this much before the client gives up, or a tenth of its time: an answer needs its
-/// way back. With less than twice that left nothing is sent again. An answer that came too late would make
-/// "unknown" of a write that was surely not applied.
+/// Upper limit of the time reserved for a response to travel back. The margin is this or a tenth of the client's deadline, whichever is less, and is subtracted from the timeout that is sent to the node. No retry starts with less than twice the margin left, because a late response would turn a write that was certainly not applied into an unknown outcome.
 const ANSWER_MARGIN_MAX: Duration = Duration::from_millis(250);
 
-/// Whether a call may be sent again without knowing what became of it.
+/// A call's effect on the data, which determines whether it can be retried after an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// It changes nothing.
+    /// The call changes nothing.
     Read,
-    /// It changes something.
+    /// A write that must not be retried after an unknown outcome.
     Write,
-    /// It changes something once, however often it is sent.
+    /// A write that is applied at most once, however often it is sent.
     Once,
 }
 
-/// Who should get a call.
+/// The destination of a call.
 #[derive(Clone, Debug)]
 pub(super) enum Target {
     /// The leader of the partition with this key hash.
@@ -56,61 +52,61 @@ pub(super) struct Call {
     pub(super) body: Bytes,
     pub(super) effect: Effect,
     pub(super) target: Target,
-    /// Whether the node that answers is worth remembering as the leader.
+    /// Whether to cache the responding node as the partition's leader.
     pub(super) learns_leader: bool,
-    /// Nodes that get the call only after all others.
+    /// Nodes to try only after all others.
     pub(super) avoided: Vec<Arc<str>>,
 }
 
-/// A node to send to.
+/// The node chosen for an attempt.
 pub(super) struct Choice {
     pub(super) authority: Arc<str>,
-    /// Whether the node is to execute the call itself or refuse it.
+    /// Whether the node must reject the call instead of forwarding it (`KV-Route: direct`).
     is_direct: bool,
 }
 
-/// Goes with an answer if the call was sent before, and nobody has told what became of that.
+/// A response extension that marks that an earlier attempt of the call has an unknown outcome.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EarlierUnknown;
 
-/// What an answer means for the call.
+/// The decision that follows from a response.
 enum Verdict {
     Done(Response<Bytes>),
     Failed(ClientError),
     Again(Problem, Again),
 }
 
-/// How to go on after a refusal.
+/// How to retry after a rejection.
 enum Again {
-    /// The problem names the leader.
+    /// Follow the leader hint in the problem document.
     Redirected,
-    /// Another node, after a pause.
+    /// Try another node after this delay.
     Elsewhere(Duration),
-    /// Another node at once, if there is one: a spare that has just started knows of no cluster.
+    /// Try another node immediately, if there is one. A spare that has just started does not know its cluster yet.
     ElsewhereAtOnce,
-    /// The same node, after a pause.
+    /// Try the same node after this delay.
     Here(Duration),
 }
 
-/// What a call remembers between its exchanges.
+/// The state of a call across its attempts.
 struct Progress {
     started: Instant,
     deadline: Instant,
     answer_margin: Duration,
-    /// Nodes not to try again before all others were tried.
+    /// Nodes to skip until all others have been tried.
     avoided: Vec<Arc<str>>,
     backoff: Duration,
     redirects: u32,
-    /// What a node said last. It outweighs that others were silent.
+    /// The last rejection. It takes precedence over `transport_error`.
     refusal: Option<Box<Problem>>,
-    /// Why a node gave no answer.
+    /// Why the last unanswered attempt got no response.
     silence: Option<String>,
-    /// Something was sent that may have changed something, and nobody has told what became of it.
+    /// Whether an earlier attempt may have been applied.
     is_unknown: bool,
 }
 
 impl Client {
-    /// Sends a call until it is answered, must not be sent again, or is out of time.
+    /// Sends a call and retries it until it succeeds, fails permanently, or reaches its deadline.
     pub(super) async fn call(&self, call: &Call) -> Result<Response<Bytes>, ClientError> {
         let options = &self.shared.options;
         let started = Instant::now();
@@ -212,8 +208,7 @@ impl Client {
         avoided
     }
 
-    /// Time for one answer to a read. An answer about the whole cluster takes longer: the node asks others
-    /// for it, and waits for those that are silent.
+    /// Returns the timeout for one attempt of a read or an idempotent write. Requests without a key get more time, because the node queries other nodes and waits for unresponsive ones.
     fn attempt_timeout(&self, call: &Call) -> Duration {
         let options = &self.shared.options;
         match call.target {
@@ -222,7 +217,7 @@ impl Client {
         }
     }
 
-    /// Adjusts routes after a refusal; the pause that is due before the next exchange, if any.
+    /// Updates the routes after a rejection. Returns the minimum delay before the next attempt, or `None` to retry immediately.
     fn follow(
         &self,
         call: &Call,
@@ -300,7 +295,7 @@ impl Client {
         let nodes = routes.map_or(&[][..], RouteTable::nodes);
         let known = nodes.iter().map(|node| node.client_address.as_str());
         let mut free: Vec<&str> = endpoints.filter(|address| !is_avoided(address)).collect();
-        // One that hangs would cost half of the call's time.
+        // Skip endpoints that are down: a hung node would use up half of the call's deadline.
         let is_down = |address: &&str| {
             nodes.iter().any(|it| it.health == Health::Down && it.client_address == *address)
         };
@@ -315,12 +310,12 @@ impl Client {
         Some(Choice { authority: Arc::from(authority), is_direct: false })
     }
 
-    /// Whether any replica may answer.
+    /// Returns whether the call may go to any replica.
     fn is_spread(&self, call: &Call) -> bool {
         self.shared.options.routing == Routing::Spread && call.effect == Effect::Read
     }
 
-    /// Waits before the next exchange, or ends the call if that would be too late.
+    /// Backs off before the next attempt. Fails the call if too little time would remain.
     async fn pause(&self, progress: &mut Progress, at_least: Duration) -> Result<(), ClientError> {
         let delay = jittered(progress.backoff);
         progress.backoff = (progress.backoff * 2).min(self.shared.options.backoff_max);
@@ -339,7 +334,7 @@ impl Client {
         Some((routes, partition))
     }
 
-    /// The node did not take the call: it is not remembered as the leader any longer.
+    /// Removes the node as the partition's cached leader, after it failed to serve the call.
     fn give_up_on(&self, call: &Call, authority: &str) {
         if let Some((routes, partition)) = self.partition_of(call)
             && let Some(place) = routes.node_by_address(authority)
@@ -348,7 +343,7 @@ impl Client {
         }
     }
 
-    /// Remembers the leader that a refusal names; its address.
+    /// Caches the leader that a rejection names, and returns its address.
     fn learn_named(&self, call: &Call, problem: &Problem) -> Option<Arc<str>> {
         let (routes, partition) = self.partition_of(call)?;
         let leader = problem.leader.as_ref()?;
@@ -370,7 +365,7 @@ impl Client {
         }
     }
 
-    /// Fetches the ring in the background if the node that answered has a newer one.
+    /// Refreshes the ring in the background if the responding node has a newer epoch.
     fn notice_epoch(&self, answer: &Response<Bytes>, authority: &Arc<str>) {
         let Some(theirs) = epoch_of(answer.headers()) else {
             return;
@@ -383,14 +378,13 @@ impl Client {
 }
 
 impl Progress {
-    /// How long a node may take to answer a request that is sent now.
+    /// Returns the `KV-Timeout-Ms` for a request that is sent now: the remaining time minus the response margin.
     fn patience(&self) -> Duration {
         let left = self.deadline.saturating_duration_since(Instant::now());
         left.saturating_sub(self.answer_margin)
     }
 
-    /// When one attempt ends. The last one takes all the time that is left, so that its answer is not missed
-    /// for an attempt that would be too short for any.
+    /// Returns the deadline of one attempt. If too little time would remain for another attempt, this attempt gets all the remaining time, so that its response is not missed.
     fn attempt_deadline(&self, timeout: Duration) -> Instant {
         let end = Instant::now() + timeout;
         let next_at_least = self.backoff + self.answer_margin * 2 + timeout / 4;
@@ -402,13 +396,13 @@ impl Progress {
         code == Some(ProblemCode::ClusterNotInitialised)
     }
 
-    /// Ends the call if a request sent then would leave too little time for its answer.
+    /// Fails the call if a request sent at `send_at` would leave too little time for its response.
     fn check_time(&mut self, then: Instant) -> Result<(), ClientError> {
         let is_early = then + self.answer_margin * 2 < self.deadline;
         if is_early { Ok(()) } else { Err(self.give_up()) }
     }
 
-    /// What a refusal for good means. Those that say who may write, or when, say nothing of the attempts before.
+    /// Converts a permanent rejection to the call's error. Rejections for access or disk space cover only the last attempt, so an earlier unknown outcome stays unknown.
     fn failed(&self, error: ClientError) -> ClientError {
         let ClientError::Problem(problem) = &error else { return error };
         let concerns_this_attempt = matches!(
@@ -446,7 +440,7 @@ impl Progress {
     }
 }
 
-/// That another node leads, without a name until the deadline, means that nobody does.
+/// Converts a final `NotLeader` without a leader hint to `NoLeader`: if no node could name a leader before the deadline, the partition has none.
 fn without_leader(refusal: Box<Problem>) -> Box<Problem> {
     if refusal.code != ProblemCode::NotLeader || refusal.leader.is_some() {
         return refusal;
@@ -458,7 +452,7 @@ fn without_leader(refusal: Box<Problem>) -> Box<Problem> {
     Box::new(Problem { epoch: refusal.epoch, partition: refusal.partition, ..facts })
 }
 
-/// Decides what an answer means. A write is sent again only after `not_applied` and `safe`.
+/// Decides whether a response completes the call, fails it, or leads to a retry. A write without an idempotency key is retried only after `not_applied` and `safe`.
 fn judge(call: &Call, authority: &str, answer: Response<Bytes>) -> Verdict {
     let status = answer.status();
     let is_absent = call.method == Method::HEAD && status == StatusCode::NOT_FOUND;
@@ -482,7 +476,7 @@ fn judge(call: &Call, authority: &str, answer: Response<Bytes>) -> Verdict {
         let reason = ClientError::Problem(Box::new(problem)).to_string();
         return Verdict::Failed(ClientError::Unknown { reason: format!("{authority}: {reason}") });
     }
-    // That a key is absent is an answer, and its server is worth remembering.
+    // A missing key is a valid result, and the node that served it should be cached as the leader.
     if problem.code == ProblemCode::NotFound {
         return Verdict::Done(answer);
     }
@@ -493,7 +487,7 @@ fn judge(call: &Call, authority: &str, answer: Response<Bytes>) -> Verdict {
         _ if !is_safe => Verdict::Failed(ClientError::Problem(Box::new(problem))),
         ProblemCode::NotLeader => Verdict::Again(problem, Again::Redirected),
         ProblemCode::ClusterNotInitialised => Verdict::Again(problem, Again::ElsewhereAtOnce),
-        // Waiting does not help without an operator; the caller should hear of it at once.
+        // A full disk needs an operator, so fail immediately instead of retrying.
         ProblemCode::DiskFull => Verdict::Failed(ClientError::Problem(Box::new(problem))),
         ProblemCode::Overloaded | ProblemCode::RateLimited => {
             Verdict::Again(problem, Again::Here(wait))
@@ -523,13 +517,13 @@ fn bind(
     request
 }
 
-/// The epoch that an answer was given under.
+/// Returns the ring epoch in the headers of a response.
 pub(super) fn epoch_of(headers: &HeaderMap) -> Option<Epoch> {
     let text = headers.get(KV_RING_EPOCH)?.to_str().ok()?;
     text.parse().ok().map(Epoch::new)
 }
 
-/// The problem document in an answer, if it is one.
+/// Parses the response as a problem document, if it has that content type.
 pub(super) fn problem_of(answer: &Response<Bytes>) -> Option<Problem> {
     let content_type = answer.headers().get(header::CONTENT_TYPE)?.to_str().ok()?;
     if !content_type.starts_with(CONTENT_TYPE_PROBLEM) {
@@ -543,13 +537,13 @@ fn retry_after(headers: &HeaderMap) -> Duration {
     Duration::from_secs(seconds.and_then(|text| text.parse().ok()).unwrap_or(0))
 }
 
-/// A random delay between half of `backoff` and all of it.
+/// Returns a random delay between half of `backoff` and `backoff`.
 pub(super) fn jittered(backoff: Duration) -> Duration {
     let half = backoff / 2;
     half + Duration::from_nanos(jitter(u64::try_from(half.as_nanos()).unwrap_or(u64::MAX)))
 }
 
-/// A number below `bound`, different from call to call; not for secrets.
+/// Returns a random number below `bound`. Not cryptographically secure.
 fn jitter(bound: u64) -> u64 {
     RandomState::new().hash_one(0u8).checked_rem(bound).unwrap_or(0)
 }

@@ -16,9 +16,9 @@ use crate::contents::{CONTENTS_PATH, ContentsParams, PartitionHead};
 use crate::headers::KV_TIMEOUT_MS;
 use crate::problem::Problem;
 
-/// A node that sends nothing for longer hangs.
+/// A node that sends nothing for this long is considered hung.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Longest first line.
+/// Maximum length of the header line.
 const HEAD_BYTES_MAX: usize = 4 << 10;
 
 /// A partition's contents, streamed from a node.
@@ -29,7 +29,7 @@ pub struct Contents {
     node: String,
     first: Option<Bytes>,
     body: Incoming,
-    /// The connection ends with it.
+    /// Keeps the connection open until this value is dropped.
     _connection: Connection,
 }
 
@@ -59,7 +59,7 @@ impl Client {
         *request.uri_mut() = uri(&path)?;
         pool.address(request.headers_mut());
         self.add_pin(request.headers_mut());
-        // The node says why it cannot before its answer would be missed.
+        // Give the node 90% of the deadline, so that its error response arrives in time.
         let patience = u64::try_from(self.deadline.as_millis() * 9 / 10).unwrap_or(u64::MAX);
         request.headers_mut().insert(KV_TIMEOUT_MS, HeaderValue::from(patience.max(1)));
         let asked = async {

@@ -49,7 +49,7 @@ pub enum ClientError {
     /// Another argument is invalid.
     #[error("{reason}")]
     Argument {
-        /// What is wrong with it.
+        /// What is wrong with the argument.
         reason: String,
     },
 }

@@ -1,4 +1,4 @@
-//! One request sent once, and what is known afterwards.
+//! A single attempt: sends a request once, and reports whether it may have reached the node.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -11,23 +11,23 @@ use tokio::time::{Instant, timeout_at};
 
 use super::pool::{Connection, NodePool};
 
-/// Largest answer that is read: above the largest value and any ring document.
+/// Maximum size of a response body. It exceeds the largest value and any ring document.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// How often a request goes to another connection because the node had closed the one it was on.
+/// Maximum number of connections to try for one request, if the node has already closed them.
 const STALE_CONNECTIONS_MAX: usize = 8;
 
-/// How one exchange ended.
+/// The result of one attempt.
 #[derive(Debug)]
 pub(super) enum Exchange {
-    /// The node answered.
+    /// The node responded.
     Answered(Response<Bytes>),
     /// No byte of the request was sent.
     NotSent(String),
-    /// The request may have been sent, in part or whole, and no answer came.
+    /// The request may have been sent, in part or in full, but no complete response arrived.
     Broken(String),
 }
 
-/// Sends a request over an idle connection or a new one, and reads the answer to the end.
+/// Sends a request over an idle or a new connection, and reads the whole response.
 pub(super) async fn exchange(
     pool: &NodePool,
     request: &Request<Bytes>,
@@ -53,7 +53,7 @@ pub(super) async fn exchange(
     Exchange::NotSent(format!("{}: the node closes new connections immediately", pool.authority()))
 }
 
-/// `None` if the connection turned out to be closed before a byte was sent.
+/// Sends a request over one connection. Returns `None` if the connection was closed before any byte was sent.
 async fn send(
     pool: &NodePool,
     mut connection: Connection,
@@ -68,7 +68,7 @@ async fn send(
         match timeout_at(deadline, connection.try_send_request(outgoing(pool, request))).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(mut error)) => {
-                // Only a request that never left the queue comes back.
+                // hyper returns the request only if it was never written to the connection.
                 if error.take_message().is_some() {
                     return None;
                 }

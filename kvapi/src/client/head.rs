@@ -6,7 +6,7 @@ use super::operations::{meta_of, text_of, value_of};
 use super::{AnswerMeta, Client, ClientError, GetOptions, Value};
 use crate::headers::{Consistency, ReadCondition};
 
-/// All that a read returns of a key, except for the value.
+/// A key's metadata: everything that a read returns except the value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyInfo {
@@ -42,7 +42,7 @@ impl Client {
         let options = GetOptions { consistency, condition: ReadCondition::None };
         match self.call(&self.read_call(Method::HEAD, key, options)?).await {
             Ok(answer) if answer.status() == StatusCode::NOT_FOUND => {
-                // A 404 without a partition is about the route.
+                // A 404 without `KV-Partition` means an unknown route, not a missing key.
                 if meta_of(answer.headers()).partition.is_some() {
                     return Ok(None);
                 }

@@ -9,9 +9,9 @@ use super::ClientError;
 use crate::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW};
 
 const BYTES_MAX: usize = 64;
-/// The window of a caller's key, as in the HTTP API.
+/// The default window of a caller's key, the same as in the HTTP API.
 const WINDOW_DEFAULT: Duration = Duration::from_secs(600);
-/// The window of a key that only the retries of one call use.
+/// The window of a random key, which only the retries of one call use.
 const WINDOW_OF_CALL: Duration = Duration::from_secs(60);
 const WINDOW_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -24,7 +24,7 @@ pub struct IdempotencyKey {
 }
 
 impl IdempotencyKey {
-    /// A key of 1 to 64 visible ASCII characters, which the cluster keeps for ten minutes.
+    /// Creates a key of 1 to 64 visible ASCII characters, which the cluster keeps for ten minutes.
     ///
     /// # Errors
     /// [`ClientError::Argument`] for any other text.
@@ -61,7 +61,7 @@ impl IdempotencyKey {
         &self.text
     }
 
-    /// A random key for the retries of one call.
+    /// Creates a random key for the retries of one call.
     pub(super) fn for_one_call() -> Self {
         let half = || RandomState::new().hash_one(0u8);
         Self { text: format!("{:016x}{:016x}", half(), half()), window: WINDOW_OF_CALL }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{AnswerMeta, GetAnswer};
 use crate::headers::Consistency;
 
-/// Bytes that an answer takes beside its key and value, roughly.
+/// Approximate size of a cache entry in bytes, excluding its key and value.
 const OVERHEAD: usize = 256;
 
 /// Limits of the client-side cache for stale reads.
@@ -22,7 +22,7 @@ pub struct NearCacheOptions {
     pub age_max: Duration,
 }
 
-/// The answers, by key.
+/// Cached responses to stale reads, by key.
 #[derive(Debug)]
 pub(super) struct NearCache {
     answers: Cache<Bytes, Kept, BySize>,
@@ -31,9 +31,9 @@ pub(super) struct NearCache {
 
 #[derive(Clone, Debug)]
 struct Kept {
-    /// None if this client wrote the key since.
+    /// `None` marks a key that this client has written.
     answer: Option<GetAnswer>,
-    /// What had been committed by then is in the answer.
+    /// The response reflects every write committed before this time. Without a response, the time of the client's write.
     complete_at: Instant,
 }
 
@@ -57,7 +57,7 @@ impl NearCache {
         Self { answers: Cache::with_weighter(items, bytes_max, BySize), age_max }
     }
 
-    /// The answer that is kept for a key, with its age.
+    /// Returns the cached response for a key with its current staleness, unless it is older than `age_max`.
     pub fn get(&self, key: &[u8], now: Instant) -> Option<GetAnswer> {
         let Kept { answer, complete_at } = self.answers.get(key)?;
         let mut answer = answer?;
@@ -69,7 +69,7 @@ impl NearCache {
         Some(answer)
     }
 
-    /// Keeps an answer to a question that was sent at this time.
+    /// Caches the response to a stale read that was sent at `sent_at`, unless it may predate this client's last write to the key.
     pub fn put(&self, key: &[u8], sent_at: Instant, answer: &GetAnswer) {
         let mut answer = answer.clone();
         let meta = meta_of(&mut answer);
@@ -85,7 +85,7 @@ impl NearCache {
         }
     }
 
-    /// Forgets a key that this client has written. Answers from before that are not kept any more.
+    /// Invalidates a key that this client has written. Responses that may predate the write are not cached afterward.
     pub fn forget(&self, key: &[u8], now: Instant) {
         let kept = Kept { answer: None, complete_at: now };
         self.answers.insert(Bytes::copy_from_slice(key), kept);

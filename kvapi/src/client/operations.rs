@@ -30,7 +30,7 @@ use crate::history::History;
 use crate::kv::{LocateAnswer, RingDocument};
 use crate::paths::{KEY_BYTES_MAX, KeyPathError, kv_path, locate_path};
 
-/// Time for an endpoint to say that it is there, before it gets an order.
+/// Timeout of the liveness probe that is sent to each endpoint before a command.
 const AWAKE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Path of [`RingDocument`].
@@ -128,7 +128,7 @@ impl Client {
         if first.availability.can_change_membership || self.endpoints().len() == 1 {
             return Ok(first);
         }
-        // To a node that is cut off, all others look dead. Those that are must not be waited for.
+        // A partitioned node reports all other nodes as down, so query every endpoint. Disable retries to avoid waiting for nodes that really are down.
         let options = &self.shared.options;
         let once = super::ClientOptions {
             deadline: self.deadline,
@@ -148,8 +148,7 @@ impl Client {
         Ok(found.map_or(first, |(status, _)| status))
     }
 
-    /// Sends one `GET` request to the node at this address, without retries, and returns the response
-    /// whatever its status. The error says why there was no response.
+    /// Sends one `GET` request to the node at this address, without retries, and returns the response whatever its status. The error describes why there was no response.
     pub async fn probe(&self, address: &str, path: &str) -> Result<Response<Bytes>, String> {
         let pool = self.shared.pool(&Arc::from(address)).map_err(|error| error.to_string())?;
         let request = Request::get(path).body(Bytes::new()).map_err(|error| error.to_string())?;
@@ -204,8 +203,7 @@ impl Client {
         self.json(Method::GET, RING_HISTORY_PATH, Target::Any, None::<&()>).await
     }
 
-    /// A handle that is [pinned](Client::pinned_to) to the cluster and history that respond now. It is not pinned if the
-    /// node is too old to name them.
+    /// Returns a handle that is [pinned](Client::pinned_to) to the cluster and history of the responding node. The handle is not pinned if the node is too old to report them.
     pub async fn pin(&self) -> Result<Self, ClientError> {
         let call = Call {
             method: Method::GET,
@@ -257,7 +255,7 @@ impl Client {
                         failure = Some(ClientError::Unexpected { node, reason });
                     }
                 },
-                // What a node says outweighs that another one could not be reached.
+                // An error from a node takes precedence over another node being unreachable.
                 Err(error @ ClientError::Unreachable { .. }) => {
                     failure = failure.or(Some(error));
                 }
@@ -293,8 +291,7 @@ impl Client {
         }
     }
 
-    /// Endpoints that are silent while others answer. An order that a node has taken cannot be sent to another one,
-    /// so it does not go to a node that hangs.
+    /// Returns the endpoints that fail a liveness probe while others respond. A command that a node has received cannot be retried on another node, so it must not be sent to a hung node.
     async fn hanging(&self) -> Vec<Arc<str>> {
         let endpoints = &self.shared.endpoints;
         if endpoints.len() < 2 {
@@ -369,7 +366,7 @@ impl Shared {
         Ok(pool)
     }
 
-    /// Takes a verified document into use, unless what is at hand is as new.
+    /// Installs a verified ring document, unless the current routes are at least as new.
     fn install(&self, document: RingDocument) -> Result<Arc<RouteTable>, SnapshotError> {
         let mut routes = self.routes.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(current) = routes.as_ref() {
@@ -442,7 +439,7 @@ pub(super) fn parse<Answer: DeserializeOwned>(
     })
 }
 
-/// Why the ring in an answer is refused, if that is for its hash: serde keeps only the text of it.
+/// Returns the typed error if the ring in a response uses an unsupported hash. Parses the body again, because serde keeps only the error's text.
 fn ring_of_another_hash(answer: &Response<Bytes>) -> Option<SnapshotError> {
     let document: serde_json::Value = serde_json::from_slice(answer.body()).ok()?;
     let hash = HashSpec::deserialize(document.pointer("/snapshot/hash")?).ok()?;

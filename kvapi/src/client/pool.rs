@@ -1,7 +1,6 @@
-//! Connections to one node, each with one request in flight.
+//! A pool of HTTP/1.1 connections to one node, each with at most one request in flight.
 //!
-//! Idle connections are kept up to a bound; a connection goes back only after its answer was read
-//! to the end. A connection that the node closed while idle is noticed and passed over.
+//! The number of idle connections is bounded. A connection returns to the pool only after its response has been read in full. Idle connections that the node has closed are discarded.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -29,7 +28,7 @@ pub(super) struct NodePool {
 }
 
 impl NodePool {
-    /// An empty pool; `None` if the address cannot stand in a `Host` header.
+    /// Creates an empty pool. Returns `None` if the address is not a valid `Host` header.
     pub(super) fn new(
         authority: &Arc<str>,
         idle_max: usize,
@@ -45,14 +44,14 @@ impl NodePool {
         &self.authority
     }
 
-    /// Adds what every request to the node has: to whom it goes, and from whom it comes.
+    /// Adds the `Host` and `Authorization` headers.
     pub(super) fn address(&self, headers: &mut HeaderMap) {
         headers.insert(header::HOST, self.host.clone());
         let authorization = self.security.as_ref().and_then(Security::authorization);
         headers.extend(authorization.map(|value| (header::AUTHORIZATION, value.clone())));
     }
 
-    /// An idle connection that is still open.
+    /// Takes an idle connection that is still open.
     pub(super) fn take_idle(&self) -> Option<Connection> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         while let Some(connection) = idle.pop() {
@@ -63,7 +62,7 @@ impl NodePool {
         None
     }
 
-    /// Gives a connection back whose answer was read to the end.
+    /// Returns a connection to the pool. Its response must have been read in full.
     pub(super) fn give_back(&self, connection: Connection) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if !connection.is_closed() && idle.len() < self.idle_max {
@@ -71,7 +70,7 @@ impl NodePool {
         }
     }
 
-    /// Opens a new connection; the error says why in one line.
+    /// Opens a new connection. The error is a one-line message.
     pub(super) async fn dial(&self, timeout: Duration) -> Result<Connection, String> {
         let opening = async {
             let stream = crate::dial::connect(&self.authority).await?;
@@ -90,7 +89,7 @@ impl NodePool {
             .await
             .map_err(|error| format!("{}: {error}", self.authority))?;
         tokio::spawn(async move {
-            // The request in flight gets the error; an idle connection's end is no event.
+            // A request in flight receives the error itself, and the close of an idle connection does not matter.
             let _ = connection.await;
         });
         Ok(sender)

@@ -9,14 +9,13 @@ use crate::paths::encode_key64;
 use crate::problem::{Problem, ProblemCode};
 use crate::scan::{SCAN_PATH, ScanOrder};
 
-/// A range of keys to list, and the position in it. It offers all of [`ScanOptions`], and converts from them.
+/// A range of keys to list, and the current position in it. It supports everything in [`ScanOptions`], and converts from that type.
 ///
 /// ```
 /// let newest_ten = kvapi::Scan::prefix("{ada}/order/").reverse(true).limit(10);
 /// ```
 ///
-/// The bounds mean the same in both directions: `after` < key < `before`. [`Scan::before`] and [`Scan::reverse`] need
-/// feature level 14. Below it, the scan fails with [`ProblemCode::NotImplemented`].
+/// The bounds mean the same in both directions: `after` < key < `before`. [`Scan::before`] and [`Scan::reverse`] need feature level 14. Below that level, the scan fails with [`ProblemCode::NotImplemented`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct Scan {
@@ -59,7 +58,7 @@ impl Scan {
         self
     }
 
-    /// Stops after this many keys in total. No request fetches more than the limit leaves.
+    /// Stops after this many keys in total. No request fetches more keys than remain.
     pub fn limit(mut self, keys: u64) -> Self {
         self.limit = Some(keys);
         self
@@ -90,7 +89,7 @@ impl Scan {
         self
     }
 
-    /// The request for the next page. It has no parameter with its default value, so older nodes accept what they can do.
+    /// Returns the path and query of the next page. Parameters with default values are omitted, so that older nodes accept every scan that they support.
     pub(super) fn path(&self) -> String {
         let ScanOptions { prefix, after, keys_only, order, page_keys } = &self.options;
         let keys = self.limit.unwrap_or(u64::MAX).min(u64::from(*page_keys));
@@ -148,7 +147,7 @@ impl Client {
     }
 }
 
-/// Older nodes reject the parameters as unknown. Reports that as newer nodes do in the same cluster.
+/// Older nodes reject `reverse` and `before` as unknown parameters. Converts that error to the error that a newer node in the same cluster returns.
 fn explain_older_node(error: ClientError) -> ClientError {
     let is_unknown = |problem: &&Problem| {
         let texts = ["unknown field `reverse`", "unknown field `before_b64`"];

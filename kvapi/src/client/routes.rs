@@ -19,9 +19,9 @@ pub struct RouteTable {
     ring: Ring,
     directory_revision: u64,
     nodes: Vec<DirectoryNode>,
-    /// For each of the ring's nodes its place in `nodes`; [`NOBODY`] without a known address.
+    /// For each node of the ring, its index in `nodes`, or [`NO_NODE`] if its address is unknown.
     members: Vec<u32>,
-    /// For each partition the place of its learned leader in `nodes`.
+    /// For each partition, the index of its learned leader in `nodes`.
     leaders: Vec<AtomicU32>,
 }
 
@@ -107,7 +107,7 @@ impl RouteTable {
         self.owners(partition).filter(|place| self.nodes[*place].health != Health::Down)
     }
 
-    /// Remembers that a node leads a partition.
+    /// Records that a node leads a partition.
     pub fn learn(&self, partition: PartitionId, node: usize) {
         if let Some(leader) = self.leaders.get(partition.as_usize())
             && node < self.nodes.len()

@@ -50,7 +50,7 @@ pub struct ListedKey {
     pub expires_at_ms: Option<u64>,
 }
 
-/// A page of keys, and the key after which the next one begins; none if this is the last one.
+/// A page of keys, and the key after which the next page starts (`None` on the last page).
 type Page = (Vec<ListedKey>, Option<Bytes>);
 
 impl Client {
@@ -68,7 +68,7 @@ impl Client {
         self.scan_page_without(options, &[]).await
     }
 
-    /// As [`Client::scan_page`], without the keys of these partitions. Use it to list the rest while they are unavailable.
+    /// Like [`Client::scan_page`], but omits the keys of these partitions. Use it to list the rest while they are unavailable.
     pub async fn scan_page_without(
         &self,
         options: &ScanOptions,

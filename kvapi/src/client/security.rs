@@ -42,7 +42,7 @@ pub enum SecurityError {
     /// A certificate or a key cannot be read.
     #[error("invalid certificate or private key: {reason}")]
     Certificate {
-        /// What is wrong with it.
+        /// What is wrong with the certificate or key.
         reason: String,
     },
     /// The token is malformed.
@@ -107,13 +107,13 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, SecurityErro
     certificates.map_err(|_| not_pem())
 }
 
-/// The library's own message lists the bytes.
+/// Replaces the PEM parser's error, whose message includes the input bytes.
 fn not_pem() -> SecurityError {
     let reason = "not a complete PEM file: expected BEGIN and END on lines of their own";
     SecurityError::Certificate { reason: reason.to_owned() }
 }
 
-/// Text without the byte-order mark that Windows editors add.
+/// Strips the byte-order mark that Windows editors add.
 fn unmarked(text: &[u8]) -> &[u8] {
     text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
 }
@@ -126,7 +126,7 @@ fn bearer(token: &str) -> Result<HeaderValue, SecurityError> {
     Ok(value)
 }
 
-/// What people need to know of a connection that could not be encrypted.
+/// Describes a failed TLS handshake for users.
 fn told(error: &io::Error) -> String {
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match cause {

@@ -78,7 +78,7 @@ async fn owners_that_cannot_be_reached_are_not_tried_for_every_call() {
         node.stop().await;
     }
     put(&client).await.expect("the endpoint forwards it");
-    // From now on, an attempt would connect and then wait in vain.
+    // From here on, an attempt at an owner would connect and then hang.
     for node in &cluster.nodes {
         listeners.extend(tokio::net::TcpListener::bind(&node.address).await);
     }
@@ -98,10 +98,10 @@ async fn two_nodes_that_name_each_other_are_not_stormed() {
     second.reply(move |_, _| Reply::Answer(not_leader(to_first.as_ref())));
     third.reply(|_, _| Reply::Answer(not_leader(None)));
 
-    let error = put(&client).await.expect_err("nobody leads");
+    let error = put(&client).await.expect_err("there is no leader");
     assert_eq!(error.problem().map(|problem| problem.code), Some(ProblemCode::NotLeader));
     assert_eq!(error.outcome(), Outcome::NotApplied);
-    // 1.5 s with pauses that grow to 10..20 ms, at most three exchanges between two pauses.
+    // The call lasts 1.5 s, the backoff grows to 10-20 ms, and there are at most three attempts between two backoffs.
     assert!(cluster.calls() < 600, "{} calls", cluster.calls());
 }
 
@@ -125,7 +125,7 @@ async fn a_partition_without_a_leader_is_reported_as_that_by_every_call() {
             ("ask", ask().await.err()),
         ];
         for (call, error) in ends {
-            let error = error.expect("nobody leads");
+            let error = error.expect("there is no leader");
             let code = error.problem().map(|problem| problem.code);
             assert_eq!(code, Some(ProblemCode::NoLeader), "{call}: {error}");
         }
@@ -141,7 +141,7 @@ async fn an_order_does_not_go_to_a_node_that_hangs() {
     cluster.nodes[0].reply(|_, _| Reply::Hang);
     for _ in 0..8 {
         let client = Client::new(&cluster.endpoints(), options());
-        client.order::<serde_json::Value>("/v1/admin/x", &()).await.expect("two nodes answer");
+        client.order::<serde_json::Value>("/v1/admin/x", &()).await.expect("two nodes respond");
     }
     assert!(cluster.nodes[0].seen().iter().all(|call| call.method == Method::GET));
 }
@@ -153,7 +153,7 @@ async fn refusals_that_name_no_leader_until_the_deadline_mean_that_there_is_none
     for node in &cluster.nodes {
         node.reply(|_, _| Reply::Answer(not_leader(None)));
     }
-    let error = client.get(KEY, GetOptions::default()).await.expect_err("nobody leads");
+    let error = client.get(KEY, GetOptions::default()).await.expect_err("there is no leader");
     assert_eq!(error.problem().map(|problem| problem.code), Some(ProblemCode::NoLeader));
 }
 
@@ -165,7 +165,7 @@ async fn what_a_node_says_outweighs_that_others_are_silent() {
     cluster.nodes[0].reply(|_, _| Reply::Answer(problem(ProblemCode::NoLeader)));
     cluster.nodes[1].reply(|_, _| Reply::Reset);
     cluster.nodes[2].stop().await;
-    let error = client.get(KEY, GetOptions::default()).await.expect_err("nobody leads");
+    let error = client.get(KEY, GetOptions::default()).await.expect_err("there is no leader");
     assert_eq!(error.problem().map(|problem| problem.code), Some(ProblemCode::NoLeader), "{error}");
 }
 
@@ -191,9 +191,9 @@ async fn a_write_whose_connection_broke_is_unknown_and_never_sent_again() {
     let client = cluster.client().await;
     let [primary, _, _] = cluster.by_ring(KEY);
     primary.reply(|_, _| Reply::Reset);
-    let error = put(&client).await.expect_err("nobody knows");
+    let error = put(&client).await.expect_err("the outcome is unknown");
     assert!(matches!(error, ClientError::Unknown { .. }), "{error}");
-    let error = client.delete(KEY, Precondition::None).await.expect_err("nobody knows");
+    let error = client.delete(KEY, Precondition::None).await.expect_err("the outcome is unknown");
     assert!(matches!(error, ClientError::Unknown { .. }), "{error}");
     assert_eq!(cluster.calls(), 2);
 }
@@ -206,7 +206,7 @@ async fn a_write_without_an_answer_is_unknown_at_the_deadline() {
     let [primary, _, _] = cluster.by_ring(KEY);
     primary.reply(|_, _| Reply::Hang);
     let started = Instant::now();
-    let error = put(&client).await.expect_err("nobody knows");
+    let error = put(&client).await.expect_err("the outcome is unknown");
     assert!(matches!(error, ClientError::Unknown { .. }), "{error}");
     assert!(started.elapsed() >= options().deadline, "the client gave up early");
     assert_eq!(cluster.calls(), 1);
@@ -221,7 +221,7 @@ async fn a_write_answered_with_an_unknown_outcome_is_never_sent_again() {
         cluster.all_acknowledge();
         let client = cluster.client().await;
         cluster.by_ring(KEY)[0].reply(move |_, _| Reply::Answer(problem(code)));
-        let error = put(&client).await.expect_err("nobody knows");
+        let error = put(&client).await.expect_err("the outcome is unknown");
         assert!(matches!(error, ClientError::Unknown { .. }), "{error}");
         assert_eq!(cluster.calls(), 1);
     }
@@ -236,7 +236,7 @@ async fn a_failed_write_without_a_problem_document_is_unknown() {
         *answer.status_mut() = http::StatusCode::BAD_GATEWAY;
         Reply::Answer(answer)
     });
-    let error = put(&client).await.expect_err("a proxy answered");
+    let error = put(&client).await.expect_err("a proxy returned 502");
     assert!(matches!(error, ClientError::Unknown { .. }), "{error}");
     assert_eq!(cluster.calls(), 1);
 }
@@ -252,7 +252,7 @@ async fn a_read_is_sent_again_whatever_broke() {
     let [primary, second, _] = cluster.by_ring(KEY);
     primary.reply(|_, _| Reply::Reset);
     second.reply(|_, _| Reply::Answer(problem(ProblemCode::OutcomeUnknown)));
-    let answer = client.get(KEY, GetOptions::default()).await.expect("the third node answers");
+    let answer = client.get(KEY, GetOptions::default()).await.expect("the third node responds");
     let found = answer.into_value().expect("a value");
     assert_eq!(found.bytes, "found");
     assert_eq!((found.version, found.content_type.as_str()), (5, "text/plain"));
@@ -271,7 +271,7 @@ async fn a_read_does_not_wait_for_a_node_that_hangs() {
         let name = node.name;
         node.reply(move |_, _| Reply::Answer(value(name, b"found")));
     }
-    let answer = client.get(KEY, GetOptions::default()).await.expect("another node answers");
+    let answer = client.get(KEY, GetOptions::default()).await.expect("another node responds");
     assert!(matches!(answer, GetAnswer::Found(_)));
     assert_eq!(primary.seen().len(), 1);
 }
@@ -286,8 +286,8 @@ async fn a_node_that_refuses_connections_is_passed_over() {
     // Only a connection that was never opened proves that nothing was sent.
     client.shared.pools.lock().unwrap().clear();
     dead.stop().await;
-    put(&client).await.expect("another owner answers");
-    put(&client).await.expect("and is remembered");
+    put(&client).await.expect("another owner responds");
+    put(&client).await.expect("that owner is cached as the leader");
     let [primary, second, _] = cluster.by_ring(KEY);
     assert_eq!(primary.seen().len(), 0);
     assert_eq!(second.seen().len(), 2);
@@ -378,7 +378,7 @@ async fn an_older_ring_is_ignored() {
     cluster.nodes.iter().for_each(|node| node.publish(&document));
     let client = cluster.client().await;
     cluster.nodes.iter().for_each(|node| node.publish(&cluster.document));
-    client.refresh().await.expect("an old answer is no error");
+    client.refresh().await.expect("an older ring is not an error");
     assert_eq!(client.routes().expect("a ring").epoch().get(), 2);
 }
 
@@ -406,7 +406,7 @@ async fn a_cluster_that_was_not_founded_says_so_at_once() {
     let endpoints: Vec<Endpoint> = vec![node.address.parse().expect("an endpoint")];
     let client = Client::connect(&endpoints, options()).await.expect("no error");
     assert!(client.routes().is_none());
-    let error = put(&client).await.expect_err("not founded");
+    let error = put(&client).await.expect_err("not bootstrapped");
     assert!(error.is_not_initialised());
     assert_eq!(node.seen().len(), 1);
 }
@@ -468,10 +468,10 @@ async fn nobody_at_the_endpoints_is_unreachable() {
     let mut node = MockNode::start("n1").await;
     let endpoints: Vec<Endpoint> = vec![node.address.parse().expect("an endpoint")];
     node.stop().await;
-    let error = Client::connect(&endpoints, options()).await.expect_err("nobody there");
+    let error = Client::connect(&endpoints, options()).await.expect_err("no node is listening");
     assert!(matches!(error, ClientError::Unreachable { .. }), "{error}");
     let client = Client::new(&endpoints, options());
-    let error = put(&client).await.expect_err("nobody there");
+    let error = put(&client).await.expect_err("no node is listening");
     assert!(matches!(error, ClientError::Unreachable { .. }), "{error}");
 }
 

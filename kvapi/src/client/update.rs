@@ -12,13 +12,13 @@ use crate::headers::Precondition;
 use crate::problem::ProblemCode;
 use crate::ttl::Ttl;
 
-/// What the function of [`Client::update`] does to the key.
+/// The change that the function passed to [`Client::update`] makes to the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Update {
     /// Writes this value. An existing key keeps its expiry and content type, and a new key does not expire.
     Put(Bytes),
-    /// Writes this value, and sets more than the value.
+    /// Writes this value with a content type and a time to live.
     PutWith {
         /// The new value.
         value: Bytes,
@@ -33,7 +33,7 @@ pub enum Update {
     Keep,
 }
 
-/// The key as [`Client::update`] left it.
+/// The state of the key after [`Client::update`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Updated {

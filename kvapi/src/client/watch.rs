@@ -29,15 +29,15 @@ use crate::watch::{
 
 /// The interval of `progress` events that the client requests.
 const PROGRESS_INTERVAL_MS: HeaderValue = HeaderValue::from_static("1000");
-/// A node that has promised that interval is considered hung after this long.
+/// A node that has accepted `PROGRESS_INTERVAL_MS` is considered hung after this much silence.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
-/// The same for a node of 0.2.0, which sends `progress` every ten seconds.
+/// The silence limit for nodes of release 0.2.0, which send `progress` every ten seconds.
 const SILENCE_MAX_WITHOUT_INTERVAL: Duration = Duration::from_secs(25);
-/// Longest pause before another node is asked.
+/// Maximum backoff before another node is tried.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Largest refusal: it may have a token.
+/// Maximum size of an error response, which may contain a resume token.
 const REFUSAL_BYTES_MAX: usize = 256 << 10;
-/// Largest event: a value in base64, or a token twice.
+/// Maximum size of an event, which contains a base64 value, or a resume token twice.
 const EVENT_BYTES_MAX: usize = 32 << 20;
 
 /// Which keys to watch.
@@ -136,32 +136,31 @@ impl std::fmt::Debug for Watch {
     }
 }
 
-/// The state of a stream.
+/// The state of a watch across connections.
 struct Watcher {
     status: WatchStatus,
     client: Client,
     options: WatchOptions,
     events: Option<Box<Events>>,
-    /// The newest version seen in each partition. After an interruption events come again, even after a token if their
-    /// partition was unavailable.
+    /// The newest version seen in each partition, used to drop duplicates. Events are repeated after a reconnect, even events from before a token if their partition was unavailable.
     told: HashMap<u32, u64>,
     /// The anchor of the last event since the last token.
     anchor: Option<Arc<str>>,
-    /// Whether a node has ever answered: from then on, no outage ends the watch.
+    /// Whether any node has responded yet. Once one has, an outage does not end the watch.
     has_begun: bool,
     /// Whether to retry until a node has checked the token in all partitions.
     needs_checked_token: bool,
     pause: Duration,
     avoided: Vec<Arc<str>>,
-    /// What is still to be listed.
+    /// The remainder of the listing that follows a restart.
     listing: Option<ScanOptions>,
     listed: std::vec::IntoIter<ListedKey>,
 }
 
-/// How an attempt to watch ended.
+/// The result of opening a watch.
 enum Opened {
     Events(Box<Events>),
-    /// Some of what happened is not known any more; here is a token for what happens from now on.
+    /// Some events are no longer available. `token` resumes from the current time.
     TooOld {
         token: String,
         rolled_back: bool,
@@ -169,9 +168,7 @@ enum Opened {
 }
 
 impl Client {
-    /// Watches keys. Each key's events arrive in order and exactly once, even when nodes fail or
-    /// join. An error ends the stream: a node rejected the watch permanently, no node responded at
-    /// the start, or another cluster has taken the addresses.
+    /// Watches keys. Each key's events arrive in order and exactly once, even when nodes fail or join. An error ends the stream: a node rejected the watch permanently, no node responded at the start, or another cluster has taken over the addresses.
     pub fn watch(
         &self,
         options: WatchOptions,
@@ -179,7 +176,7 @@ impl Client {
         self.watch_with_anchors(options).map_ok(|(watched, _)| watched)
     }
 
-    /// As [`Client::watch`], with the last [anchor](KeyChange::anchor) since the last token beside each item.
+    /// Like [`Client::watch`], but pairs each item with the last [anchor](KeyChange::anchor) since the last token.
     pub fn watch_with_anchors(
         &self,
         options: WatchOptions,
@@ -187,8 +184,7 @@ impl Client {
         Watcher::new(self, options).into_stream()
     }
 
-    /// As [`Client::watch`], with a [status](Watch::status). A watch waits silently through any outage, so a cache needs
-    /// the status to bound its staleness.
+    /// Like [`Client::watch`], with a [status](Watch::status). A watch waits silently through any outage, so a cache needs the status to bound its staleness.
     #[must_use]
     pub fn watch_with_status(&self, options: WatchOptions) -> Watch {
         let watcher = Watcher::new(self, options);
@@ -282,7 +278,7 @@ impl Watcher {
                     Err(ClientError::Problem(problem)) if problem.code == ProblemCode::Conflict => {
                         return Err(ClientError::Problem(problem));
                     }
-                    // The nodes may be away for longer than one call lasts.
+                    // An outage may outlast the deadline of one call, so keep retrying.
                     Err(_) => self.wait().await,
                 }
                 continue;
@@ -317,7 +313,7 @@ impl Watcher {
                     }
                 }
                 None => {
-                    // The node has failed or is cut off, so the others go first.
+                    // The node has failed or is partitioned, so try the other nodes first.
                     self.avoided.extend(self.events.take().map(|events| events.authority));
                     self.status.set_connected(false);
                     self.wait().await;
@@ -355,7 +351,7 @@ impl Watcher {
         })
     }
 
-    /// Takes a `progress` event. Returns its token, if it has one.
+    /// Handles a `progress` event. Returns its token, if it has one.
     fn progress(&mut self, data: &str) -> Option<String> {
         let (events, now) = (self.events.as_mut()?, Instant::now());
         // Nodes of 0.2.0 do not report freshness.
@@ -367,7 +363,7 @@ impl Watcher {
         Some(token)
     }
 
-    /// Tries one node. The inner error says why another node has to be tried.
+    /// Tries one node. The inner error is the reason to try another node.
     async fn open(&mut self) -> Result<Result<Opened, String>, ClientError> {
         let mut path = format!("{WATCH_PATH}?prefix_b64={}", encode_key64(&self.options.prefix));
         if self.options.values {
@@ -414,7 +410,7 @@ impl Watcher {
         };
         let (head, body) = answer.into_parts();
         if matches!(head.status, StatusCode::OK | StatusCode::GONE) {
-            // Only the cluster: after a recovery, the watch restarts with a listing.
+            // Pin the cluster but not its history: after a recovery, the watch restarts with a listing.
             let cluster =
                 History::of_response(&head.headers).map(|it| History::new(it.cluster, None));
             self.client.pinned = self.client.pinned.or(cluster);
@@ -455,14 +451,14 @@ impl Watcher {
     }
 }
 
-/// Server-sent events as they arrive.
+/// A stream of server-sent events.
 struct Events {
     body: Incoming,
     buffer: BytesMut,
     authority: Arc<str>,
     silence_max: Duration,
     clock: StreamClock,
-    /// The connection ends with it.
+    /// Keeps the connection open until this value is dropped.
     _connection: Connection,
 }
 
@@ -473,7 +469,7 @@ struct Event {
 }
 
 impl Events {
-    /// The next event; none once the node has ended the response, or has been silent for too long.
+    /// Returns the next event, or `None` if the response has ended, failed, stalled or exceeded the event size limit.
     async fn next(&mut self) -> Option<Event> {
         let mut from = 0;
         loop {
@@ -492,7 +488,7 @@ impl Events {
     }
 }
 
-/// Takes the first event that is there in whole. Searches for its end at or after `from`.
+/// Removes the first complete event from the buffer. The search for its end starts at `from`.
 fn take_event(buffer: &mut BytesMut, from: usize) -> Option<Event> {
     const END: &[u8] = b"\n\n";
     let length = from + buffer[from..].windows(END.len()).position(|end| end == END)? + END.len();

@@ -1,4 +1,4 @@
-//! How fresh a watch is, from the `progress` events that its reader has reached.
+//! Tracks the freshness of a watch, from the `progress` events that its reader has consumed.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -8,13 +8,13 @@ use tokio::time::Instant;
 use crate::watch::Freshness;
 use crate::words;
 
-/// A node's clock may lose one part in this many against the client's.
+/// A node's clock may run slower than the client's by one part in this many.
 const DRIFT_DIVISOR: u32 = 1000;
-/// A longer delay of an event is not attributed to drift.
+/// An event that is delayed by this much or more gets no allowance for drift.
 const DRIFT_DELAY_MAX: Duration = Duration::from_secs(1);
-/// A reconnection is not a problem while the watch is younger than this.
+/// A disconnected watch is not reported as a problem until it is this stale.
 const RECONNECT_AGE_MAX: Duration = Duration::from_secs(3);
-/// Partitions that a description names.
+/// Maximum number of partitions listed in a message.
 const NAMED_MAX: usize = 8;
 
 /// The state of a [`Watch`](super::Watch). Cheap to clone. It advances only while the watch is polled.
@@ -28,7 +28,7 @@ struct State {
     disconnected_at: Instant,
     /// Every write that was acknowledged before this time has been yielded.
     complete_at: Option<Instant>,
-    /// From the last `progress` event.
+    /// The lagging partitions in the last `progress` event.
     behind: Vec<u32>,
     unavailable: Vec<u32>,
 }
@@ -91,18 +91,18 @@ impl WatchStatus {
         }
     }
 
-    /// Events were lost, so the reader's state is incomplete until it has listed all keys.
+    /// Drops the staleness bound after events were lost. The reader's state is incomplete until it has listed all keys.
     pub(super) fn restart(&self) {
         let mut state = self.state();
         (state.complete_at, state.disconnected_at) = (None, Instant::now());
     }
 
-    /// A node has returned a page of keys, so the missing stream is no outage.
+    /// Records that a node has returned a page of keys, so that the missing stream is not reported as an outage.
     pub(super) fn note_listing(&self) {
         self.state().disconnected_at = Instant::now();
     }
 
-    /// Takes a `progress` event, with the time at which the node sent it.
+    /// Records a `progress` event and the time at which the node sent it.
     pub(super) fn update(&self, progress: Option<(Instant, Freshness)>) {
         let mut state = self.state();
         let Some((sent_at, Freshness { age_ms, behind, unavailable, .. })) = progress else {
@@ -129,8 +129,7 @@ fn partitions(numbers: &[u32]) -> String {
     }
 }
 
-/// Translates a stream's `elapsed_ms` to the client's clock. The arrival of an event says nothing about its age, since
-/// it may have waited in buffers for a slow reader.
+/// Translates a stream's `elapsed_ms` to the client's clock. An event's arrival time does not show its age, because the event may have waited in buffers for a slow reader.
 #[derive(Debug)]
 pub(super) struct StreamClock {
     /// The last `elapsed_ms`, and the local time that corresponds to it.
@@ -142,10 +141,10 @@ impl StreamClock {
         Self { last: (0, requested_at) }
     }
 
-    /// When an event that is read `now` was sent.
+    /// Returns when the node sent an event that is read at `now`.
     pub fn sent_at(&mut self, elapsed_ms: u64, now: Instant) -> Instant {
         let passed = Duration::from_millis(elapsed_ms.saturating_sub(self.last.0));
-        // The allowance would hide the delay of a reader that stays behind.
+        // Allow for drift only if the delay is small. Otherwise the allowance would gradually hide the lag of a slow reader.
         let delay = now.saturating_duration_since(self.last.1).saturating_sub(passed);
         let drift = if delay < DRIFT_DELAY_MAX { passed / DRIFT_DIVISOR } else { Duration::ZERO };
         let latest = self.last.1.checked_add(passed.saturating_add(drift));

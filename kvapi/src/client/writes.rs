@@ -63,7 +63,7 @@ impl Client {
         options: &IncrementOptions,
     ) -> Result<(i64, WriteAnswer), ClientError> {
         let mut call = key_call(Method::POST, key, Effect::Write)?;
-        // The TTL applies only to a new key, for which both words mean no expiry.
+        // The TTL applies only to a new key, for which both `keep` and `none` mean no expiry.
         let ttl = options.ttl.filter(|ttl| !matches!(ttl, Ttl::Keep | Ttl::Unlimited));
         let ttl = ttl.map(|ttl| format!("&ttl={ttl}")).unwrap_or_default();
         call.uri = uri(&format!("{}?op=incr&by={by}{ttl}", call.uri.path()))?;
@@ -154,7 +154,7 @@ impl Client {
                 return Ok(BatchAnswer { results });
             }
             told = Some(results);
-            // Those that took effect say so again.
+            // On the retry, operations that were already applied return their stored results.
             tokio::time::sleep(options.backoff_max).await;
         }
     }
@@ -179,7 +179,7 @@ impl Client {
         results_of(&request, &answer?)
     }
 
-    /// Sends a write of a key; one that is to take effect once is repeated until it is known what became of it.
+    /// Sends a single-key write. An idempotent write is retried until its outcome is known.
     async fn write(
         &self,
         key: &[u8],
@@ -200,12 +200,12 @@ impl Client {
         answer
     }
 
-    /// The caller's idempotency key, or else a random key.
+    /// Returns the caller's idempotency key, or else a random key.
     fn next_idempotency_key(&self) -> IdempotencyKey {
         self.idempotency_key.as_deref().cloned().unwrap_or_else(IdempotencyKey::for_one_call)
     }
 
-    /// Sends a write with an idempotency key. If the cluster does not support them, only a random key is dropped.
+    /// Sends a write with an idempotency key. If the cluster does not support idempotency keys, the write is resent without a random key, but fails with a caller's key.
     async fn write_as(
         &self,
         mut call: Call,
@@ -251,7 +251,7 @@ impl Client {
     }
 }
 
-/// The results in the response to a batch, one for each operation.
+/// Parses the response to a batch, which must have one result per operation.
 fn results_of(
     request: &BatchRequest,
     answer: &Response<Bytes>,
@@ -266,8 +266,7 @@ fn results_of(
     Ok(results)
 }
 
-/// What is known of each operation of a batch that was sent several times. That the last attempt did not execute one
-/// says nothing of those before it, which may have been lost.
+/// Merges the results of a retried batch. If the last attempt did not execute an operation, an earlier attempt may still have applied it, and its response may have been lost.
 fn settle(
     ops: &[BatchOp],
     before: Vec<OpResult>,
@@ -295,7 +294,7 @@ fn settle(
     settled.collect()
 }
 
-/// Whether the cluster does not know how to remember writes yet.
+/// Returns whether the error means that the cluster does not support idempotency keys yet.
 fn is_too_old(error: &ClientError) -> bool {
     error.problem().is_some_and(|problem| {
         problem.code == ProblemCode::NotImplemented && problem.detail.contains("Idempotency-Key")

@@ -107,7 +107,7 @@ fn only_key_paths_are_taken_apart() {
 fn every_single_byte_key_survives_the_round_trip() {
     for byte in 0..=u8::MAX {
         let path = kv_path(&[byte]);
-        let uri: http::Uri = path.parse().expect("a path every HTTP library takes");
+        let uri: http::Uri = path.parse().expect("a valid URI path");
         let key = KeyPath::split(uri.path()).expect("a key path").key().expect("a key");
         assert_eq!(key.as_ref(), [byte]);
     }
@@ -117,7 +117,7 @@ proptest! {
     #[test]
     fn any_key_survives_the_round_trip(key in proptest::collection::vec(any::<u8>(), 1..200)) {
         for path in [kv_path(&key), locate_path(&key)] {
-            let uri: http::Uri = path.parse().expect("a path every HTTP library takes");
+            let uri: http::Uri = path.parse().expect("a valid URI path");
             prop_assert_eq!(uri.path(), path.as_str());
             prop_assert!(uri.query().is_none());
             let decoded = KeyPath::split(uri.path()).expect("a key path").key();

@@ -72,7 +72,7 @@ impl MoveStage {
         Self::Aborted,
     ];
 
-    /// Its name on the wire.
+    /// The stage's name on the wire.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -11,7 +11,7 @@ fn every_code_has_one_name_that_survives_the_wire() {
         let json = serde_json::to_string(code).expect("a code serialises");
         assert_eq!(json, format!("\"{}\"", code.as_str()));
         assert_eq!(serde_json::from_str::<ProblemCode>(&json).expect("a code parses"), *code);
-        assert!(names.insert(code.as_str()), "{} stands twice", code.as_str());
+        assert!(names.insert(code.as_str()), "{} is a duplicate", code.as_str());
         let kebab = code.as_str().bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-');
         assert!(kebab, "{}", code.as_str());
     }

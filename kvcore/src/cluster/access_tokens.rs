@@ -1,4 +1,4 @@
-//! Who may do what: the tokens of clients. Every node has them in its view, so that it can tell without asking anybody.
+//! Client access tokens. They are part of every node's view, so a node authorizes requests locally.
 
 use std::collections::BTreeMap;
 
@@ -7,61 +7,55 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{ClusterOutcome, ClusterRefusal};
 
-/// Names a token; it is no secret.
+/// A token's ID. It is not secret.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default,
 )]
 pub struct AccessTokenId(pub u64);
 
-/// What is known of a token.
+/// The stored record of a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessToken {
-    /// Its name, unique among the tokens.
+    /// Unique among the tokens.
     pub name: String,
-    /// SHA-256 of its secret.
+    /// The SHA-256 hash of the token's secret.
     pub hash: [u8; 32],
-    /// What it allows.
     pub scopes: Scopes,
-    /// When it expires, in unix milliseconds; never, if not said.
+    /// The expiry time in Unix milliseconds, or `None` if the token never expires.
     pub expires_at_ms: Option<u64>,
 }
 
-/// What a token allows.
+/// A token's permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scopes {
-    /// Reading keys that begin with one of these.
+    /// The key prefixes that the token may read.
     pub read: Vec<Bytes>,
-    /// Writing keys that begin with one of these.
+    /// The key prefixes that the token may write.
     pub write: Vec<Bytes>,
-    /// The numbers for Prometheus.
+    /// Allows scraping Prometheus metrics.
     pub metrics: bool,
-    /// Looking at the cluster.
+    /// Allows read-only access to the cluster's status.
     pub view: bool,
-    /// Everything.
+    /// Allows everything.
     pub admin: bool,
 }
 
-/// The tokens in force.
+/// The cluster's current tokens.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessTokens {
-    /// Whether the cluster has taken over the token that operators were given with the nodes' certificates. Until then
-    /// the nodes go by what stands beside those.
+    /// Whether the cluster has imported the initial admin token, which was generated with the nodes' certificates. Until then, nodes use the token stored next to their certificates.
     pub is_set_up: bool,
-    /// The tokens.
     pub by_id: BTreeMap<AccessTokenId, AccessToken>,
 }
 
 impl AccessToken {
-    /// The most tokens that there can be: every node has a copy of them all.
+    /// The maximum number of tokens. Every node stores all of them.
     pub const COUNT_MAX: usize = 1000;
-    /// Longest name, in bytes.
     pub const NAME_BYTES_MAX: usize = 64;
-    /// The most prefixes of a token, for reading and for writing.
+    /// The maximum number of read prefixes, and of write prefixes, per token.
     pub const PREFIXES_MAX: usize = 16;
-    /// Longest prefix, in bytes.
     pub const PREFIX_BYTES_MAX: usize = 256;
 
-    /// Whether it has expired by this time, in unix milliseconds.
     #[must_use]
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
@@ -69,13 +63,13 @@ impl AccessToken {
 }
 
 impl Scopes {
-    /// Whether all keys that begin with this may be read.
+    /// Returns whether all keys with the prefix `keys` may be read.
     #[must_use]
     pub fn may_read(&self, keys: &[u8]) -> bool {
         self.admin || self.read.iter().any(|prefix| keys.starts_with(prefix))
     }
 
-    /// Whether all keys that begin with this may be written.
+    /// Returns whether all keys with the prefix `keys` may be written.
     #[must_use]
     pub fn may_write(&self, keys: &[u8]) -> bool {
         self.admin || self.write.iter().any(|prefix| keys.starts_with(prefix))
@@ -83,17 +77,17 @@ impl Scopes {
 }
 
 impl AccessTokens {
-    /// The token with this name.
+    /// Returns the ID of the token with this name.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<AccessTokenId> {
         self.by_id.iter().find(|(_, token)| token.name == name).map(|(id, _)| *id)
     }
 
-    /// Takes over the operators' first token, once.
+    /// Imports the initial admin token. Only the first call has an effect.
     pub(super) fn set_up(&mut self, id: AccessTokenId, token: AccessToken) -> ClusterOutcome {
         if !self.is_set_up {
             self.is_set_up = true;
-            // A token that was made meanwhile may have the name.
+            // A token created in the meantime may have taken the name.
             if self.named(&token.name).is_none() {
                 self.by_id.insert(id, token);
             }

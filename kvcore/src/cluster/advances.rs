@@ -1,7 +1,6 @@
-//! What group 0's leader logs next about plans: a function of the cluster state and of what the leaders of partitions
-//! have reported lately. It asks at every tick, and nothing is remembered in between.
+//! Decides what group 0's leader logs next about plans.
 //!
-//! `reports` gives the last facts of a partition, and nothing if its leader has been silent.
+//! These are stateless functions of the cluster state and of recent reports from partition leaders. The leader calls them on every tick. `reports` returns a partition's latest report, or `None` if its leader has not reported recently.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +14,11 @@ use super::rules::returned;
 use super::state::ClusterState;
 use crate::level::Level;
 
-/// A move, the step that it is expected in, and what is to be logged about it.
+/// A move, the step that it is expected to be in, and the update to log.
 pub type NextAdvance = (MoveId, Option<Step>, Advance);
 
 impl ClusterState {
-    /// The nodes that are down, or were given up.
+    /// Returns the nodes that are down or evicted.
     #[must_use]
     pub fn down_or_lost(&self) -> BTreeSet<NodeId> {
         let lost = self.departed.iter().filter(|(_, departure)| departure.is_lost);
@@ -28,7 +27,7 @@ impl ClusterState {
     }
 }
 
-/// The open moves of a plan of which reports tell, each with what is to be logged about it, if anything.
+/// Returns each open move of a plan whose partition has a report, with the update to log. The update may be empty.
 pub fn advances<'a>(
     state: &'a ClusterState,
     plan: &'a Plan,
@@ -52,7 +51,7 @@ pub fn advances<'a>(
     })
 }
 
-/// Moves of partitions that have lost their majority, and of which hence nobody speaks.
+/// Returns updates that block the moves of partitions without a majority. Such partitions have no leader to report on them.
 pub fn stuck_moves<'a>(
     state: &ClusterState,
     plan: &Plan,
@@ -75,8 +74,7 @@ pub fn stuck_moves<'a>(
         .collect()
 }
 
-/// Whether all copies of a plan, and the voters that stay, live and are caught up by the latest reports: a copy that
-/// fell back, or a voter that is down, keeps the ring from being published.
+/// Returns whether all new replicas and remaining voters of a plan are live and caught up, according to the latest reports. The ring is not published otherwise.
 pub fn are_copies_close<'a>(
     state: &ClusterState,
     plan: &Plan,
@@ -95,7 +93,7 @@ pub fn are_copies_close<'a>(
     })
 }
 
-/// Gives a plan up that replaces a member as lost, if that came back before the new ring is published.
+/// Returns an update that aborts an unpublished plan, if a member that the plan evicts is up again.
 pub fn end_of_repair(state: &ClusterState, plan: &Plan) -> Option<NextAdvance> {
     let node = returned(state, &plan.changes).filter(|_| plan.is_moving())?;
     let (id, moved) = plan.numbered().find(|(_, moved)| !moved.stage.is_ended())?;
@@ -103,8 +101,7 @@ pub fn end_of_repair(state: &ClusterState, plan: &Plan) -> Option<NextAdvance> {
     Some((id, moved.stage.step(), Advance::to(Transition::Abort(reason))))
 }
 
-/// Whether the leader of a partition should compare its replicas, since a move waits for that. The open moves of the
-/// partition come each with the nodes that its plan gives up.
+/// Returns whether a partition's leader should compare digests because a move is waiting for that. `moves` yields the partition's open moves, each with the nodes that its plan evicts.
 pub fn is_comparison_wanted<'a>(
     owners: &[Member],
     moves: impl Iterator<Item = (&'a Move, &'a [NodeId])> + Clone,
@@ -117,7 +114,7 @@ pub fn is_comparison_wanted<'a>(
     })
 }
 
-/// What a plan takes away: looked at once for all of its moves.
+/// The replicas and nodes that a plan removes, computed once for all of its moves.
 struct Leaving {
     replicas: BTreeSet<ReplicaId>,
     lost: Vec<NodeId>,
@@ -129,13 +126,12 @@ impl Leaving {
         Self { replicas: replicas.map(|it| it.replica).collect(), lost: plan.lost().collect() }
     }
 
-    /// The owners of a partition that stay.
     fn staying(&self, owners: &[Member]) -> Vec<Member> {
         staying_owners(owners, |owner| self.replicas.contains(&owner.replica), &self.lost)
     }
 }
 
-/// The owners that stay when the moves of a partition are done.
+/// Returns the owners that remain when a partition's moves are done.
 fn staying_owners(
     owners: &[Member],
     loses: impl Fn(&Member) -> bool,

@@ -1,4 +1,4 @@
-//! Applying commands to the cluster state: a pure function, the same on every voter of group 0.
+//! Applies commands to the cluster state. This is a pure function, so every replica of group 0 gets the same result.
 
 use std::collections::BTreeSet;
 
@@ -15,12 +15,12 @@ use super::voters;
 use crate::ids::{ReplicaId, Revision};
 use crate::level::Level;
 
-/// More replica IDs than a history that a restore has lost can have used.
+/// An upper bound on the replica IDs used by a history that was lost in a restore.
 const LOST_REPLICAS_MAX: u64 = 1 << 24;
 
 /// Applies one command at `revision`, its index in group 0's log.
 ///
-/// The state's own revision moves only when something else does, so that equal states are equal.
+/// The state's revision advances only if the command changes the state, so that a no-op leaves the state equal.
 #[must_use]
 pub fn apply(
     state: &mut ClusterState,
@@ -62,8 +62,7 @@ pub fn apply(
     outcome
 }
 
-/// Applies the first attempt of a command, and records its outcome. A rejection is recorded too, because a late
-/// duplicate could succeed. Also returns whether the state has changed.
+/// Applies the first attempt of a command, and records its outcome. A rejection is recorded too, because a late duplicate could otherwise succeed. Also returns whether the state changed.
 fn apply_once(
     state: &mut ClusterState,
     revision: Revision,
@@ -77,7 +76,7 @@ fn apply_once(
     (outcome, true)
 }
 
-/// The commands that either change draft, plans or settings, or are refused.
+/// Applies the commands that count as a state change unless they are rejected.
 fn change_plans(
     state: &mut ClusterState,
     revision: Revision,
@@ -129,7 +128,7 @@ fn change_plans(
         ClusterCommand::RevokeAccessToken(id) => Ok(state.access_tokens.revoke(id)),
         ClusterCommand::Scrub { at_ms } => {
             let last = state.scrub_ordered_ms;
-            // A new order is one also where the clocks were wrong at the last.
+            // From feature level 4 the timestamp always increases, so the request counts as new even if the previous request was stamped by a fast clock.
             let is_new = u64::from(state.level >= Level::MONOTONIC_SCRUB_REQUESTS);
             state.scrub_ordered_ms = at_ms.max(last.saturating_add(is_new));
             Ok(ClusterOutcome::Done)
@@ -160,7 +159,7 @@ fn change_plans(
     }
 }
 
-/// What operators have set since the restore stays: a revoked token must not return.
+/// Adopts the later ring of a lost history. Settings, rate limits and tokens keep their current values, so that a token revoked since the restore does not return.
 fn keep_later_ring(state: &mut ClusterState, lost: ClusterState) {
     let continues = lost.cluster == state.cluster && lost.recoveries == state.recoveries;
     if !continues || lost.epoch() <= state.epoch() || lost.check().is_err() {
@@ -181,7 +180,7 @@ fn keep_later_ring(state: &mut ClusterState, lost: ClusterState) {
     };
 }
 
-/// Later commands may be such that only programs of this level know them.
+/// Raises the feature level if every node supports it. Later commands may be unknown to binaries below that level.
 fn raise_level(
     state: &mut ClusterState,
     to: Level,
@@ -220,7 +219,7 @@ fn register(state: &mut ClusterState, registration: Registration) -> ClusterOutc
     ClusterOutcome::Done
 }
 
-/// Copies are spread over zones, so that a node with copies stays in its own.
+/// Rejects a zone change for a node that is in use, because replicas are spread over zones.
 fn keep_zone(state: &ClusterState, registration: &Registration) -> Result<(), ClusterRefusal> {
     let node = registration.id;
     match state.nodes.get(&node).map(|known| &known.registration.zone) {
@@ -231,7 +230,7 @@ fn keep_zone(state: &ClusterState, registration: &Registration) -> Result<(), Cl
     }
 }
 
-/// Where a node is reached holds also if the rest of what it says is refused: it runs, and its copies are needed.
+/// Updates a node's addresses even though the rest of its registration was rejected. The node is running, and its replicas must stay reachable.
 fn follow(state: &mut ClusterState, registration: &Registration) {
     let Some(known) = state.nodes.get_mut(&registration.id) else { return };
     let known = &mut known.registration;

@@ -1,5 +1,6 @@
-//! The way from one cluster state to the next. A node that is a little behind is sent the commands that it missed, and
-//! applies them itself: the whole state of a large cluster takes a megabyte.
+//! Incremental view updates.
+//!
+//! The full state of a large cluster takes about a megabyte. A node that is slightly behind therefore receives only the commands that it missed, and applies them locally.
 
 use std::collections::VecDeque;
 
@@ -13,22 +14,21 @@ use super::state::ClusterState;
 use crate::codec;
 use crate::ids::Revision;
 
-/// Bytes of commands that are remembered: whoever misses more is sent the whole state. A plan for a large cluster takes
-/// some hundred KiB.
+/// The total size of the retained commands. A node that is further behind receives the full state. A plan for a large cluster takes a few hundred KiB.
 const BYTES_MAX: usize = 1 << 20;
 
 /// An entry of group 0's log that changed the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ViewChange {
-    /// The state's revision before.
+    /// The state's revision before the change.
     pub from: Revision,
-    /// The state's revision after.
+    /// The state's revision after the change.
     pub to: Revision,
-    /// The commands, as they stand in the log.
+    /// The commands, encoded as in the log.
     pub commands: Bytes,
 }
 
-/// The last changes, in a row without gaps.
+/// The most recent changes, as a contiguous sequence.
 #[derive(Debug, Default)]
 pub struct RecentChanges {
     changes: VecDeque<ViewChange>,
@@ -36,7 +36,7 @@ pub struct RecentChanges {
 }
 
 impl RecentChanges {
-    /// Adds a change that was applied here. One that is known already is ignored.
+    /// Appends a change that was applied locally. A duplicate is ignored, and a gap discards the earlier changes.
     pub fn push(&mut self, change: ViewChange) {
         match self.changes.back() {
             Some(last) if change.to <= last.to => return,
@@ -51,7 +51,7 @@ impl RecentChanges {
         }
     }
 
-    /// What leads from one revision to another; none if not all of it is remembered.
+    /// Returns the changes from `base` to `newest`, or `None` if some of them are not retained.
     #[must_use]
     pub fn between(&self, known: Revision, newest: Revision) -> Option<Vec<ViewChange>> {
         let first = self.changes.iter().position(|change| change.from == known)?;
@@ -60,7 +60,7 @@ impl RecentChanges {
     }
 }
 
-/// The state after some changes; none if they do not go on from it, or lead elsewhere than where the sum was taken.
+/// Returns the state after `changes`. Returns `None` if they do not continue from `state`, or if the result does not match `checksum`.
 #[must_use]
 pub fn changed(
     state: &ClusterState,
@@ -68,7 +68,7 @@ pub fn changed(
     checksum: u64,
 ) -> Option<ClusterState> {
     let mut next = state.clone();
-    // What was asked for twice comes twice.
+    // Skip changes that are already applied: a repeated request delivers them twice.
     for change in changes.iter().filter(|change| change.to > state.revision) {
         change.apply_to(&mut next)?;
     }
@@ -76,7 +76,7 @@ pub fn changed(
 }
 
 impl ViewChange {
-    /// Takes a state on; none if the change does not go on from it, or cannot be read.
+    /// Applies the change to `state`. Returns `None` if the change does not start at the state's revision, or cannot be decoded.
     #[must_use]
     pub fn apply_to(&self, state: &mut ClusterState) -> Option<()> {
         let commands: Vec<ClusterCommand> = codec::decode(&self.commands).ok()?;
@@ -90,7 +90,7 @@ impl ViewChange {
     }
 }
 
-/// xxh3-64 over a state's encoding.
+/// Returns the xxh3-64 hash of a state's encoding.
 #[must_use]
 pub fn checksum(state: &ClusterState) -> u64 {
     xxh3_64(&codec::encode(state))
@@ -119,7 +119,7 @@ mod tests {
             [1, 4, 5, 9, 2].map(|known| steps(&recent, known, 9)),
             [Some(3), Some(2), Some(1), None, None]
         );
-        assert_eq!(steps(&recent, 4, 10), None, "the newest is not known here");
+        assert_eq!(steps(&recent, 4, 10), None, "the newest revision is not retained");
         recent.push(change(11, 12, 10));
         assert_eq!([steps(&recent, 5, 12), steps(&recent, 11, 12)], [None, Some(1)]);
     }

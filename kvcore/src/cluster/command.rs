@@ -1,4 +1,4 @@
-//! Commands of group 0's log and what they answer.
+//! The commands in group 0's log, and their outcomes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,151 +18,122 @@ use crate::codec::Since;
 use crate::ids::LogIndex;
 use crate::level::Level;
 
-/// A command of group 0's log. New kinds are added at the end: the position is stored.
+/// A command in group 0's log. Add new variants at the end, because the variant index is persisted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterCommand {
-    /// Enter a node into the directory as a spare, or renew what it says of itself.
+    /// Adds a node to the directory as a spare, or updates its registration.
     Register(Registration),
-    /// Note how nodes do.
+    /// Records changes in node health.
     SetHealth(Vec<(NodeId, Health)>),
-    /// Drop the log up to and including an index.
+    /// Truncates the log up to and including an index.
     Truncate {
-        /// The last index to drop.
         through: LogIndex,
     },
-    /// Add a change to the draft. Only logs of earlier versions have it.
+    /// Adds a change to the draft. Only logs written by older versions contain this command.
     Stage(Change),
-    /// Forget the draft.
     ClearDraft,
-    /// Make a plan of the draft, or of a way back.
+    /// Creates a plan from the draft, or for a rollback or a repair.
     Apply(Box<PlanProposal>),
-    /// Take moves on, as judged under an epoch. Those that are not in the step named are left as
-    /// they are, and all of them in another epoch.
+    /// Advances moves. A move that is not in its expected step is skipped. All moves are skipped if the epoch has changed.
     Advance {
-        /// The epoch whose owners they were held against.
+        /// The epoch whose owners the updates were computed from.
         epoch: Epoch,
-        /// The moves, the step each is expected in, and what is logged about it.
+        /// Each move, the step that it is expected to be in, and its update.
         moves: Vec<(MoveId, Option<Step>, Advance)>,
-        /// Now, in unix milliseconds.
         at_ms: u64,
     },
-    /// Put a plan's ring in force.
+    /// Makes a plan's ring the current ring.
     Publish {
-        /// The plan.
         plan: PlanId,
-        /// The epoch that it takes the place of.
+        /// The epoch that the new ring replaces.
         base_epoch: Epoch,
-        /// Now, in unix milliseconds.
         at_ms: u64,
     },
-    /// Give a plan up before its ring is published.
+    /// Aborts a plan before its ring is published.
     Cancel {
-        /// The plan.
         plan: PlanId,
-        /// Now, in unix milliseconds.
         at_ms: u64,
     },
-    /// Stop a plan where it is, or let it go on.
+    /// Pauses or resumes a plan.
     Pause {
-        /// The plan.
         plan: PlanId,
-        /// Whether it stops.
         paused: bool,
     },
-    /// End a plan's grace before its time: old copies may go.
+    /// Ends a plan's grace period early, so that its old replicas can be destroyed.
     EndGrace {
-        /// The plan.
         plan: PlanId,
     },
-    /// Change settings.
+    /// Changes cluster settings.
     Configure(SettingsChange),
-    /// Record how far a published plan is from being finished; it is when all signals pass.
+    /// Records a published plan's signals. The plan finishes when all of them pass.
     NoteSignals {
-        /// The plan.
         plan: PlanId,
-        /// The signals.
         signals: Signals,
-        /// Now, in unix milliseconds.
         at_ms: u64,
     },
-    /// Give up a node that is in no ring and will not come back: nobody waits for its word that its
-    /// data is gone, and its identity is barred.
+    /// Evicts a node that is in no ring. Moves stop waiting for it to destroy its data, and its ID can never rejoin.
     GiveUp(NodeId),
-    /// The former voters of group 0 have no place any more: its new ones, chosen in this epoch, vote.
+    /// Removes group 0's former voters, once the voters chosen in this epoch have taken over.
     RetireGroup0 {
-        /// The epoch.
         epoch: Epoch,
     },
-    /// Add changes to the draft, all of them or none.
+    /// Adds changes to the draft atomically.
     StageAll(Vec<Change>),
-    /// Put a feature level in force.
+    /// Raises the cluster's feature level.
     RaiseLevel {
-        /// The level.
         to: Level,
-        /// The nodes that were asked, and support it.
+        /// The nodes that confirmed support for the level.
         supported_by: BTreeSet<NodeId>,
     },
-    /// Keep leaderships away from a node, or no longer.
+    /// Turns maintenance mode on or off. Leadership is kept away from a node in maintenance.
     SetMaintenance {
-        /// The node.
         node: NodeId,
-        /// Whether it is in maintenance from now on.
         on: bool,
     },
-    /// Choose the voters of group 0 anew, independently of the ring.
+    /// Chooses group 0's voters again, without a ring change.
     ChooseGroup0 {
-        /// Nodes that are down and are to vote no more.
+        /// Nodes that are down and should lose their vote.
         without: BTreeSet<NodeId>,
     },
-    /// Have partitions that have lost their majority for good go on from one replica each.
+    /// Restarts partitions that have permanently lost their majority, each from one surviving replica.
     Recover {
-        /// Nodes that will not come back: they are barred.
+        /// The nodes to evict.
         gone: BTreeSet<NodeId>,
-        /// The replica that each partition goes on from.
+        /// The replica that each partition continues from.
         survivors: Vec<(PartitionId, ReplicaId)>,
-        /// Now, in unix milliseconds.
         at_ms: u64,
     },
-    /// Have the copies of all partitions compared now.
+    /// Starts a scrub, which compares the replicas of all partitions.
     Scrub {
-        /// Now, in unix milliseconds.
         at_ms: u64,
     },
-    /// Limit how often clients may use the keys with a prefix; a limit that says nothing ends the one there is.
+    /// Sets the rate limit for a key prefix. An empty limit removes the existing limit.
     SetRateLimit {
-        /// The prefix.
         prefix: Bytes,
-        /// The limit.
         limit: RateLimit,
     },
-    /// Take over the token that operators were given with the nodes' certificates, unless that was done before.
+    /// Imports the initial admin token, which was generated with the nodes' certificates. Only the first import has an effect.
     SetUpAccess {
-        /// Its id.
         id: AccessTokenId,
-        /// The token.
         token: AccessToken,
     },
-    /// Let whoever has a token in.
     CreateAccessToken {
-        /// Its id.
         id: AccessTokenId,
-        /// The token.
         token: AccessToken,
     },
-    /// End a token.
     RevokeAccessToken(AccessTokenId),
-    /// As [`ClusterCommand::Recover`], with a record of what the recovery knew.
+    /// Like [`ClusterCommand::Recover`], but also records the history that the recovery continues.
     RecoverPartitions(RecoveryOrder),
-    /// Raise the revision, so that this history replaces a view from a lost one.
+    /// Raises the revision, so that this history replaces views from a lost history.
     Overtake,
-    /// Take the ring, the nodes and the plans from a lost history's view with a later ring. Nodes have acted on them.
+    /// Adopts the ring, nodes and plans from a lost history's view with a later ring, because nodes have already acted on them.
     KeepLaterRing(Box<ClusterState>),
-    /// Apply a command, unless an earlier attempt with the same ID was applied.
+    /// Applies a command, unless an earlier attempt with the same ID was applied.
     Once(Box<OnceCommand>),
 }
 
 impl ClusterCommand {
-    /// Takes the time from group 0's leader, in unix milliseconds: whoever gave the order may have a wrong clock.
+    /// Sets the command's `at_ms` to the time of group 0's leader, in Unix milliseconds. The sender's clock may be wrong.
     pub fn stamp(&mut self, now_ms: u64) {
         match self {
             Self::Once(once) => once.command.stamp(now_ms),
@@ -197,7 +168,7 @@ impl ClusterCommand {
         }
     }
 
-    /// The feature level from which on there is such a command.
+    /// Returns the feature level that the command requires.
     #[must_use]
     pub fn since(&self) -> Level {
         match self {
@@ -231,7 +202,7 @@ impl ClusterCommand {
             | Self::GiveUp(_)
             | Self::RetireGroup0 { .. }
             | Self::StageAll(_)
-            // Whoever proposes it has asked every node.
+            // The proposer has already checked that every node supports the level.
             | Self::RaiseLevel { .. } => Level::INITIAL,
         }
     }
@@ -241,24 +212,23 @@ fn has_rezone(changes: &[Change]) -> bool {
     changes.iter().any(|change| matches!(change, Change::Rezone { .. }))
 }
 
-/// A plan to be applied: the ring was computed before, from this base and these changes.
+/// A request to create a plan. The proposer computed the target ring from this base epoch and these changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanProposal {
-    /// What the plan is for.
     pub kind: PlanKind,
-    /// The epoch that it starts from.
+    /// The epoch that the plan starts from.
     pub base_epoch: Epoch,
-    /// Names base, changes and target together.
+    /// A checksum over the base ring, the changes and the target ring.
     pub digest: Checksum,
-    /// The changes, as drafted; none for a rollback.
+    /// The staged changes. Empty for a rollback.
     pub changes: Vec<Change>,
-    /// The nodes of the next ring.
+    /// The nodes of the target ring.
     pub topology: Topology,
-    /// The tokens of the next ring.
+    /// The tokens of the target ring.
     pub tokens: Vec<Token>,
-    /// The fewest copies that any way to the new balance moves.
+    /// The lower bound on the number of replicas that must move to reach the new balance.
     pub copies_min: u64,
-    /// Now, in unix milliseconds.
+    /// The current time, in Unix milliseconds.
     pub at_ms: u64,
     /// The estimated size of a snapshot of each partition that moves, so that the plan's total is known from the start.
     #[serde(with = "Since::<14>")]
@@ -266,7 +236,7 @@ pub struct PlanProposal {
 }
 
 impl PlanProposal {
-    /// The order that carries out a plan of staged changes.
+    /// Returns the proposal for a plan of staged changes.
     #[must_use]
     pub fn of(plan: &RingPlan, at_ms: u64) -> Self {
         let parts = plan.parts(at_ms);
@@ -284,186 +254,110 @@ impl PlanProposal {
     }
 }
 
-/// What a command did.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterOutcome {
-    /// It took effect, or nothing was left to do.
+    /// The command took effect, or had nothing to do.
     Done,
-    /// It was refused and changed nothing.
     Refused(ClusterRefusal),
-    /// The log may be dropped through this index.
+    /// The log may be truncated through this index.
     Truncate(LogIndex),
-    /// The plan was applied under this id.
+    /// A plan was created with this ID.
     Planned(PlanId),
-    /// This attempt changed nothing. An earlier attempt may have been applied, too long ago to tell.
+    /// This attempt changed nothing. An earlier attempt may have been applied, but its outcome is no longer on record.
     Unknown,
 }
 
-/// Why a command was refused.
+/// The reason why a command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
 pub enum ClusterRefusal {
-    /// Another node has the name, and lives.
     #[error("another node named {name} is alive")]
     NameTaken {
-        /// The name.
         name: String,
-        /// The node that has it.
+        /// The node that has the name.
         owner: NodeId,
     },
-    /// The zone of a node that holds tokens changes only by a plan.
+    /// Only a plan can change the zone of a node that holds tokens.
     #[error("node {node} is in zone {zone} in the ring; change that with `kvctl rezone`")]
-    ZoneInUse {
-        /// The node.
-        node: NodeId,
-        /// The zone it is in.
-        zone: String,
-    },
-    /// The identity was given up with its node's data.
+    ZoneInUse { node: NodeId, zone: String },
+    /// The node was evicted, so its ID and data cannot rejoin.
     #[error(
         "node {node} was removed or replaced as lost: to join as a new node, start it with \
          a new, empty data directory"
     )]
-    Barred {
-        /// The node.
-        node: NodeId,
-    },
-    /// The plan was made for another ring.
+    Barred { node: NodeId },
     #[error(
         "the plan was made for epoch {base}, but the current epoch is {epoch}: review it again"
     )]
     StaleEpoch {
-        /// The plan's base.
+        /// The plan's base epoch.
         base: Epoch,
-        /// The epoch in force.
+        /// The current epoch.
         epoch: Epoch,
     },
-    /// The draft changed since the plan was looked at.
+    /// The draft changed after the plan was reviewed.
     #[error("the staged changes have changed since the plan was made: review it again")]
     StaleDraft,
-    /// A change names a node that another staged change names.
     #[error("node {node} already has a staged change")]
-    StagedAlready {
-        /// The node.
-        node: NodeId,
-    },
-    /// More changes than one plan may have.
+    StagedAlready { node: NodeId },
     #[error("the plan already has the maximum number of staged changes")]
     DraftFull,
-    /// Another plan has not come to serve yet.
+    /// Another plan is not serving yet.
     #[error("plan {plan} is in progress: wait for it, or cancel it")]
-    PlanUnderWay {
-        /// The plan.
-        plan: PlanId,
-    },
-    /// There is no such plan, or it is no longer on record.
+    PlanUnderWay { plan: PlanId },
+    /// The plan does not exist, or is no longer on record.
     #[error("plan {plan} not found")]
-    NoSuchPlan {
-        /// The plan.
-        plan: PlanId,
-    },
-    /// The plan's phase does not allow it.
+    NoSuchPlan { plan: PlanId },
     #[error("this command does not apply to plan {plan}, which is in the phase `{phase}`")]
-    WrongPhase {
-        /// The plan.
-        plan: PlanId,
-        /// Its phase.
-        phase: String,
-    },
-    /// The ring of the plan is not legal.
+    WrongPhase { plan: PlanId, phase: String },
     #[error("the plan leads to an invalid ring: {reason}")]
-    IllegalRing {
-        /// Why.
-        reason: String,
-    },
-    /// The directory does not have the node.
+    IllegalRing { reason: String },
+    /// The node is not in the directory.
     #[error("there is no node {node}")]
-    NoSuchNode {
-        /// The node.
-        node: NodeId,
-    },
-    /// The node is part of the ring in force, or of the one that a plan leads to.
+    NoSuchNode { node: NodeId },
+    /// The node is in the current ring, or in a plan's target ring.
     #[error(
         "node {node} is in the ring, or a plan is adding it: wait for the plan, or cancel it with `kvctl migrate cancel`"
     )]
-    InRing {
-        /// The node.
-        node: NodeId,
-    },
-    /// Moves are not verified.
+    InRing { node: NodeId },
     #[error("plan {plan} is not ready to be published: {reason}")]
-    NotReady {
-        /// The plan.
-        plan: PlanId,
-        /// Why.
-        reason: String,
-    },
-    /// A node of this name has left the ring and is down, and old copies are still kept on it.
+    NotReady { plan: PlanId, reason: String },
     #[error("a node named {name} has left the ring, but is down and still holds old replicas")]
-    NameLeaving {
-        /// The name.
-        name: String,
-    },
-    /// The command is newer than the feature level in force.
+    NameLeaving { name: String },
+    /// The command requires a higher feature level than the current level.
     #[error(
         "this needs feature level {needed}: upgrade every node, then run `kvctl upgrade finish`"
     )]
-    LevelTooLow {
-        /// The level from which on there is such a command.
-        needed: Level,
-    },
-    /// A node of the directory was not asked whether it supports the next feature level.
+    LevelTooLow { needed: Level },
+    /// A node in the directory has not confirmed support for the next feature level.
     #[error("node {node} joined in the meantime: try again")]
-    LevelNotAsked {
-        /// The node.
-        node: NodeId,
-    },
-    /// A node is to be given up as lost that is not down.
+    LevelNotAsked { node: NodeId },
+    /// Only a node that is down can be evicted.
     #[error(
         "node {node} is up, or was until a few seconds ago, and cannot be evicted; if it was just \
          stopped, try again"
     )]
-    NotDown {
-        /// The node.
-        node: NodeId,
-    },
-    /// The ring that a plan leads to protects data worse than the one in force.
+    NotDown { node: NodeId },
+    /// The plan's target ring protects data less well than the current ring.
     #[error("{reason}")]
     Unprotected {
-        /// The rule of placement that it breaks, as a word.
+        /// The name of the violated placement rule.
         rule: String,
-        /// What would be worse, and where.
+        /// A description of what would get worse, and where.
         reason: String,
     },
-    /// A partition that was to go on from one replica has a majority.
+    /// A partition cannot be recovered, because it has a majority.
     #[error("a majority of the replicas of partition {partition} is up")]
-    HasMajority {
-        /// The partition.
-        partition: PartitionId,
-    },
-    /// A partition was to go on from a replica that it does not have, or that is down.
+    HasMajority { partition: PartitionId },
+    /// The replica chosen for a recovery does not belong to the partition, or is down.
     #[error("partition {partition} has no replica {replica} that is up")]
-    NoSuchReplica {
-        /// The partition.
-        partition: PartitionId,
-        /// The replica.
-        replica: ReplicaId,
-    },
-    /// Partitions without a majority need the replicas of the node.
+    NoSuchReplica { partition: PartitionId, replica: ReplicaId },
     #[error("node {node} holds replicas that partitions without a majority need: start it")]
-    StillNeeded {
-        /// The node.
-        node: NodeId,
-    },
-    /// No further prefix can have a limit.
+    StillNeeded { node: NodeId },
     #[error("the maximum of {} rate limits is reached: remove one first", RateLimit::COUNT_MAX)]
     TooManyRateLimits,
-    /// Another token has the name.
     #[error("a token named {name} already exists")]
-    TokenNameTaken {
-        /// The name.
-        name: String,
-    },
-    /// No further token can be made.
+    TokenNameTaken { name: String },
     #[error("the maximum of {} tokens is reached: revoke one first", AccessToken::COUNT_MAX)]
     TooManyTokens,
 }

@@ -1,4 +1,4 @@
-//! Founding a cluster: from a list of started nodes to the first cluster state.
+//! Builds a new cluster's initial state from its initial nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,51 +18,44 @@ use crate::configuration::Member;
 use crate::ids::{ClusterId, ReplicaId, Revision};
 use crate::level::Level;
 
-/// Revision of a founding state: the index at which group 0's log begins.
+/// The revision of the initial state, which is the index at which group 0's log begins.
 pub const FOUNDING_REVISION: Revision = Revision(1);
 
-/// A node that takes part in the founding.
+/// A node that takes part in the bootstrap.
 pub type Founder = Registration;
 
-/// What a cluster is founded with.
+/// The parameters of a new cluster.
 #[derive(Clone, Debug)]
 pub struct Founding {
-    /// Id of the new cluster.
     pub cluster: ClusterId,
-    /// Its nodes.
     pub founders: Vec<Founder>,
-    /// Number of partitions, as a power of two.
+    /// The number of partitions, as a power of two.
     pub partition_bits: PartitionBits,
-    /// Copies of each partition.
     pub replication_factor: ReplicationFactor,
     /// Tokens per unit of weight.
     pub vnodes_per_node: u32,
-    /// How tokens are placed.
     pub policy: TokenPolicy,
-    /// Now, in unix milliseconds.
+    /// The current time, in Unix milliseconds.
     pub now_ms: u64,
-    /// The highest feature level that all founders support.
+    /// The highest feature level that all initial nodes support.
     pub level: Level,
 }
 
-/// Why a cluster cannot be founded.
+/// The reason why a cluster cannot be bootstrapped.
 #[derive(Debug, Error)]
 pub enum FoundingError {
-    /// There are no founders.
     #[error("a cluster needs at least one node")]
     NoFounders,
-    /// The ring cannot be made.
     #[error("cannot build a ring from these nodes")]
     Placement(#[from] PlacementError),
-    /// The ring cannot be published.
     #[error("the first ring cannot be published")]
     Snapshot(#[from] SnapshotError),
 }
 
-/// Makes the first state of a cluster. Equal foundings give equal states.
+/// Builds the initial state of a cluster. The result is deterministic.
 ///
 /// # Errors
-/// [`FoundingError`] when the founders allow no ring.
+/// Returns [`BootstrapError`] if no valid ring can be built from the initial nodes.
 pub fn found(founding: &Founding) -> Result<ClusterState, FoundingError> {
     if founding.founders.is_empty() {
         return Err(FoundingError::NoFounders);

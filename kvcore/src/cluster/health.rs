@@ -1,4 +1,6 @@
-//! How group 0's leader judges nodes: by missed heartbeats, slower each time a node flaps.
+//! The failure detector of group 0's leader.
+//!
+//! Missed heartbeats make a node suspect, then down. Each time a node flaps, it needs more consecutive heartbeats to count as up again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,17 +10,17 @@ use placement::NodeId;
 use super::state::Health;
 use crate::time::Time;
 
-/// Heartbeats in a row that bring a node up again at first; doubled with each flap.
+/// The initial number of consecutive heartbeats that mark a node as up again. It doubles with each flap.
 const RECOVERY_BEATS: u32 = 2;
-/// The most heartbeats in a row that may be asked of a flapping node.
+/// The most consecutive heartbeats required of a flapping node.
 const RECOVERY_BEATS_MAX: u32 = 64;
-/// A node that stayed up this long is trusted again as at first.
+/// A node's flap penalty is reset after it has been up for this long.
 const TRUST_AFTER: Duration = Duration::from_secs(300);
 
-/// When a node counts as suspect, and when as down.
+/// The thresholds of the failure detector.
 #[derive(Clone, Copy, Debug)]
 pub struct HealthSettings {
-    /// Interval of heartbeats.
+    /// The heartbeat interval.
     pub interval: Duration,
     /// Missed heartbeats after which a node is suspect.
     pub suspect_misses: u32,
@@ -26,11 +28,11 @@ pub struct HealthSettings {
     pub down_misses: u32,
 }
 
-/// Judges nodes by their heartbeats. It belongs to one term of group 0's leader: a new leader
-/// starts with a fresh one and gives every node the benefit of the doubt.
+/// Derives the health of nodes from their heartbeats.
+///
+/// A monitor lasts for one term of group 0's leader. A new leader starts a new monitor, which counts missed heartbeats from zero.
 #[derive(Debug)]
 pub struct HealthMonitor {
-    /// When a node counts as suspect, and when as down.
     pub settings: HealthSettings,
     nodes: BTreeMap<NodeId, Pulse>,
 }
@@ -44,13 +46,12 @@ struct Pulse {
 }
 
 impl HealthMonitor {
-    /// A monitor that has seen nothing yet.
     #[must_use]
     pub fn new(settings: HealthSettings) -> Self {
         Self { settings, nodes: BTreeMap::new() }
     }
 
-    /// Notes a heartbeat. One that says its disk hangs counts as none.
+    /// Records a heartbeat. A heartbeat that reports a stalled disk counts as missed.
     pub fn beat(&mut self, node: NodeId, disk_ok: bool, now: Time) {
         let missed_after = self.settings.interval * 2;
         let pulse = self.nodes.entry(node).or_insert_with(|| Pulse::new(now));
@@ -65,7 +66,7 @@ impl HealthMonitor {
         pulse.last_beat = now;
     }
 
-    /// What changes for these nodes, given what is on record of them.
+    /// Returns the nodes whose health differs from `recorded`, each with its new health.
     pub fn judge(
         &mut self,
         recorded: impl Iterator<Item = (NodeId, Health)>,
@@ -112,7 +113,7 @@ impl Pulse {
                 self.up_since = now;
                 Health::Up
             }
-            // However often it was away before: who answers is not lost, and nobody may give it up.
+            // A node that sends heartbeats must not be evicted, however often it has flapped.
             (Health::Down, None) if self.beats_in_row > 0 => Health::Suspect,
             (Health::Up | Health::Suspect | Health::Down, _) => was,
         }

@@ -1,6 +1,6 @@
-//! How two histories of one cluster relate, and what a recovery leaves out.
+//! Compares two histories of one cluster, and determines which replicas a recovery leaves out.
 //!
-//! A history is named by its recoveries of group 0. Everything else is decided by group 0's log, which cannot fork.
+//! A history is identified by its recoveries of group 0. Everything else is decided by group 0's log, which cannot fork.
 
 use std::fmt;
 
@@ -14,7 +14,6 @@ use super::survivors::Remnant;
 use crate::codec;
 use crate::ids::Revision;
 
-/// Identifies a recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RecoveryId(pub u64);
 
@@ -24,28 +23,27 @@ impl fmt::Display for RecoveryId {
     }
 }
 
-/// A recovery, as peers and operators are told of it.
+/// The description of a recovery that is sent to peers and shown to operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryName {
-    /// Its ID.
     pub id: RecoveryId,
-    /// When it was made, in unix milliseconds.
+    /// In Unix milliseconds.
     pub at_ms: u64,
-    /// The node that group 0 continued from; none if group 0 had a majority.
+    /// The node that group 0 continued from, or `None` if group 0 had a majority.
     pub survivor: Option<NodeId>,
 }
 
-/// The first recoveries in which two histories differ. A history that ends there has none.
+/// The first recoveries in which two histories differ. A side is `None` if its history ends before that point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parting {
-    /// In this node's history.
+    /// The recovery in this node's history.
     pub ours: Option<RecoveryName>,
-    /// In the other history.
+    /// The recovery in the other history.
     pub theirs: Option<RecoveryName>,
 }
 
 impl Parting {
-    /// Where two histories part; none if they are the same.
+    /// Returns where two histories diverge, or `None` if they are the same.
     #[must_use]
     pub fn of(ours: &[RecoveryName], theirs: &[RecoveryName]) -> Option<Self> {
         let shared = ours.iter().zip(theirs).take_while(|(one, other)| one.id == other.id).count();
@@ -53,7 +51,7 @@ impl Parting {
         (ours.is_some() || theirs.is_some()).then_some(Self { ours, theirs })
     }
 
-    /// Whether neither history continues the other.
+    /// Returns whether the histories are rivals: neither continues the other.
     #[must_use]
     pub fn is_rivalry(&self) -> bool {
         self.ours.is_some() && self.theirs.is_some()
@@ -65,20 +63,19 @@ impl Parting {
 }
 
 impl Recovery {
-    /// Its ID. Below feature level 8 that is a hash of the record, which names the survivor and the time.
+    /// Returns the recovery's ID. Below feature level 8, the ID is a hash of the record, which includes the survivor and the time.
     #[must_use]
     pub fn id(&self) -> RecoveryId {
         let hash = || RecoveryId(xxh3_64(&codec::encode(self)));
         self.origin.as_ref().map_or_else(hash, |origin| origin.id)
     }
 
-    /// Its name.
     #[must_use]
     pub fn name(&self) -> RecoveryName {
         RecoveryName { id: self.id(), at_ms: self.at_ms, survivor: self.group0 }
     }
 
-    /// Whether a replica that has not heard of this recovery may hold writes that the recovery lacks.
+    /// Returns whether a replica that has not applied this recovery may hold writes that the recovery lacks.
     #[must_use]
     pub fn leaves_out(&self, partition: PartitionId, replica: &Remnant) -> bool {
         let Some(origin) = self.origin.as_ref().filter(|_| replica.rank().is_some()) else {
@@ -96,13 +93,13 @@ impl Recovery {
 }
 
 impl ClusterState {
-    /// The recoveries of group 0, oldest first.
+    /// Returns the recoveries of group 0, oldest first.
     #[must_use]
     pub fn refoundings(&self) -> Vec<RecoveryName> {
         self.recoveries.iter().filter(|it| it.group0.is_some()).map(Recovery::name).collect()
     }
 
-    /// The recoveries in `next` that this state does not have.
+    /// Returns the recoveries in `next` that this state does not have.
     pub(crate) fn recoveries_added_by<'a>(
         &'a self,
         next: &'a Self,
@@ -111,7 +108,7 @@ impl ClusterState {
         next.recoveries.iter().skip(shared.count())
     }
 
-    /// Whether a revision was issued since the same recovery of group 0 as this state.
+    /// Returns whether `revision` and this state follow the same recovery of group 0.
     pub(crate) fn is_same_era(&self, revision: Revision) -> bool {
         era(revision) == era(self.revision)
     }

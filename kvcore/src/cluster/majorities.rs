@@ -1,6 +1,6 @@
-//! Partitions without a majority, as far as group 0 can tell: from its records and from who is down.
+//! Finds the partitions that have no majority, using only group 0's records and node health.
 //!
-//! Only such a partition's own replicas could say more, and nobody speaks for them.
+//! Only a partition's own replicas know its exact configuration, and without a majority it has no leader to report it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,27 +10,27 @@ use placement::{NodeId, PartitionId};
 use super::state::{ClusterState, Health};
 use crate::level::Level;
 
-/// The moves of a partition whose swap is not on record, each with its plan, oldest first.
+/// A partition's moves whose swap is not recorded as complete, each with its plan, oldest first.
 type Swaps<'a> = Vec<(PlanId, &'a Move)>;
 
 impl ClusterState {
-    /// Whether a node does not answer, or is not there any more.
+    /// Returns whether a node is down, or is not in the directory.
     #[must_use]
     pub fn is_down(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_none_or(|record| record.health == Health::Down)
     }
 
-    /// Who votes in a partition: its owners, and until they do those of before.
+    /// Returns a partition's voters: its owners, or the previous owners until the swap is recorded.
     #[must_use]
     pub fn voters(&self, partition: PartitionId) -> Vec<Member> {
         let swaps = self.open_moves().filter(|moved| moved.partition == partition);
         self.voters_until(partition, swaps.filter(|moved| is_swapping(moved)).collect())
     }
 
-    /// Who votes in a partition until these moves have swapped its voters.
+    /// Returns a partition's voters before these swaps.
     fn voters_until(&self, partition: PartitionId, mut swaps: Vec<&Move>) -> Vec<Member> {
         if self.level >= Level::OVERLAPPING_PLANS {
-            // What was planned last is undone first. Earlier versions began with the first.
+            // Undo the latest plan first. Below feature level 4, the oldest plan is undone first.
             swaps.reverse();
         }
         let mut voters = self.replicas_of(partition).to_vec();
@@ -41,7 +41,7 @@ impl ClusterState {
         voters
     }
 
-    /// The partitions that have lost their majority, each with its voters.
+    /// Returns the partitions that have lost their majority, each with its voters.
     #[must_use]
     pub fn without_majority(&self) -> BTreeMap<PartitionId, Vec<Member>> {
         if !self.nodes.keys().any(|node| self.is_down(*node)) {
@@ -50,7 +50,7 @@ impl ClusterState {
         self.all_voters().filter(|(_, voters)| !self.is_majority_up(voters)).collect()
     }
 
-    /// The voters of each partition.
+    /// Returns the voters of each partition.
     pub(crate) fn all_voters(&self) -> impl Iterator<Item = (PartitionId, Vec<Member>)> {
         let mut swaps: BTreeMap<PartitionId, Vec<&Move>> = BTreeMap::new();
         for moved in self.open_moves().filter(|moved| is_swapping(moved)) {
@@ -61,9 +61,9 @@ impl ClusterState {
         })
     }
 
-    /// Whom a partition needs that may have lost its majority; none if it has one. While its voters are swapped, it needs
-    /// a majority of the new ones as well: only a replica can tell whether that has begun. Earlier versions did not
-    /// think of it.
+    /// Returns all possible voters of a partition that may have lost its majority, or `None` if it has a majority.
+    ///
+    /// During a swap, the partition may also need a majority of the new voters, and only its replicas know whether the swap has begun. Below feature level 4, only the old voters count.
     pub(crate) fn needed_by(&self, partition: PartitionId) -> Option<Vec<Member>> {
         let swaps = self.swaps().filter(|(_, moved)| moved.partition == partition);
         self.needed_during(partition, swaps.collect())
@@ -75,7 +75,7 @@ impl ClusterState {
         };
         let mut possible = vec![before(0)];
         if self.level >= Level::OVERLAPPING_PLAN_RECOVERY {
-            // A repair may be published while the plan before it swaps: the voters may be that plan's owners, too.
+            // A repair may be published while the previous plan is still swapping, so that plan's owners may also be the voters.
             let begins_plan = |first: &usize| swaps[*first].0 != swaps[first - 1].0;
             possible.extend((1..swaps.len()).filter(begins_plan).map(before));
         }
@@ -94,7 +94,7 @@ impl ClusterState {
         moves.filter(|(_, moved)| is_swapping(moved))
     }
 
-    /// The nodes whose return would help partitions that have lost their majority. Earlier versions wait for nobody.
+    /// Returns the nodes whose return would help partitions that have lost their majority. Empty below feature level 2.
     #[must_use]
     pub fn waited_for(&self) -> BTreeSet<NodeId> {
         if self.level < Level::REPAIRS {
@@ -102,7 +102,7 @@ impl ClusterState {
         }
         let mut voters: Vec<Member> = self.without_majority().into_values().flatten().collect();
         if self.level >= Level::OVERLAPPING_PLAN_RECOVERY {
-            // A swap may have begun, or be over, without being on record.
+            // A swap may have begun or finished without being recorded.
             let mut swaps: BTreeMap<PartitionId, Swaps<'_>> = BTreeMap::new();
             for (plan, moved) in self.swaps() {
                 swaps.entry(moved.partition).or_default().push((plan, moved));

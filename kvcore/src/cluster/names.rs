@@ -1,7 +1,8 @@
-//! Nodes of one name. A name belongs to one node that lives; a new node may register beside a member
-//! that is down, to replace it, as a host does whose disk was lost.
+//! Resolves conflicts between nodes with the same name.
 //!
-//! Which of them is which follows from ring, plans and departures, and is kept nowhere.
+//! At most one live node has a given name. A new node may register under the name of a member that is down, in order to replace it. This happens when a host restarts with an empty disk.
+//!
+//! The roles of such nodes are not stored. They are derived from the ring, the plans and the departures.
 
 use placement::{Change, NodeId, NodeName, NodeSpec, NodeState};
 
@@ -10,7 +11,7 @@ use super::plans::{depart, strike_off};
 use super::state::{ClusterState, Health, NodeRecord, Registration};
 
 impl ClusterState {
-    /// Whether nobody misses a node: it has left, or it is down and a living node has its address, as after its disk was lost.
+    /// Returns whether a node has left the directory, or is down while a live node has its address, as after a lost disk.
     #[must_use]
     pub fn is_gone(&self, node: NodeId) -> bool {
         let Some(record) = self.nodes.get(&node) else { return true };
@@ -21,7 +22,7 @@ impl ClusterState {
         record.health == Health::Down && self.nodes.values().any(has_it)
     }
 
-    /// A node of the directory as a ring would have it.
+    /// Returns the ring entry for a node in the directory.
     #[must_use]
     pub fn spec(&self, node: NodeId) -> Option<NodeSpec> {
         let said = &self.nodes.get(&node)?.registration;
@@ -34,8 +35,7 @@ impl ClusterState {
         })
     }
 
-    /// The node that operators mean by a name: the member, else who else has it. One that was given
-    /// up comes last.
+    /// Resolves a name that an operator gave. Ring members take precedence over other nodes, and evicted nodes come last.
     #[must_use]
     pub fn node_named(&self, name: &NodeName) -> Option<&NodeRecord> {
         let in_ring = |node: NodeId| self.ring.topology().get(node).is_some();
@@ -46,7 +46,7 @@ impl ClusterState {
             .map(|(_, record)| record)
     }
 
-    /// The member that a node is there to replace: it has the same name.
+    /// Returns the ring member that `node` would replace, which is the member with the same name.
     #[must_use]
     pub fn predecessor(&self, node: NodeId) -> Option<NodeId> {
         let in_ring = |node: NodeId| self.ring.topology().get(node).is_some();
@@ -58,7 +58,7 @@ impl ClusterState {
         namesakes.find(|other| in_ring(*other) && !self.is_barred(*other))
     }
 
-    /// The node that is there to replace a member; one that is up, if there are several.
+    /// Returns the node that would replace `member`, preferring a node that is up.
     #[must_use]
     pub fn successor(&self, member: NodeId) -> Option<NodeId> {
         let name = &self.nodes.get(&member)?.registration.name;
@@ -67,8 +67,7 @@ impl ClusterState {
             .min_by_key(|node| self.nodes[node].health != Health::Up)
     }
 
-    /// The node that has taken the name of one that lost its disk before it was in the ring. There is nothing to
-    /// replace: the new node joins like any spare.
+    /// Returns the node that took the name of `node`, if `node` lost its disk before it entered the ring. There is nothing to replace, so the new node joins like any spare.
     #[must_use]
     pub fn restarted_empty(&self, node: NodeId) -> Option<NodeId> {
         let is_outside = |node: NodeId| self.ring.topology().get(node).is_none();
@@ -81,7 +80,7 @@ impl ClusterState {
         })
     }
 
-    /// Other nodes of the directory with this name.
+    /// Returns the other nodes in the directory that have this name.
     fn namesakes<'a>(
         &'a self,
         name: &'a NodeName,
@@ -92,10 +91,9 @@ impl ClusterState {
     }
 }
 
-/// Lets a node have the name that it registers with, unless another one that lives has it.
+/// Claims a name for a registering node, unless another live node has it.
 ///
-/// A member that is down keeps its place until an operator has it replaced. A spare that is down has
-/// nothing to keep, and makes room.
+/// A member that is down stays in the ring until it is replaced. A spare that is down holds no data, so it is deregistered.
 pub(super) fn claim(
     state: &mut ClusterState,
     registration: &Registration,
@@ -122,7 +120,7 @@ pub(super) fn claim(
     Ok(())
 }
 
-/// A member that is up again keeps its name and its place: who was there to replace it goes.
+/// Deregisters the replacements of members that are up again. Such a member keeps its name and stays in the ring.
 pub(super) fn keep_returned(state: &mut ClusterState) {
     let is_up = |node: NodeId| state.nodes[&node].health == Health::Up;
     let superfluous =
@@ -132,7 +130,7 @@ pub(super) fn keep_returned(state: &mut ClusterState) {
     }
 }
 
-/// Of several that were there to replace a member, those go that a plan has passed over.
+/// Deregisters the candidates to replace a member that a plan did not choose.
 pub(super) fn dismiss_others(state: &mut ClusterState, changes: &[Change]) {
     let members: Vec<NodeId> = replaced(changes).collect();
     let passed_over = |node: &NodeId| {
@@ -143,7 +141,7 @@ pub(super) fn dismiss_others(state: &mut ClusterState, changes: &[Change]) {
     }
 }
 
-/// The members that changes replace as lost.
+/// Returns the members that `changes` replace as lost.
 fn replaced(changes: &[Change]) -> impl Iterator<Item = NodeId> {
     changes.iter().filter_map(|change| match change {
         Change::ReplaceLost { old, new: _ } => Some(*old),
@@ -156,8 +154,7 @@ fn replaced(changes: &[Change]) -> impl Iterator<Item = NodeId> {
     })
 }
 
-/// Takes a node out of the directory that owns nothing. One without a copy may register again; what a
-/// plan left on the other's disk is never used.
+/// Removes a node that owns nothing from the directory. A node without replicas may register again. Otherwise the node is evicted, so that the data that a plan left on its disk is never used.
 fn dismiss(state: &mut ClusterState, node: NodeId) {
     state.draft.retain(|change| change.nodes().all(|named| named != node));
     if state.open_moves().any(|moved| moved.is_on(node)) {

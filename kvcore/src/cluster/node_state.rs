@@ -1,18 +1,17 @@
-//! What a node is in the cluster, derived from the ring and the moves: nothing keeps it beside them.
+//! A node's lifecycle state. It is not stored, but derived from the ring and the moves.
 
 use migration::{Phase, Plan, Step};
 use placement::{NodeId, NodeState};
 
 use super::state::ClusterState;
 
-/// The state of a node.
+/// Returns the lifecycle state of a node.
 ///
 /// ```text
 /// spare -> joining -> copying -> catching_up -> active -> draining -> removed
 /// ```
 ///
-/// A member is active also while it gains more copies. A node that has left the ring is draining
-/// until its last copy is destroyed.
+/// A member stays active while it gains more replicas. A node that has left the ring is draining until its last replica is destroyed.
 #[must_use]
 pub fn node_state(state: &ClusterState, node: NodeId) -> NodeState {
     if !state.nodes.contains_key(&node) || state.departed.get(&node).is_some_and(|it| it.is_lost) {
@@ -36,7 +35,7 @@ pub fn node_state(state: &ClusterState, node: NodeId) -> NodeState {
     }
 }
 
-/// How far a node is that a plan brings into the ring.
+/// Returns the state of a node that a plan is adding to the ring.
 fn arriving(plan: &Plan, node: NodeId) -> NodeState {
     let gains = plan.moves.iter().filter(|moved| moved.gain.is_some_and(|gain| gain.node == node));
     let steps: Vec<Option<Step>> = gains.map(|moved| moved.stage.step()).collect();

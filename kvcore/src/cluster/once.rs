@@ -1,7 +1,6 @@
 //! Applies an operator's command at most once, however often it is sent and however late an attempt arrives.
 //!
-//! The cluster state keeps the outcomes of the last commands by ID. Each attempt also carries a revision from before
-//! the first attempt. An attempt is applied only if every outcome since that revision is still on record.
+//! The cluster state keeps the outcomes of recent commands by ID. Each attempt also carries a revision from before the first attempt. An attempt is applied only if every outcome since that revision is still on record.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -12,15 +11,14 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::command::{ClusterCommand, ClusterOutcome};
 use crate::ids::Revision;
 
-/// Outcomes that are kept, at about 30 bytes each. A node retries a command for a few seconds, and operators send far
-/// fewer commands in that time.
+/// The number of outcomes kept, at about 30 bytes each. A node retries a command for a few seconds, and operators send far fewer commands in that time.
 const OUTCOMES_MAX: usize = 256;
 
-/// Identifies all attempts of one command. Drawn at random.
+/// A random ID shared by all attempts of one command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CommandId(pub u64);
 
-/// A command with an ID. See [`ClusterCommand::once`].
+/// A command with an ID. See [`ClusterCommand::idempotent`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OnceCommand {
     pub(super) id: CommandId,
@@ -31,8 +29,7 @@ pub struct OnceCommand {
 }
 
 impl ClusterCommand {
-    /// Makes the command safe to retry, from feature level 14. `known` is the revision of the sender's view. A command
-    /// that has an ID keeps it.
+    /// Makes the command safe to retry, from feature level 14. `base_revision` is the revision of the sender's view. A command that already has an ID keeps it.
     #[must_use]
     pub fn once(self, id: CommandId, known: Revision) -> Self {
         match self.id() {
@@ -41,7 +38,7 @@ impl ClusterCommand {
         }
     }
 
-    /// The ID of a command that is applied at most once.
+    /// Returns the command's ID, if it has one.
     #[must_use]
     pub fn id(&self) -> Option<CommandId> {
         let Self::Once(once) = self else { return None };
@@ -49,7 +46,7 @@ impl ClusterCommand {
     }
 }
 
-/// Decodes the inner command. Nesting is rejected before it is followed, because it could overflow the stack.
+/// Decodes the inner command. Nested commands are rejected before recursing, because deep nesting could overflow the stack.
 fn unnested<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ClusterCommand, D::Error> {
     thread_local! {
         static IS_INSIDE: Cell<bool> = const { Cell::new(false) };
@@ -62,12 +59,12 @@ fn unnested<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ClusterCommand
     command
 }
 
-/// The outcomes of the last commands that had an ID.
+/// The outcomes of the most recent commands that had an ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecentOutcomes {
     /// Oldest first.
     records: VecDeque<OutcomeRecord>,
-    /// The revision of the last record that was dropped; 0 if none was.
+    /// The revision of the last dropped record, or 0 if no record has been dropped.
     dropped_through: Revision,
 }
 
@@ -79,11 +76,11 @@ struct OutcomeRecord {
 }
 
 impl RecentOutcomes {
-    /// The response to an attempt that must not be applied; `None` if no earlier attempt was.
+    /// Returns the outcome for an attempt that must not be applied, or `None` if no earlier attempt was applied.
     pub(super) fn of(&self, once: &OnceCommand) -> Option<ClusterOutcome> {
         match self.records.iter().find(|record| record.id == once.id) {
             Some(record) => Some(record.outcome.clone()),
-            // An earlier attempt would have been applied after `known`.
+            // An earlier attempt would have been applied after `base_revision`.
             None => (once.known < self.dropped_through).then_some(ClusterOutcome::Unknown),
         }
     }

@@ -1,4 +1,4 @@
-//! What commands do to the draft, to plans and to their moves.
+//! Applies the commands that change the draft, the plans and their moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,12 +21,12 @@ use super::state::{ClusterState, Departure, EpochRecord, NodeRecord};
 use super::voters::choose_group0;
 use crate::level::Level;
 
-/// Plans that have ended and stay on record.
+/// The number of ended plans that stay on record.
 const ENDED_PLANS_KEPT: usize = 8;
 
 type Applied = Result<ClusterOutcome, ClusterRefusal>;
 
-/// Adds changes to the draft, all of them or none.
+/// Adds changes to the draft atomically.
 pub(super) fn stage(state: &mut ClusterState, changes: Vec<Change>) -> Applied {
     let mut named: BTreeSet<NodeId> = state.draft.iter().flat_map(Change::nodes).collect();
     if let Some(node) = changes.iter().flat_map(Change::nodes).find(|node| !named.insert(*node)) {
@@ -40,7 +40,7 @@ pub(super) fn stage(state: &mut ClusterState, changes: Vec<Change>) -> Applied {
     Ok(ClusterOutcome::Done)
 }
 
-/// Makes a plan of an order, if base and draft are still those that the order was made from.
+/// Creates a plan from a proposal, if the base epoch and the draft have not changed since the proposal was computed.
 pub(super) fn apply_order(state: &mut ClusterState, order: PlanProposal) -> Applied {
     if order.base_epoch != state.epoch() {
         let (base, epoch) = (order.base_epoch, state.epoch());
@@ -62,7 +62,7 @@ pub(super) fn apply_order(state: &mut ClusterState, order: PlanProposal) -> Appl
         .map_err(|error| illegal(error.to_string()))?;
     let base = Ring::new(Arc::new(state.ring.clone()));
     let target = Ring::new(Arc::new(target));
-    // An operator may do with fewer copies where some are lost; the cluster restores all of them or does nothing.
+    // An operator may accept fewer replicas when nodes are lost. An automatic repair must restore all replicas, except those on nodes that are already evicted.
     let gone: Vec<Change> =
         order.changes.iter().filter(|it| !is_automatic || is_barred(state, it)).cloned().collect();
     check_protected(&base, &target, &gone)?;
@@ -100,7 +100,7 @@ pub(super) fn apply_order(state: &mut ClusterState, order: PlanProposal) -> Appl
     }
     inherit_gates(state, &mut plan);
     for earlier in &mut state.plans {
-        // Until a way back is published, its plan's old copies may be needed for another.
+        // An operator's plan ends earlier grace periods. A rollback spares the plan that it undoes: until the rollback is published, another rollback may need the old replicas.
         earlier.grace_ended |= !is_automatic && plan.kind != PlanKind::Rollback(earlier.id);
     }
     let changes = plan.changes.clone();
@@ -114,8 +114,7 @@ pub(super) fn apply_order(state: &mut ClusterState, order: PlanProposal) -> Appl
     Ok(ClusterOutcome::Planned(id))
 }
 
-/// Gives the moves of a rollback the gates at which their replicas agreed. Other plans return to old replicas too, but
-/// compare them again.
+/// Gives the moves of a rollback the gates that their returning replicas passed. Other plans can reuse old replicas too, but compare them again.
 fn inherit_gates(state: &ClusterState, plan: &mut Plan) {
     let PlanKind::Rollback(of) = plan.kind else { return };
     let undone = state.plan(of).into_iter().flat_map(|undone| &undone.moves);
@@ -130,7 +129,7 @@ fn is_barred(state: &ClusterState, change: &Change) -> bool {
     change.lost().is_some_and(|node| state.is_barred(node))
 }
 
-/// Operators find what they had staged, and the changes of a plan that gave way to a repair.
+/// Updates the draft for an automatic repair. Keeps the staged changes and restages those of the superseded plan, except for changes to the repaired nodes.
 fn stage_beside(state: &mut ClusterState, restaged: Vec<Change>, repair: &[Change]) {
     let repaired: BTreeSet<NodeId> = repair.iter().flat_map(Change::nodes).collect();
     state.draft.retain(|change| change.nodes().all(|node| !repaired.contains(&node)));
@@ -146,7 +145,7 @@ fn is_same_draft(ordered: &[Change], draft: &[Change]) -> bool {
     ordered.len() == draft.len() && draft.iter().all(|change| ordered.contains(change))
 }
 
-/// Refuses an order while another plan is not serving; a repair goes first.
+/// Rejects a proposal while another plan is not serving yet, unless the proposal is a repair. Also checks that a rollback undoes the current, serving plan.
 fn make_room(
     state: &ClusterState,
     order: &PlanProposal,
@@ -171,7 +170,7 @@ fn make_room(
     Ok(())
 }
 
-/// Gives a plan that is not published up for a repair; returns its changes, to be staged again.
+/// Aborts the unpublished plan in favor of a repair. Returns the changes to stage again.
 fn supersede_moving(state: &mut ClusterState, by: PlanId, order: &PlanProposal) -> Vec<Change> {
     let lost: Vec<NodeId> = order.changes.iter().flat_map(Change::nodes).collect();
     let mut restaged = Vec::new();
@@ -185,8 +184,7 @@ fn supersede_moving(state: &mut ClusterState, by: PlanId, order: &PlanProposal) 
     restaged
 }
 
-/// The moves of one partition: losses are paired with gains, within a zone first as the ring's
-/// difference lists them in the order of the owners.
+/// Returns the moves of one partition. Each new replica is paired with an old replica in the same zone if possible, and otherwise in owner order.
 fn moves_of(
     state: &mut ClusterState,
     partition: &PartitionDiff,
@@ -227,9 +225,9 @@ fn moves_of(
     moves
 }
 
-/// A former owner that still votes or follows, or the replica that a partition without owners went on from: it goes on
-/// under its id. The earlier move does not retire it while the new plan is moving, and has nothing to retire once that is
-/// published.
+/// Returns an existing replica on `node` that a new plan can reuse under its ID: a former owner that is still a voter or learner, or the survivor of a recovered partition without owners.
+///
+/// The earlier move does not retire that replica while the new plan is moving, and has nothing to retire once the new plan is published.
 fn returning(state: &ClusterState, partition: PartitionId, node: NodeId) -> Option<Member> {
     let moves = state.plans.iter().flat_map(|plan| &plan.moves);
     let mut moves = moves.filter(|moved| moved.partition == partition);
@@ -245,7 +243,7 @@ fn returning(state: &ClusterState, partition: PartitionId, node: NodeId) -> Opti
     moves.find_map(|moved| stays(moved).filter(|member| member.node == node))
 }
 
-/// Gives a plan up that is not published. What came back to it is answered for by the earlier move.
+/// Aborts an unpublished plan. A replica that the plan reused is not its residue: the earlier move stays responsible for it.
 fn abort(state: &mut ClusterState, id: PlanId, reason: &AbortReason, at_ms: u64) {
     let others = state.plans.iter().filter(|plan| plan.id != id).flat_map(|plan| &plan.moves);
     let left = |moved: &Move| if moved.stage.is_ended() { moved.residue } else { moved.lose };
@@ -280,8 +278,7 @@ fn next_ring(
     RingSnapshot::publish(parts, Some(&state.ring))
 }
 
-/// Takes moves on, each only from the step that it is expected in. A move that aborts takes its plan
-/// with it.
+/// Applies updates to the moves that are in their expected step, and returns whether any was applied. An aborted move aborts its whole plan.
 pub(super) fn advance(
     state: &mut ClusterState,
     moves: Vec<(MoveId, Option<Step>, Advance)>,
@@ -319,13 +316,13 @@ fn forget_gates(state: &mut ClusterState, partition: PartitionId) {
     moves.filter(|it| it.partition == partition).for_each(|it| it.lose_generation = None);
 }
 
-/// Whether a recovery has given up all nodes of a plan's ring. Earlier versions did not ask.
+/// Returns whether a recovery has evicted all nodes of a plan's ring. Always `false` below feature level 4.
 pub fn leads_nowhere(state: &ClusterState, plan: &Plan) -> bool {
     state.level >= Level::STRICT_MEMBERSHIP
         && plan.topology.nodes().iter().all(|it| state.is_barred(it.id))
 }
 
-/// Puts a plan's ring in force.
+/// Makes a plan's ring the current ring.
 pub(super) fn publish(
     state: &mut ClusterState,
     id: PlanId,
@@ -386,7 +383,7 @@ pub(super) fn publish(
     Ok(ClusterOutcome::Done)
 }
 
-/// The replicas of each partition in the order of the next ring's owners.
+/// Returns the replicas of each partition, in the owner order of the next ring.
 fn next_replicas(
     state: &ClusterState,
     plan: &Plan,
@@ -407,8 +404,7 @@ fn next_replicas(
     partitions.map(|it| table.owner_ids(it).map(|node| member(it, node)).collect()).collect()
 }
 
-/// Identities that were given up may not come back, but for those that partitions without a majority wait for: they
-/// take part in these, and leave like nodes that were drained.
+/// Marks a plan's lost nodes as evicted, so that they cannot rejoin. Nodes that a partition without a majority is waiting for are exempt: they may return to that partition, and then leave like drained nodes.
 fn bar_lost(state: &mut ClusterState, id: PlanId, epoch: Epoch, waited_for: &BTreeSet<NodeId>) {
     let lost: Vec<NodeId> = state.plan(id).map(|plan| plan.lost().collect()).unwrap_or_default();
     for node in lost.into_iter().filter(|node| !waited_for.contains(node)) {
@@ -419,7 +415,7 @@ fn bar_lost(state: &mut ClusterState, id: PlanId, epoch: Epoch, waited_for: &BTr
     }
 }
 
-/// Gives a plan up before its ring is published.
+/// Aborts a plan before its ring is published.
 pub(super) fn cancel(state: &mut ClusterState, id: PlanId, at_ms: u64) -> Applied {
     let plan = plan_mut(state, id)?;
     if !plan.is_moving() {
@@ -430,7 +426,7 @@ pub(super) fn cancel(state: &mut ClusterState, id: PlanId, at_ms: u64) -> Applie
     Ok(ClusterOutcome::Done)
 }
 
-/// Stops a plan where it is, or lets it go on.
+/// Pauses or resumes a plan.
 pub(super) fn pause(state: &mut ClusterState, id: PlanId, paused: bool) -> Applied {
     let plan = plan_mut(state, id)?;
     if plan.is_over() {
@@ -441,7 +437,7 @@ pub(super) fn pause(state: &mut ClusterState, id: PlanId, paused: bool) -> Appli
     Ok(ClusterOutcome::Done)
 }
 
-/// Ends a plan's grace before its time.
+/// Ends a plan's grace period early.
 pub(super) fn end_grace(state: &mut ClusterState, id: PlanId) -> Applied {
     let plan = plan_mut(state, id)?;
     match plan.phase {
@@ -461,7 +457,7 @@ fn plan_mut(state: &mut ClusterState, id: PlanId) -> Result<&mut Plan, ClusterRe
     found.ok_or(ClusterRefusal::NoSuchPlan { plan: id })
 }
 
-/// Records a published plan's signals, and finishes it when all pass and no move is left.
+/// Records a published plan's signals. Finishes the plan if all signals pass and all moves are over.
 pub(super) fn note_signals(
     state: &mut ClusterState,
     id: PlanId,
@@ -469,7 +465,7 @@ pub(super) fn note_signals(
     at_ms: u64,
 ) -> Applied {
     let partitions = state.ring.partition_bits().count();
-    // Who is lost will not say that its copies are destroyed, and is not asked to.
+    // A lost node cannot confirm that its replicas are destroyed, so the plan does not wait for it.
     let cleared = state.plan(id).is_some_and(|plan| {
         let asked = |node: &NodeId| !is_gone(state, plan, *node);
         plan.leaving().filter(asked).all(|node| !state.open_moves().any(|moved| moved.is_on(node)))
@@ -492,12 +488,12 @@ pub(super) fn note_signals(
     Ok(ClusterOutcome::Done)
 }
 
-/// Whether a plan gave a node up, and that has not come back to help a partition.
+/// Returns whether a plan evicts a node, and the node has not returned to help a partition without a majority.
 fn is_gone(state: &ClusterState, plan: &Plan, node: NodeId) -> bool {
     plan.lost().any(|lost| lost == node) && (state.is_down(node) || state.is_barred(node))
 }
 
-/// Gives up a node that is in no ring.
+/// Evicts a node that is in no ring.
 pub(super) fn give_up(state: &mut ClusterState, node: NodeId) -> Applied {
     if !state.nodes.contains_key(&node) {
         return Err(ClusterRefusal::NoSuchNode { node });
@@ -511,12 +507,12 @@ pub(super) fn give_up(state: &mut ClusterState, node: NodeId) -> Applied {
     }
     let epoch = state.epoch();
     depart(state, node, true, epoch);
-    // A change of a node that cannot come back would keep the whole draft from being applied.
+    // A staged change for an evicted node would keep the whole draft from being applied.
     state.draft.retain(|change| change.nodes().all(|named| named != node));
     Ok(ClusterOutcome::Done)
 }
 
-/// Takes a node that owns nothing any more out of the directory.
+/// Removes a node from the directory and records its departure, unless the node is still needed.
 pub(super) fn depart(state: &mut ClusterState, node: NodeId, is_lost: bool, epoch: Epoch) {
     if state.is_needed(node) {
         return;
@@ -530,7 +526,6 @@ pub(super) fn depart(state: &mut ClusterState, node: NodeId, is_lost: bool, epoc
     }
 }
 
-/// Takes a node out of the directory, if it is there.
 pub(super) fn strike_off(state: &mut ClusterState, node: NodeId) -> Option<NodeRecord> {
     let record = state.nodes.remove(&node)?;
     state.directory_revision += 1;
@@ -540,7 +535,7 @@ pub(super) fn strike_off(state: &mut ClusterState, node: NodeId) -> Option<NodeR
     Some(record)
 }
 
-/// A node that is lost will not say that its copies are destroyed.
+/// Stops moves from waiting for a lost node to confirm that its replicas are destroyed.
 pub(super) fn wait_no_more(state: &mut ClusterState, node: NodeId) {
     for moved in state.plans.iter_mut().flat_map(|plan| &mut plan.moves) {
         moved.lose_is_dead |= moved.lose.is_some_and(|lose| lose.node == node);
@@ -548,7 +543,7 @@ pub(super) fn wait_no_more(state: &mut ClusterState, node: NodeId) {
     }
 }
 
-/// Drops the oldest plans that have ended, and what only a running one needs.
+/// Drops the oldest ended plans, and clears the fields that only a running plan needs from the other ended plans.
 fn forget_old_plans(state: &mut ClusterState) {
     let ended = state.plans.iter().filter(|plan| plan.is_over()).count();
     let mut surplus = ended.saturating_sub(ENDED_PLANS_KEPT);
@@ -563,11 +558,10 @@ fn forget_old_plans(state: &mut ClusterState) {
     }
 }
 
-/// The order that leads back to the ring before a plan.
+/// Returns the proposal that restores the ring from before a plan.
 ///
 /// # Errors
-/// [`ClusterRefusal`] when the plan is finished or not published, and when the ring before it has nodes that
-/// have left since, or protects the data worse than the one in force.
+/// Returns [`ClusterRejection`] if the plan is finished or unpublished, if the previous ring has nodes that have since left, or if it protects data less well than the current ring.
 pub fn rollback_order(
     state: &ClusterState,
     of: PlanId,

@@ -1,4 +1,4 @@
-//! How often clients may read and write keys that begin alike.
+//! Rate limits on client reads and writes, by key prefix.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{ClusterOutcome, ClusterRefusal};
 
-/// The limits in force, by the prefix of the keys that they hold for.
+/// The current limits, by key prefix.
 pub type RateLimits = BTreeMap<Bytes, RateLimit>;
 
-/// How often keys may be used per second, in the whole cluster; without a number, as often as clients like.
+/// A cluster-wide rate limit. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RateLimit {
     /// Reads per second.
@@ -20,13 +20,12 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
-    /// The most prefixes that can have a limit: every node has a copy of them all.
+    /// The maximum number of prefixes with a limit. Every node stores all of them.
     pub const COUNT_MAX: usize = 1000;
-    /// Longest prefix, in bytes.
     pub const PREFIX_BYTES_MAX: usize = 256;
 }
 
-/// Puts a limit in force, or ends one that says nothing.
+/// Sets the limit for a prefix. An empty limit removes the existing limit.
 pub(super) fn set(
     limits: &mut RateLimits,
     prefix: Bytes,

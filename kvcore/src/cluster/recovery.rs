@@ -1,6 +1,6 @@
-//! The last resort: groups that have lost their majority for good go on from one replica that is left.
+//! Disaster recovery: a group that has permanently lost its majority restarts from one surviving replica.
 //!
-//! The nodes that held the majority are barred: should their disks come back, nobody listens to them.
+//! The nodes that held the majority are evicted, so peers reject them if their disks ever return.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,41 +18,39 @@ use crate::codec::Since;
 use crate::ids::{Incarnation, LogPosition, Revision};
 use crate::level::Level;
 
-/// Revisions and replica ids of a cluster state that goes on from one node are this far apart from what was: whatever
-/// else group 0 decided, and nobody here heard of, is older, and names other replicas.
+/// A recovery of group 0 advances revisions and replica IDs to the next multiple of this value. Anything that the old majority decided without the survivor therefore has a lower revision, and uses different replica IDs.
 const LEAP: u64 = 1 << 32;
 
-/// Where a revision or a replica ID continues after a recovery of group 0.
+/// Returns the value at which a revision or replica ID continues after a recovery of group 0.
 fn leap(number: u64) -> u64 {
     (number / LEAP + 1).saturating_mul(LEAP)
 }
 
-/// How often group 0 had gone on from one node at a revision.
+/// Returns how many recoveries of group 0 precede a revision.
 pub(super) fn era(revision: Revision) -> u64 {
     revision.get() / LEAP
 }
 
-/// A recovery, for the record and for the nodes that go on.
+/// The record of a recovery. The surviving nodes act on it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
-    /// The revision since which it holds.
+    /// The revision at which the recovery took effect.
     pub revision: Revision,
-    /// When it was ordered, in unix milliseconds.
+    /// When the recovery was requested, in Unix milliseconds.
     pub at_ms: u64,
-    /// The nodes that were given up for it.
+    /// The nodes that the recovery evicted.
     pub gone: BTreeMap<NodeId, NodeName>,
-    /// The node that group 0 went on from, if it had lost its majority.
+    /// The node that group 0 continued from, if group 0 had lost its majority.
     pub group0: Option<NodeId>,
-    /// The replica that each partition went on from.
+    /// The replica that each partition continued from.
     pub survivors: BTreeMap<PartitionId, Survivor>,
-    /// The history that it continues.
+    /// The history that the recovery continues.
     #[serde(with = "Since::<8>")]
     pub origin: Option<RecoveryOrigin>,
 }
 
 impl Recovery {
-    /// Whether this recovery took away a replica's membership: it replaced the replica, or restarted group 0 from a state
-    /// that did not know the replica yet. Replicas that were created after the recovery are never dropped by it.
+    /// Returns whether this recovery revoked a replica's membership: it replaced the replica, or restarted group 0 from a state that predates the replica. Replicas created after the recovery are never dropped by it.
     #[must_use]
     pub fn drops(&self, partition: PartitionId, replica: ReplicaId) -> bool {
         let is_unknown = |origin: &RecoveryOrigin| {
@@ -63,16 +61,16 @@ impl Recovery {
     }
 }
 
-/// What a recovery knew. Whatever lies beyond that is not its to destroy.
+/// The history that a recovery was based on. The recovery must not destroy any data beyond that history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryOrigin {
-    /// The recovery's ID, drawn at random.
+    /// The recovery's random ID.
     pub id: RecoveryId,
-    /// The recovery before it.
+    /// The previous recovery.
     pub parent: Option<RecoveryId>,
-    /// The process that group 0 continued from, if it had lost its majority.
+    /// The process that group 0 continued from, if group 0 had lost its majority.
     pub incarnation: Option<Incarnation>,
-    /// The first replica ID that it knew nothing of.
+    /// The first replica ID that was unallocated in the recovered state.
     pub next_replica: ReplicaId,
     /// The last entry of each survivor's log.
     pub log_ends: BTreeMap<PartitionId, LogPosition>,
@@ -81,29 +79,29 @@ pub struct RecoveryOrigin {
 /// An operator's command to recover partitions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryOrder {
-    /// Drawn at random.
+    /// A random ID.
     pub id: RecoveryId,
-    /// Nodes that will not come back: they are barred.
+    /// The nodes to evict.
     pub gone: BTreeSet<NodeId>,
     /// What each partition continues from.
     pub partitions: Vec<(PartitionId, Continuation)>,
-    /// Replicas on live nodes that count toward no majority. See [`super::Remnant::can_vote`].
+    /// Replicas on live nodes that do not count toward a majority. See [`super::SurvivingReplica::can_vote`].
     pub voteless: BTreeSet<ReplicaId>,
-    /// Now, in unix milliseconds.
+    /// The current time, in Unix milliseconds.
     pub at_ms: u64,
 }
 
 /// What a recovered partition continues from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Continuation {
-    /// This replica, whose log ends there.
+    /// This replica, whose log ends at the given position.
     Replica(ReplicaId, LogPosition),
-    /// Nothing: it restarts without keys.
+    /// No replica: the partition restarts without keys.
     Empty,
 }
 
 impl RecoveryOrder {
-    /// The command for a cluster at this feature level. Below level 8, partitions cannot restart empty.
+    /// Returns the command for a cluster at this feature level. Below level 8, partitions cannot restart empty.
     #[must_use]
     pub fn command(self, level: Level) -> ClusterCommand {
         if level >= Level::RECOVERY_HISTORY {
@@ -121,23 +119,22 @@ impl RecoveryOrder {
     }
 }
 
-/// A replica that was left of a partition. It goes on under another id: messages of the old majority, and of whoever
-/// has joined that since, do not reach it.
+/// The replica that a partition was recovered from. It continues under a new ID, so that messages from the old majority, and from replicas added to it since, cannot reach it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survivor {
-    /// What it was, or [`Survivor::NOTHING`].
+    /// The replica's ID before the recovery, or [`Survivor::NO_REPLICA`].
     pub was: ReplicaId,
-    /// What it is from then on.
+    /// The replica's identity after the recovery.
     pub member: Member,
 }
 
 impl Survivor {
-    /// What the first replica of a partition was that restarts empty. No replica has this ID.
+    /// The `old_id` of a partition that restarts empty. No replica has this ID.
     pub const NOTHING: ReplicaId = ReplicaId(0);
 }
 
 impl ClusterState {
-    /// Where a partition can restart empty: on a live node that owns it, or that a plan moves it to.
+    /// Returns a node on which a partition can restart empty: a live owner, or the live target of a move.
     #[must_use]
     pub fn home_of_empty(&self, partition: PartitionId) -> Option<NodeId> {
         let moves =
@@ -160,14 +157,14 @@ impl ClusterState {
         }
     }
 
-    /// The replica that a partition went on from when it was last recovered, and since which revision.
+    /// Returns the survivor and the revision of a partition's last recovery.
     #[must_use]
     pub fn survivor(&self, partition: PartitionId) -> Option<(Survivor, Revision)> {
         let mut latest = self.recoveries.iter().rev();
         latest.find_map(|it| Some((*it.survivors.get(&partition)?, it.revision)))
     }
 
-    /// Members of the ring that were given up for a recovery, and whose copies have yet to be made elsewhere.
+    /// Returns the ring members that a recovery evicted, and whose replicas have not been rebuilt elsewhere yet.
     #[must_use]
     pub fn barred_members(&self) -> BTreeSet<NodeId> {
         let members = self.ring.nodes().iter().map(|node| node.id);
@@ -175,7 +172,7 @@ impl ClusterState {
     }
 }
 
-/// As [`recover`], and records what the recovery knew.
+/// Like [`recover`], but also records the recovery's origin.
 pub(super) fn recover_in_order(
     state: &mut ClusterState,
     revision: Revision,
@@ -197,7 +194,7 @@ pub(super) fn recover_in_order(
     Ok(outcome)
 }
 
-/// Has partitions go on from one replica each, without these nodes.
+/// Evicts `lost_nodes`, and restarts each partition in `survivors` from one replica.
 pub(super) fn recover(
     state: &mut ClusterState,
     revision: Revision,
@@ -255,7 +252,7 @@ pub(super) fn recover(
     Ok(ClusterOutcome::Done)
 }
 
-/// The state that group 0 goes on with when one node is left of it, or none, and these are gone.
+/// Returns the state that group 0 continues with after it has lost its majority. `node` becomes the only voter, and `lost_nodes` are evicted.
 #[must_use]
 pub fn refounded(
     state: &ClusterState,
@@ -263,7 +260,7 @@ pub fn refounded(
     gone: &BTreeSet<NodeId>,
     at_ms: u64,
 ) -> ClusterState {
-    // The incarnation is random, and recovers from one revision once.
+    // The ID is unique: the incarnation is random, and recovers from a given revision only once.
     let id = RecoveryId(xxh3_64_with_seed(&state.revision.get().to_le_bytes(), incarnation.id));
     let origin =
         (state.level >= Level::RECOVERY_HISTORY).then(|| state.origin(id, Some(incarnation)));
@@ -285,8 +282,7 @@ pub fn refounded(
     next
 }
 
-/// Nobody listens to these nodes any more, and nobody waits for them. Members stay in the ring until a plan has made
-/// their copies elsewhere.
+/// Evicts nodes, so that peers reject them and moves do not wait for them. Members stay in the ring until a plan has rebuilt their replicas elsewhere.
 fn bar(state: &mut ClusterState, gone: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeName> {
     let epoch = state.epoch();
     let mut names = BTreeMap::new();
@@ -301,8 +297,7 @@ fn bar(state: &mut ClusterState, gone: &BTreeSet<NodeId>) -> BTreeMap<NodeId, No
     names
 }
 
-/// All replicas of a partition get new ids, and all but one start anew: what the others have of the log may not be what
-/// goes on. Returns what the survivor is from now on.
+/// Assigns new IDs to all replicas of a partition, and returns the survivor's new identity. The other replicas restart empty, because their logs may diverge from the survivor's.
 fn start_anew(
     state: &mut ClusterState,
     partition: PartitionId,
@@ -329,7 +324,7 @@ fn start_anew(
     let moves = plans.iter_mut().flat_map(|plan| &mut plan.moves);
     for moved in moves.filter(|it| it.partition == partition) {
         if moved.stage.is_ended() {
-            // It leads until others can, and is destroyed then, unless it is an owner now.
+            // The survivor leads until other replicas can. It is then destroyed, unless it has become an owner.
             if moved.residue == Some(survivor) {
                 moved.residue = Some(renamed).filter(|_| !is_owner);
             }
@@ -337,7 +332,7 @@ fn start_anew(
         }
         let is_published = moved.stage.step().is_some_and(|step| step >= Step::Swapping);
         moved.gain = moved.gain.and_then(|gain| anew(state, gain));
-        // Former owners have nothing that the survivor lacks, and need not follow.
+        // Former owners have nothing that the survivor lacks, so they need not be learners.
         moved.lose = match moved.lose {
             Some(lose) if is_published && (lose != survivor || is_owner) => None,
             Some(lose) => anew(state, lose),
@@ -348,7 +343,7 @@ fn start_anew(
         }
         let waits = moved.stage.step() == Some(Step::Pending);
         if state.level >= Level::OVERLAPPING_PLAN_RECOVERY && waits && moved.gain == Some(renamed) {
-            // Its copy is there. While the move waited for its turn, the group would remove that, and its id for good.
+            // The survivor is the move's new replica. While the move is pending, the group would remove the survivor and permanently retire its ID.
             moved.stage = Stage::Running(Step::Copying);
         }
     }

@@ -1,5 +1,6 @@
-//! What a change of membership must satisfy, checked where it is decided: a plan that was sound when an
-//! operator looked at it may not be when it is applied.
+//! The safety rules for membership changes.
+//!
+//! They are checked when a command is applied, because a plan that was safe when an operator reviewed it may be unsafe by then.
 
 use std::collections::BTreeSet;
 
@@ -10,21 +11,20 @@ use super::command::ClusterRefusal;
 use super::state::ClusterState;
 use crate::level::Level;
 
-/// Whether changes only give up nodes as lost. Such a plan restores redundancy and goes first: it takes the
-/// place of one whose ring is not published yet.
+/// Returns whether `changes` only evict lost nodes. Such a plan restores redundancy, so it has priority and supersedes an unpublished plan.
 #[must_use]
 pub fn is_repair(changes: &[Change]) -> bool {
     !changes.is_empty() && changes.iter().all(|change| change.lost().is_some())
 }
 
-/// A member that changes give up as lost, and that is not down.
+/// Returns a member that `changes` evict, but that is not down.
 #[must_use]
 pub fn returned(state: &ClusterState, changes: &[Change]) -> Option<NodeId> {
     let mut lost = changes.iter().filter_map(Change::lost);
     lost.find(|node| !state.is_down(*node))
 }
 
-/// Whoever lives is not lost, however long ago the change was staged.
+/// Rejects changes that evict a live node, however long ago they were staged.
 pub(super) fn check_lost(state: &ClusterState, changes: &[Change]) -> Result<(), ClusterRefusal> {
     match returned(state, changes) {
         Some(node) => Err(ClusterRefusal::NotDown { node }),
@@ -32,12 +32,12 @@ pub(super) fn check_lost(state: &ClusterState, changes: &[Change]) -> Result<(),
     }
 }
 
-/// Only a node that is down can be given up.
+/// Rejects the eviction of a node that is not down.
 pub(super) fn check_down(state: &ClusterState, node: NodeId) -> Result<(), ClusterRefusal> {
     if state.is_down(node) { Ok(()) } else { Err(ClusterRefusal::NotDown { node }) }
 }
 
-/// A ring is made of nodes of the directory alone, and never of one that was given up.
+/// Checks that every node of a ring is in the directory and is not evicted.
 pub(super) fn check_nodes(state: &ClusterState, topology: &Topology) -> Result<(), ClusterRefusal> {
     for node in topology.nodes().iter().map(|spec| spec.id) {
         if state.is_barred(node) {
@@ -50,8 +50,7 @@ pub(super) fn check_nodes(state: &ClusterState, topology: &Topology) -> Result<(
     Ok(())
 }
 
-/// No ring protects its data worse than the one before, a rollback's as little as any other. Copies on
-/// nodes that are given up are lost already.
+/// Checks that the target ring protects data at least as well as the base ring. This applies to rollbacks too. Replicas on the nodes that `changes` evict count as already lost.
 pub(super) fn check_protected(
     base: &Ring,
     target: &Ring,
@@ -64,8 +63,7 @@ pub(super) fn check_protected(
     })
 }
 
-/// The cluster evicts one more node at a time, but for those that a recovery has barred. It begins no repair during
-/// another, unless that one is stalled.
+/// Checks that an automatic repair evicts at most one more node, and does not start during another repair unless that repair is stalled. A repair of nodes that a recovery already evicted is exempt.
 pub(super) fn check_alone(state: &ClusterState, changes: &[Change]) -> Result<(), ClusterRefusal> {
     if changes.iter().all(|change| change.lost().is_some_and(|node| state.is_barred(node))) {
         return Ok(());
@@ -84,7 +82,7 @@ pub(super) fn check_alone(state: &ClusterState, changes: &[Change]) -> Result<()
     Err(ClusterRefusal::IllegalRing { reason: "a repair must evict exactly one node".to_owned() })
 }
 
-/// The directory has each member in the zone that the ring has for it.
+/// Updates each member's zone in the directory to match the ring.
 pub(super) fn follow_zones(state: &mut ClusterState) {
     for spec in state.ring.nodes().iter().filter(|_| state.level >= Level::REZONING) {
         let known = state.nodes.get_mut(&spec.id).map(|record| &mut record.registration.zone);
@@ -96,7 +94,7 @@ pub(super) fn follow_zones(state: &mut ClusterState) {
 }
 
 impl ClusterState {
-    /// The nodes of an unpublished plan's ring that are down. Earlier versions wait for them.
+    /// Returns the nodes of an unpublished plan's ring that are down. Empty below feature level 9, where the plan waits for them.
     pub(crate) fn stalling<'a>(&'a self, plan: &'a Plan) -> impl Iterator<Item = NodeId> + 'a {
         let nodes = plan.topology.nodes().iter().map(|node| node.id);
         nodes.filter(|node| {
@@ -104,8 +102,7 @@ impl ClusterState {
         })
     }
 
-    /// The evictions that have yet to be published. A plan that evicts another node takes the place of theirs, so it has
-    /// to carry them on.
+    /// Returns the evictions that are not published yet. A plan that evicts another node supersedes their plan, so it must include them.
     #[must_use]
     pub fn pending_evictions(&self) -> Vec<Change> {
         let moving = self.plans.iter().filter(|plan| plan.is_moving()).flat_map(|it| &it.changes);
@@ -117,7 +114,7 @@ impl ClusterState {
         changes
     }
 
-    /// A plan that rebuilds the replicas of a node that is gone, and has yet to get there by itself.
+    /// Returns the plan that is rebuilding the replicas of a lost node, if it is still in progress.
     pub(crate) fn repair_under_way(&self) -> Option<&Plan> {
         let mut open = self.plans.iter().filter(|plan| !plan.is_over());
         open.find(|plan| plan.lost().next().is_some() && plan.is_under_way())

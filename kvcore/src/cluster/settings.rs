@@ -1,4 +1,4 @@
-//! What operators may set of a cluster while it runs.
+//! Cluster settings that operators can change at runtime.
 
 use std::time::Duration;
 
@@ -9,56 +9,52 @@ use crate::codec::Since;
 use crate::level::Level;
 use crate::settings::{ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX};
 
-/// Limits on copies.
+/// Limits on snapshot transfers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyLimits {
-    /// Bytes per second that a node takes, and as many that it gives; 0 pauses the copies of plans.
+    /// The per-node rate limit, applied separately to sending and receiving. 0 pauses the transfers of plans.
     pub bytes_per_second: u64,
-    /// Moves that may copy to a node at a time, and from a node.
+    /// The per-node limit on concurrent transfers, applied separately to sending and receiving.
     pub moves_per_node: u32,
 }
 
 impl CopyLimits {
-    /// The limits of a new cluster, and of repairs. Each node paces transfers below them by the latency of its clients.
+    /// The limits of a new cluster, and of repairs. Each node paces its transfers below these limits, based on client latency.
     pub const PACED: Self =
         Self { bytes_per_second: PACED_BYTES_PER_SECOND, moves_per_node: MOVES_PER_NODE };
 
-    /// Whether a limit is lower than in a new cluster.
+    /// Returns whether either limit is lower than in a new cluster.
     #[must_use]
     pub fn is_throttled(self) -> bool {
         self.bytes_per_second < PACED_BYTES_PER_SECOND || self.moves_per_node < MOVES_PER_NODE
     }
 }
 
-/// The limits of a cluster whose nodes may have no pacer, and of a node that has seen no view yet.
+/// The limits of a cluster whose nodes may have no pacer, and of a node that has no view yet.
 impl Default for CopyLimits {
     fn default() -> Self {
         Self { bytes_per_second: COPY_BYTES_PER_SECOND, moves_per_node: MOVES_PER_NODE }
     }
 }
 
-/// Settings of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSettings {
-    /// How tokens are placed.
     pub policy: TokenPolicy,
-    /// Tokens of a node of weight 1 under the policy `random`.
+    /// The number of tokens for a node of weight 1 under the `random` policy.
     pub vnodes_per_node: u32,
-    /// Limits on copies.
     pub copy: CopyLimits,
-    /// Milliseconds for which old owners follow after a cut-over, so that a rollback moves nothing.
+    /// How long old owners keep replicating after a cut-over, so that a rollback needs no transfer.
     pub grace_ms: u64,
-    /// Milliseconds after which a node that is down is given up, and its copies are restored on others: 0 for
-    /// never, none for the default.
+    /// How long a node may be down before it is evicted and its replicas are rebuilt elsewhere. 0 means never, and `None` means the default.
     #[serde(with = "Since::<2>")]
     pub repair_after_ms: Option<u64>,
-    /// Voters of group 0 where there are enough nodes, three or five; none for the default.
+    /// The number of group 0 voters, 3 or 5, if there are enough nodes. `None` means the default.
     #[serde(with = "Since::<2>")]
     pub group0_voters: Option<u32>,
-    /// Milliseconds after which the copies of a partition are compared again: 0 for never, none for the default.
+    /// The interval between scrubs of a partition. 0 means never, and `None` means the default.
     #[serde(with = "Since::<3>")]
     pub scrub_every_ms: Option<u64>,
-    /// The election timeout in milliseconds; none for the default.
+    /// `None` means the default.
     #[serde(with = "Since::<9>")]
     pub election_timeout_ms: Option<u64>,
     /// Whether Redis clients can select the databases 1 to 15.
@@ -66,25 +62,23 @@ pub struct ClusterSettings {
     pub redis_databases: bool,
 }
 
-/// Bytes per second of copies unless set otherwise: a fifth of what one core can send, checksum and
-/// install, so that the foreground hardly notices.
+/// The transfer rate limit without a pacer: a fifth of what one core can send, checksum and install, so that client requests are barely affected.
 const COPY_BYTES_PER_SECOND: u64 = 32 << 20;
-/// The ceiling of paced transfers: about what a link of 10 Gbit/s carries.
+/// The ceiling of paced transfers: about the capacity of a 10 Gbit/s link.
 const PACED_BYTES_PER_SECOND: u64 = 1 << 30;
-/// Moves at a time per node unless set otherwise: a move of a small partition takes about a second of
-/// looks and comparisons, whatever its copy takes.
+/// The default number of concurrent moves per node. Moving a small partition takes about a second of polling and verification, however fast its transfer is.
 const MOVES_PER_NODE: u32 = 8;
-/// The grace unless set otherwise: an hour.
+/// The default grace period: one hour.
 const GRACE_MS: u64 = 3_600_000;
-/// After which a node is given up unless set otherwise: longer than a restart takes, or a short outage.
+/// The default downtime before a node is evicted: longer than a restart or a short outage.
 const REPAIR_AFTER_MS: u64 = 600_000;
-/// Time between comparisons of copies unless set otherwise: a week.
+/// The default scrub interval: one week.
 const SCRUB_EVERY_MS: u64 = 7 * 24 * 3_600_000;
-/// Voters of group 0 unless set otherwise: one of them may fail.
+/// The default number of group 0 voters, which tolerates one failure.
 const GROUP0_VOTERS: u32 = 3;
 
 impl ClusterSettings {
-    /// The settings of a new cluster.
+    /// Returns the default settings.
     #[must_use]
     pub fn new(policy: TokenPolicy, vnodes_per_node: u32) -> Self {
         Self {
@@ -100,14 +94,13 @@ impl ClusterSettings {
         }
     }
 
-    /// The rules by which plans are made.
+    /// Returns the rules for computing plans.
     #[must_use]
     pub fn rules(&self) -> PlanRules {
         PlanRules { policy: self.policy, vnodes_per_node: self.vnodes_per_node }
     }
 
-    /// Bytes per second that a node takes for a plan with these changes; 0 pauses it. Copies that restore what was
-    /// lost have a budget of their own.
+    /// Returns the per-node transfer rate for a plan with these changes, in bytes per second; 0 pauses the plan. Transfers that restore lost replicas have a separate budget.
     #[must_use]
     pub fn copy_rate(&self, changes: &[Change]) -> u64 {
         match changes.iter().any(|change| change.lost().is_some()) {
@@ -116,53 +109,49 @@ impl ClusterSettings {
         }
     }
 
-    /// After which a node that is down is given up; none if never.
+    /// Returns how long a node may be down before it is evicted, or `None` if automatic eviction is disabled.
     #[must_use]
     pub fn repair_after(&self) -> Option<Duration> {
         let after = Duration::from_millis(self.repair_after_ms.unwrap_or(REPAIR_AFTER_MS));
         (!after.is_zero()).then_some(after)
     }
 
-    /// Time between comparisons of the copies of a partition; none if they are made on order only.
+    /// Returns the interval between scrubs of a partition, or `None` if scrubs run only on request.
     #[must_use]
     pub fn scrub_every(&self) -> Option<Duration> {
         let every = Duration::from_millis(self.scrub_every_ms.unwrap_or(SCRUB_EVERY_MS));
         (!every.is_zero()).then_some(every)
     }
 
-    /// The election timeout. Members can set any number, and leases rest on the shortest.
+    /// Returns the election timeout. The value is clamped, because a member can propose any number and leases rely on the minimum.
     #[must_use]
     pub fn election_timeout(&self) -> Duration {
         let set = Duration::from_millis(self.election_timeout_ms.unwrap_or(0));
         set.clamp(ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX)
     }
 
-    /// Voters of group 0 where there are enough nodes. Members can set any number, and without voters there is no group.
+    /// Returns the number of group 0 voters, given enough nodes. Values other than 3 and 5 are ignored, because a member can propose any number and the group needs voters.
     #[must_use]
     pub fn group0_voters(&self) -> u32 {
         self.group0_voters.filter(|voters| matches!(voters, 3 | 5)).unwrap_or(GROUP0_VOTERS)
     }
 }
 
-/// Settings to change; what is `None` stays.
+/// A partial update of the settings. Fields that are `None` are left unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsChange {
-    /// Bytes per second of copies.
     pub copy_bytes_per_second: Option<u64>,
-    /// Moves at a time per node; at least one.
+    /// Values below 1 are raised to 1.
     pub moves_per_node: Option<u32>,
-    /// The grace, in milliseconds.
     pub grace_ms: Option<u64>,
-    /// Milliseconds after which a node that is down is given up; 0 for never.
+    /// 0 disables automatic eviction.
     #[serde(with = "Since::<2>")]
     pub repair_after_ms: Option<u64>,
-    /// Voters of group 0 where there are enough nodes.
     #[serde(with = "Since::<2>")]
     pub group0_voters: Option<u32>,
-    /// Milliseconds after which the copies of a partition are compared again; 0 for never.
+    /// 0 disables periodic scrubs.
     #[serde(with = "Since::<3>")]
     pub scrub_every_ms: Option<u64>,
-    /// The election timeout in milliseconds.
     #[serde(with = "Since::<9>")]
     pub election_timeout_ms: Option<u64>,
     /// Whether to enable the Redis databases 1 to 15. They cannot be disabled again.
@@ -171,7 +160,7 @@ pub struct SettingsChange {
 }
 
 impl SettingsChange {
-    /// The feature level from which on such a change can be made.
+    /// Returns the feature level that the change requires.
     #[must_use]
     pub fn since(&self) -> Level {
         if self.enable_redis_databases {
@@ -189,7 +178,7 @@ impl SettingsChange {
 }
 
 impl ClusterSettings {
-    /// Takes a change over.
+    /// Applies a partial update.
     pub fn change(&mut self, change: SettingsChange) {
         let SettingsChange {
             copy_bytes_per_second,

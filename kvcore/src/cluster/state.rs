@@ -1,4 +1,4 @@
-//! The cluster state, and what makes one state a legal successor of another.
+//! The cluster state, and the rules for when one state may replace another.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,10 +21,10 @@ use crate::configuration::Configuration;
 use crate::ids::{COUNTER_MAX, ClusterId, GroupId, Revision};
 use crate::level::Level;
 
-/// A partition has as many replicas as a ring may ask for, and group 0 has fewer.
+/// The maximum size of a group: the highest replication factor. Group 0 is always smaller.
 const MEMBERS_MAX: usize = ReplicationFactor::MAX as usize;
 
-/// What is known of a node's life. It is not membership: it changes no token and moves no data.
+/// A node's liveness. It is separate from membership: a health change moves no tokens and no data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Health {
     /// Heartbeats arrive.
@@ -32,126 +32,119 @@ pub enum Health {
     Up,
     /// Some heartbeats are missing.
     Suspect,
-    /// Heartbeats have been missing for long.
+    /// Heartbeats have been missing for a long time.
     Down,
 }
 
-/// What a node says of itself when it registers.
+/// The attributes that a node reports when it registers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
-    /// Identity made with the node's data directory.
+    /// The ID that was generated with the node's data directory.
     pub id: NodeId,
-    /// Name, unique among the members.
+    /// Unique among the members.
     pub name: NodeName,
-    /// The zone whose loss the node would not survive.
+    /// The node's failure domain.
     pub zone: Zone,
-    /// Share of the data relative to other nodes.
+    /// The node's share of the data, relative to other nodes.
     pub weight: Weight,
-    /// Address, as `host:port`, at which clients reach it.
+    /// The address for clients, as `host:port`.
     pub client_address: String,
-    /// Address, as `host:port`, at which other nodes reach it.
+    /// The address for other nodes, as `host:port`.
     pub peer_address: String,
 }
 
-/// A node of the directory.
+/// A node's entry in the directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// What it said of itself.
     pub registration: Registration,
-    /// How it does, as group 0's leader last judged.
+    /// The health last recorded by group 0's leader.
     pub health: Health,
 }
 
-/// One line of the ring's history.
+/// An entry in the ring's history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochRecord {
-    /// The epoch.
     pub epoch: Epoch,
-    /// Its snapshot's checksum.
+    /// The checksum of the epoch's ring snapshot.
     pub checksum: Checksum,
-    /// When it was published, in unix milliseconds, by the publisher's clock.
+    /// When the epoch was published, in Unix milliseconds by the publisher's clock.
     pub activated_at_ms: u64,
 }
 
-/// All that group 0 replicates. Every node keeps the last one it verified as its view.
+/// The state that group 0 replicates. Every node keeps the latest state that it has validated as its view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// Index of the last command that changed the state.
+    /// The log index of the last command that changed the state.
     pub revision: Revision,
-    /// The ring in force.
+    /// The current ring.
     pub ring: RingSnapshot,
-    /// The rings that were, oldest first, the one in force included.
+    /// All published epochs, oldest first, including the current epoch.
     pub history: Vec<EpochRecord>,
-    /// The nodes, by identity.
+    /// The directory of registered nodes.
     pub nodes: BTreeMap<NodeId, NodeRecord>,
-    /// Changes with every change of `nodes`.
+    /// Increases with every change to `nodes`.
     pub directory_revision: u64,
-    /// Replicas of each partition in the order of the ring's owners, by partition number.
+    /// The replicas of each partition in owner order, indexed by partition number.
     pub replicas: Vec<Vec<Member>>,
-    /// Voters of group 0.
+    /// The voters of group 0.
     pub group0: Vec<Member>,
-    /// Voters of group 0 before those: they follow until the new ones vote.
+    /// The previous voters of group 0. They stay in the group until the new voters have taken over.
     pub group0_former: Vec<Member>,
-    /// The next replica id to give out.
+    /// The next replica ID to allocate.
     pub next_replica: ReplicaId,
-    /// What operators may set.
     pub settings: ClusterSettings,
-    /// Changes that are staged and not applied.
+    /// Changes that are staged but not applied yet.
     pub draft: Vec<Change>,
-    /// The plans that were applied, oldest first: at most one that moves, those in their grace, and
-    /// the last ones that have ended.
+    /// The applied plans, oldest first: at most one moving plan, the plans in their grace period, and the most recent ended plans.
     pub plans: Vec<Plan>,
-    /// The next plan id to give out.
+    /// The next plan ID to allocate.
     pub next_plan: PlanId,
-    /// Nodes that have left.
+    /// The nodes that have left or were evicted.
     pub departed: BTreeMap<NodeId, Departure>,
-    /// The feature level in force.
+    /// The current feature level.
     #[serde(with = "Since::<2>")]
     pub level: Level,
-    /// Nodes in maintenance: they lead nothing while others can.
+    /// The nodes in maintenance. They lead a group only if no other node can.
     #[serde(with = "Since::<2>")]
     pub maintenance: BTreeSet<NodeId>,
-    /// What was recovered without a majority, oldest first.
+    /// All recoveries from a lost majority, oldest first.
     #[serde(with = "Since::<2>")]
     pub recoveries: Vec<Recovery>,
-    /// When an operator last had all copies compared, in unix milliseconds; 0 if never.
+    /// When an operator last requested a scrub, in Unix milliseconds; 0 if never.
     #[serde(with = "Since::<3>")]
     pub scrub_ordered_ms: u64,
-    /// How often clients may use keys that begin alike.
     #[serde(with = "Since::<4>")]
     pub rate_limits: RateLimits,
-    /// Who may do what, where nodes have credentials.
+    /// Enforced on nodes that have credentials.
     #[serde(with = "Since::<4>")]
     pub access_tokens: AccessTokens,
     /// The revision at which group 0 last overtook a view from a lost history; 0 if never.
     #[serde(with = "Since::<8>")]
     pub overtaken_at: Revision,
-    /// The outcomes of the last operator commands, so that a retry is not applied again.
+    /// The outcomes of recent operator commands, so that a retry is not applied again.
     #[serde(with = "Since::<14>")]
     pub recent_outcomes: RecentOutcomes,
 }
 
-/// How a node left the cluster.
+/// The record of a node that left the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Departure {
-    /// The name it had.
     pub name: NodeName,
-    /// Whether it was given up: its identity is barred for good, and its data stays on its disk.
+    /// Whether the node was evicted. If so, its ID can never rejoin, and its data stays on its disk.
     pub is_lost: bool,
-    /// The epoch that it is in no ring from.
+    /// The epoch from which the node is in no ring.
     pub epoch: Epoch,
 }
 
 impl ClusterState {
-    /// The epoch in force.
+    /// Returns the current epoch.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.ring.epoch()
     }
 
-    /// The replicas that a group is meant to have, in rank order.
+    /// Returns the replicas that should vote in a group, in order of leader preference.
     #[must_use]
     pub fn members(&self, group: GroupId) -> &[Member] {
         match group.partition() {
@@ -160,18 +153,18 @@ impl ClusterState {
         }
     }
 
-    /// The replicas of a partition, in the order of its owners; empty if there is no such partition.
+    /// Returns a partition's replicas in owner order, or an empty slice if the partition does not exist.
     #[must_use]
     pub fn replicas_of(&self, partition: PartitionId) -> &[Member] {
         self.replicas.get(partition.get() as usize).map_or(&[], Vec::as_slice)
     }
 
-    /// Moves that have not ended, or of which a replica waits to be destroyed.
+    /// Returns the moves that have not ended, or that still have a replica to destroy.
     pub fn open_moves(&self) -> impl Iterator<Item = &Move> {
         self.plans.iter().flat_map(|plan| &plan.moves).filter(|it| !it.is_over())
     }
 
-    /// The configuration that a group should have now.
+    /// Returns the configuration that a group should have now.
     #[must_use]
     pub fn desired(&self, group: GroupId) -> Desired {
         let Some(partition) = group.partition() else {
@@ -182,7 +175,7 @@ impl ClusterState {
         Desired::of(self.members(group), moves)
     }
 
-    /// All replicas that may take part in a group now, but for those that are to be destroyed.
+    /// Returns a group's desired voters and learners. Replicas that are due to be destroyed are excluded.
     #[must_use]
     pub fn participants(&self, group: GroupId) -> Vec<Member> {
         let Desired { mut voters, learners } = self.desired(group);
@@ -190,8 +183,7 @@ impl ClusterState {
         voters
     }
 
-    /// The replicas that a partition can go on from: also those that are to be destroyed and are still there. Earlier
-    /// versions left these out.
+    /// Returns the replicas that a partition can be recovered from. From feature level 4, this includes replicas that are due to be destroyed but still exist.
     #[must_use]
     pub fn copies(&self, partition: PartitionId) -> Vec<Member> {
         let mut copies = self.participants(GroupId::of_partition(partition));
@@ -202,15 +194,14 @@ impl ClusterState {
         copies
     }
 
-    /// Whether a replica has, or may still get, a place in its group. Once it has none it never has
-    /// one again, since ids are not used twice.
+    /// Returns whether a replica belongs in its group, or may yet be added to it. A `false` result is final, because replica IDs are never reused.
     #[must_use]
     pub fn has_place(&self, group: GroupId, replica: ReplicaId) -> bool {
         let moves = self.open_moves().filter(|moved| Some(moved.partition) == group.partition());
         self.has_place_by(moves, group, replica)
     }
 
-    /// The same for whoever has the open moves of the group at hand.
+    /// Like `may_be_member`, for callers that already have the group's open moves.
     #[must_use]
     pub fn has_place_by<'a>(
         &self,
@@ -223,7 +214,7 @@ impl ClusterState {
         replica >= self.next_replica
             || self.members(group).iter().chain(former).any(|it| it.replica == replica)
             || moves.any(|moved| {
-                // Once it is published, what came has its place as an owner, until a later move retires it.
+                // After publication, the new replica is covered as an owner, until a later move retires it.
                 moved.stage.step().is_some_and(|step| {
                     (step.is_before_publication() && named(&moved.gain))
                         || (step != Step::Retiring && named(&moved.lose))
@@ -231,8 +222,7 @@ impl ClusterState {
             })
     }
 
-    /// Whether a committed configuration of a group, and this view, which must not be older, show that a replica has no
-    /// part in the group and never will: its data may be destroyed.
+    /// Returns whether a committed configuration and this view prove that a replica is permanently out of its group, so that its data may be destroyed. The view must be at least as new as the configuration.
     #[must_use]
     pub fn has_removed(
         &self,
@@ -246,20 +236,20 @@ impl ClusterState {
             && !self.has_place(group, replica)
     }
 
-    /// Whether an identity was given up: its data stays untouched on its disk, whoever runs it.
+    /// Returns whether a node was evicted. Its data stays untouched on its disk, whichever process runs it.
     #[must_use]
     pub fn is_barred(&self, node: NodeId) -> bool {
         self.departed.get(&node).is_some_and(|departure| departure.is_lost)
     }
 
-    /// Whether a plan that is not published leads back to a replica of an earlier ring.
+    /// Returns whether an unpublished plan has this replica as a target, as when it reuses a replica of an earlier ring.
     #[must_use]
     pub fn comes_back(&self, member: Member) -> bool {
         let mut moving = self.plans.iter().filter(|plan| plan.is_moving());
         moving.any(|plan| plan.moves.iter().any(|moved| moved.gain == Some(member)))
     }
 
-    /// Whether a node is part of the ring in force, of the one that a plan leads to, or of group 0.
+    /// Returns whether a node is in the current ring, in an unpublished plan's ring, or in group 0.
     #[must_use]
     pub fn is_needed(&self, node: NodeId) -> bool {
         let comes = |plan: &Plan| plan.is_moving() && plan.topology.get(node).is_some();
@@ -272,8 +262,7 @@ impl ClusterState {
         self.replicas.iter().flatten().chain(&self.group0).chain(&self.group0_former)
     }
 
-    /// Whether a node that starts again with this state instead of a later one has forgotten nothing but how far plans
-    /// and nodes are: what others tell it soon.
+    /// Returns whether a node can safely restart with this state instead of `later`. It may then lose only information such as plan progress and node health, which it soon receives from its peers.
     #[must_use]
     pub fn may_stand_for(&self, later: &Self) -> bool {
         let plans = |state: &Self| state.plans.iter().map(|plan| plan.id).collect::<Vec<_>>();
@@ -287,24 +276,23 @@ impl ClusterState {
             && self.group0_former == later.group0_former
             && self.departed == later.departed
             && self.recoveries == later.recoveries
-            // A token that was revoked must not be valid again.
+            // A revoked token must not become valid again.
             && self.access_tokens == later.access_tokens
     }
 
-    /// The plan of this id, if it is still on record.
+    /// Returns the plan with this ID, if it is still on record.
     #[must_use]
     pub fn plan(&self, id: PlanId) -> Option<&Plan> {
         self.plans.iter().find(|plan| plan.id == id)
     }
 
-    /// Whether a plan is paused whose copies are being made: none goes on then.
+    /// Returns whether an unpublished plan is paused, which stops its transfers.
     #[must_use]
     pub fn is_paused(&self) -> bool {
         self.plans.iter().any(|plan| plan.paused && plan.is_moving())
     }
 
-    /// The plan that orders mean unless they name another: the last one that is under way or in its grace, and
-    /// without one the last.
+    /// Returns the plan that commands refer to by default: the last plan that is in progress or in its grace period, or else the last plan.
     #[must_use]
     pub fn current_plan(&self) -> Option<&Plan> {
         let is_open =
@@ -312,23 +300,23 @@ impl ClusterState {
         self.plans.iter().rfind(is_open).or_else(|| self.plans.last())
     }
 
-    /// The last plan that was applied.
+    /// Returns the most recently applied plan.
     #[must_use]
     pub fn last_plan(&self) -> Option<&Plan> {
         self.plans.last()
     }
 
-    /// All groups: group 0 and one per partition.
+    /// Returns all groups: group 0 and one per partition.
     pub fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
         let partitions = u32::try_from(self.replicas.len()).expect("at most 65536 partitions");
         std::iter::once(GroupId::CLUSTER)
             .chain((0..partitions).map(|number| GroupId::of_partition(PartitionId::new(number))))
     }
 
-    /// Checks what must hold of any state, wherever it came from.
+    /// Checks the invariants that every state must satisfy, whatever its source.
     ///
     /// # Errors
-    /// [`ViewError::Inconsistent`] names the first rule that is broken.
+    /// Returns [`ViewError::Inconsistent`] with the first violated rule.
     pub fn check(&self) -> Result<(), ViewError> {
         let rule = |holds: bool, rule: &'static str| {
             if holds { Ok(()) } else { Err(ViewError::Inconsistent { rule }) }
@@ -364,10 +352,9 @@ impl ClusterState {
     }
 }
 
-/// Why a view was refused.
+/// The reason why a view was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ViewError {
-    /// It belongs to another cluster.
     #[error("the view is from cluster {theirs}, but this node belongs to {ours}")]
     OtherCluster {
         /// This node's cluster.
@@ -375,23 +362,19 @@ pub enum ViewError {
         /// The view's cluster.
         theirs: ClusterId,
     },
-    /// Its ring does not follow the one in force.
     #[error("the view's ring is not a successor of the current ring")]
     Ring(#[from] SnapshotError),
-    /// It breaks a rule of any state.
+    /// The view violates an invariant of `ClusterState::check`.
     #[error("the view is inconsistent: {rule}")]
-    Inconsistent {
-        /// The rule.
-        rule: &'static str,
-    },
+    Inconsistent { rule: &'static str },
 }
 
-/// Checks that `next` may take the place of `current`.
+/// Checks whether `next` may replace `current`.
 ///
-/// Returns `false` when `next` is not newer, which is no error: views arrive in any order.
+/// Returns `false` if `next` is not newer. That is not an error, because views arrive in any order.
 ///
 /// # Errors
-/// [`ViewError`] when `next` contradicts `current` or itself.
+/// Returns [`ViewError`] if `next` contradicts `current` or is inconsistent.
 pub fn check_successor(current: &ClusterState, next: &ClusterState) -> Result<bool, ViewError> {
     if next.cluster != current.cluster {
         return Err(ViewError::OtherCluster { ours: current.cluster, theirs: next.cluster });
@@ -399,10 +382,10 @@ pub fn check_successor(current: &ClusterState, next: &ClusterState) -> Result<bo
     match era(next.revision).cmp(&era(current.revision)) {
         Ordering::Equal => {}
         Ordering::Less => return Ok(false),
-        // What was decided here after the majority was given up holds nowhere else.
+        // A view from after a recovery of group 0 wins. Whatever the old majority decided since is void.
         Ordering::Greater => return next.check().map(|()| true),
     }
-    // A view from before an overtake may be of a lost history, whose rings mean nothing here.
+    // A view from before an overtake may belong to a lost history, so its rings are not comparable.
     if next.overtaken_at > current.revision {
         return next.check().map(|()| true);
     }

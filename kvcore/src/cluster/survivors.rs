@@ -1,4 +1,4 @@
-//! Which of the replicas that are left of a partition has the most of a history.
+//! Ranks the surviving replicas of a group, and determines which history each belongs to.
 
 use migration::{Member, ReplicaId};
 use placement::{NodeId, PartitionId};
@@ -7,30 +7,26 @@ use super::recovery::Recovery;
 use super::state::ClusterState;
 use crate::ids::{LogIndex, LogPosition, Revision};
 
-/// A replica that is left.
+/// The Raft state of a replica that a recovery can continue from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Remnant {
-    /// Its ID.
     pub replica: ReplicaId,
-    /// The last entry that it has applied.
     pub applied: LogIndex,
-    /// The last entry of its log.
+    /// The position of the last log entry.
     pub last: LogPosition,
-    /// Whether it is a voter.
     pub is_voter: bool,
-    /// Whether it was set aside, because its history is not its group's.
+    /// Whether the replica was set aside because its history diverges from its group's.
     pub is_set_aside: bool,
 }
 
 impl Remnant {
-    /// Whether it takes part in elections: it was not set aside, and does not wait for its first snapshot.
+    /// Returns whether the replica takes part in elections: it is not set aside, and is not waiting for its first snapshot.
     #[must_use]
     pub fn can_vote(&self) -> bool {
         !self.is_set_aside && self.applied > LogIndex(0)
     }
 
-    /// Greater is more advanced: the later term, then the longer log. A replica that was set aside comes last. `None`
-    /// for a replica that still waits for its first snapshot.
+    /// Returns a sort key that is greater for a more advanced replica: a later term, then a longer log. A replica that was set aside ranks lowest. Returns `None` for a replica that is waiting for its first snapshot.
     #[must_use]
     pub fn rank(&self) -> Option<impl Ord + use<>> {
         let rank = (!self.is_set_aside, self.last.term, self.last.index, self.is_voter);
@@ -38,8 +34,7 @@ impl Remnant {
     }
 }
 
-/// The node that knows most of what group 0 has decided, from each node's view and replica of group 0. That is the one
-/// with the most advanced replica, unless a view is ahead of its log.
+/// Returns the node with the newest cluster state, given each node's view revision and group 0 replica. That is the node with the most advanced replica, unless some node's view is ahead of that replica's log.
 pub fn newest_state(
     nodes: impl Iterator<Item = (NodeId, Revision, Option<Remnant>)> + Clone,
 ) -> Option<NodeId> {
@@ -51,7 +46,7 @@ pub fn newest_state(
 }
 
 impl ClusterState {
-    /// The replica that a partition continues from: the most advanced of those that this state knows.
+    /// Returns the replica to recover a partition from: the most advanced replica that is on record in this state.
     pub fn newest_replica(
         &self,
         partition: PartitionId,
@@ -65,7 +60,7 @@ impl ClusterState {
 }
 
 impl Recovery {
-    /// Whether this recovery continued a partition without this replica. It may have writes that the recovery lost.
+    /// Returns whether this recovery continued a partition without this replica. The replica may have writes that the recovery lost.
     #[must_use]
     pub fn supersedes(&self, partition: PartitionId, replica: ReplicaId) -> bool {
         let survivor = self.survivors.get(&partition);
@@ -73,7 +68,7 @@ impl Recovery {
     }
 }
 
-/// The recoveries that a node's replicas have taken part in. The node may have learned of later ones.
+/// Returns the recoveries that a node's replicas have taken part in. The node's view may include later recoveries.
 #[must_use]
 pub fn history_of<'a>(
     known: &'a [Recovery],
@@ -85,7 +80,7 @@ pub fn history_of<'a>(
     &known[..known.iter().take_while(includes_all).count()]
 }
 
-/// Whether a replica on a node with the history `own` is part of the history `chosen`.
+/// Returns whether a replica on a node with the history `own` is part of the history `chosen`.
 #[must_use]
 pub fn is_part_of(
     chosen: &[Recovery],

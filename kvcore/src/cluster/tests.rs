@@ -96,7 +96,7 @@ fn a_new_node_registers_as_a_spare_and_changes_no_epoch() {
     assert_eq!(state.nodes[&spare.id].registration, spare);
     let again = apply(&mut state, Revision(6), ClusterCommand::Register(spare));
     assert_eq!(again, ClusterOutcome::Done);
-    assert_eq!(state.revision, Revision(5), "saying the same again changes nothing");
+    assert_eq!(state.revision, Revision(5), "a repeated registration changes nothing");
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn a_node_that_owns_partitions_keeps_its_zone_and_may_change_its_address() {
     assert_eq!(state.nodes[&moved.id].registration, moved);
 }
 
-/// Otherwise nobody reaches it, and its copies are missed although it runs.
+/// Otherwise the node would be unreachable, and its replicas would count as missing although it is running.
 #[test]
 fn a_node_is_followed_to_its_address_also_if_its_zone_or_name_is_refused() {
     let mut state = founded(&["a", "b", "c"]);
@@ -147,7 +147,7 @@ fn a_node_is_followed_to_its_address_also_if_its_zone_or_name_is_refused() {
         let Registration { client_address, peer_address, .. } = moved;
         let expected = Registration { client_address, peer_address, ..known.clone() };
         assert_eq!(state.nodes[&known.id].registration, expected);
-        assert_eq!(state.revision, Revision(revision), "other nodes hear of it");
+        assert_eq!(state.revision, Revision(revision), "the change reaches other nodes");
     }
 }
 
@@ -198,7 +198,7 @@ fn truncation_of_group_0_is_passed_on() {
     assert_eq!(state, before);
 }
 
-/// A cluster whose nodes were just upgraded.
+/// Returns the state of a cluster whose nodes were upgraded, but whose feature level was not raised yet.
 fn upgraded() -> ClusterState {
     found(&Founding { level: Level::INITIAL, ..founding(&["a", "b", "c"]) }).unwrap()
 }
@@ -210,7 +210,7 @@ fn until_the_level_is_raised_the_bytes_are_those_of_the_older_version() {
     let newer = ClusterState { level: Level::REPAIRS, ..old.clone() };
     let newer_bytes = codec::encode(&newer);
     assert_eq!((bytes[0], newer_bytes[0]), (1, 2));
-    // Two settings without a value; the level, no nodes in maintenance, and no recoveries.
+    // Level 2 adds two unset settings, then the level, an empty maintenance set and an empty list of recoveries.
     let (settings, mut end) = ([0, 0], [0; 17]);
     end[0] = 2;
     assert_eq!(newer_bytes.len(), bytes.len() + settings.len() + end.len());
@@ -257,7 +257,7 @@ impl Ward {
         Self { monitor: HealthMonitor::new(settings), recorded: Health::Up, now: Time::ZERO }
     }
 
-    /// Lets intervals pass, with or without heartbeats, and returns each change of the record.
+    /// Advances time by a number of intervals, with or without heartbeats, and returns the health changes.
     fn pass(&mut self, intervals: u32, beating: bool) -> Vec<Health> {
         let mut seen = Vec::new();
         for _ in 0..intervals {
@@ -293,7 +293,7 @@ fn a_flapping_node_must_beat_longer_each_time() {
         let mut beats = 0;
         while ward.recorded != Health::Up {
             ward.pass(1, true);
-            assert_ne!(ward.recorded, Health::Down, "who answers is not lost");
+            assert_ne!(ward.recorded, Health::Down, "a node that sends heartbeats is not down");
             beats += 1;
         }
         waits.push(beats);

@@ -1,4 +1,4 @@
-//! Who votes in group 0: few nodes, spread over zones, replaced when one leaves the ring or is down for long.
+//! Chooses group 0's voters: a few nodes spread over zones. A voter is replaced when it leaves the ring or is down for too long.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::rules::check_down;
 use super::state::{ClusterState, Health};
 use crate::level::Level;
 
-/// How many of so many nodes vote: fewer than three have one voter, and the number is odd.
+/// Returns the number of voters for a cluster of this size. The number is odd, and is 1 for fewer than three nodes.
 fn wanted(nodes: usize, voters: u32) -> usize {
     match nodes {
         0 => 0,
@@ -21,8 +21,7 @@ fn wanted(nodes: usize, voters: u32) -> usize {
     }
 }
 
-/// Chooses the nodes of group 0 among these: those of `current` that are still there stay as far as they are
-/// wanted, then new zones come first, then lower identities.
+/// Chooses group 0's nodes from `nodes`. Spreading over zones has the highest priority, then keeping the `current` voters, then lower node IDs.
 pub(super) fn group0_nodes(
     nodes: &[(NodeId, Zone)],
     current: &[NodeId],
@@ -41,10 +40,10 @@ pub(super) fn group0_nodes(
     chosen.into_iter().map(|(node, _)| *node).collect()
 }
 
-/// Group 0's voters follow the ring: those that left it are replaced, by nodes that live if there are enough.
+/// Updates group 0's voters after a ring change. Voters that left the ring are replaced, by live nodes if there are enough.
 pub(super) fn choose_group0(state: &mut ClusterState) {
     let chosen = of_the_living(state, &BTreeSet::new()).unwrap_or_else(|| {
-        // Who is down may come back, but not who was given up. Earlier versions did not tell them apart.
+        // A node that is down may return, but an evicted node cannot. Below feature level 4, both are eligible.
         let may_return =
             |node: NodeId| state.level < Level::STRICT_MEMBERSHIP || !state.is_barred(node);
         let members = state.ring.nodes().iter().filter(|it| may_return(it.id));
@@ -58,13 +57,12 @@ pub(super) fn choose_group0(state: &mut ClusterState) {
     put_in_place(state, chosen);
 }
 
-/// The nodes that should vote in group 0 once these, which are down, have lost their vote; those that vote now if
-/// too few live to take their place.
+/// Returns the nodes that should vote in group 0 without the `excluded` nodes, which are down. Returns the current voters if there are too few live replacements.
 pub(crate) fn group0_without(state: &ClusterState, gone: &BTreeSet<NodeId>) -> Vec<NodeId> {
     of_the_living(state, gone).unwrap_or_else(|| current(state))
 }
 
-/// The best voters among the members that are up or vote already; none if there are fewer than the ring should have.
+/// Returns the best voters among the members that are up or already vote, or `None` if there are too few for the ring's size.
 fn of_the_living(state: &ClusterState, gone: &BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
     let (now, voters) = (current(state), state.settings.group0_voters());
     let is_fit = |node: NodeId| {
@@ -85,7 +83,7 @@ fn put_in_place(state: &mut ClusterState, chosen: Vec<NodeId>) {
     let mut known = std::mem::take(&mut state.group0);
     known.append(&mut state.group0_former);
     for node in chosen {
-        // Who still follows goes on under its id: a node holds one replica of a group at a time.
+        // A node that is still in the group keeps its replica ID, because a node holds only one replica of a group.
         let member = match known.iter().position(|member| member.node == node) {
             Some(place) => known.remove(place),
             None => Member { replica: new_replica(state), node },
@@ -95,7 +93,7 @@ fn put_in_place(state: &mut ClusterState, chosen: Vec<NodeId>) {
     state.group0_former = known;
 }
 
-/// Chooses the voters anew, without some that are down. One change is made at a time.
+/// Chooses the voters again without the `excluded` nodes, which must be down. Does nothing while an earlier change is in progress.
 pub(super) fn choose_again(
     state: &mut ClusterState,
     gone: &BTreeSet<NodeId>,
@@ -112,7 +110,7 @@ pub(super) fn choose_again(
     Ok(ClusterOutcome::Done)
 }
 
-/// Group 0's new voters vote: the former ones may go, and never come back under their ids.
+/// Drops group 0's former voters once the new voters have taken over. Their replica IDs are never used again.
 pub(super) fn retire_group0(
     state: &mut ClusterState,
     epoch: Epoch,

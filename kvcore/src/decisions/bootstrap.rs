@@ -1,7 +1,6 @@
-//! Whether started nodes may form a cluster, and with which first state.
+//! Decides whether a set of started nodes may form a cluster, and with which initial state.
 //!
-//! Each initial node durably accepts one cluster ID, for ever; nothing is decided before. An interrupted bootstrap is
-//! resumed by running it again with the same nodes.
+//! Each initial node durably accepts one cluster ID, and never changes it. Nothing is decided before that. To resume an interrupted bootstrap, run it again with the same nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,72 +16,65 @@ use crate::cluster::{
 use crate::ids::ClusterId;
 use crate::level::Level;
 
-/// What a cluster is founded with, beside its nodes.
+/// The parameters of a new cluster, other than its nodes.
 #[derive(Clone, Debug)]
 pub struct FoundingOptions {
-    /// Number of partitions, as a power of two; fixed for the cluster's life.
+    /// The number of partitions, as a power of two. It is fixed for the life of the cluster.
     pub partition_bits: PartitionBits,
-    /// Copies of each partition.
     pub replication_factor: ReplicationFactor,
     /// Tokens per unit of weight, under the `random` policy.
     pub vnodes_per_node: u32,
-    /// How tokens are placed.
     pub policy: TokenPolicy,
-    /// The election timeout in milliseconds; none for the default.
+    /// `None` means the default.
     pub election_timeout_ms: Option<u64>,
 }
 
-/// A node as it responded at an address.
+/// A prospective initial node, as it described itself when queried.
 #[derive(Clone, Debug)]
 pub struct Candidate {
-    /// Its peer address.
+    /// The node's peer address.
     pub address: String,
-    /// What it says of itself.
     pub registration: Registration,
-    /// The newest feature level that it supports.
+    /// The newest feature level that the node supports.
     pub level: Level,
-    /// The cluster that it has accepted, if any.
+    /// The cluster that the node has accepted, if any.
     pub member: Option<Membership>,
 }
 
-/// What a node knows of the cluster that it has accepted.
+/// A node's record of the cluster that it has accepted.
 #[derive(Clone, Debug)]
 pub struct Membership {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// Its current epoch there.
+    /// The epoch of the node's current view.
     pub epoch: Epoch,
-    /// Its first state; none on a node that joined later.
+    /// The cluster's initial state, or `None` on a node that joined later.
     pub first_state: Option<ClusterState>,
 }
 
-/// A cluster that was founded.
+/// The description of a bootstrapped cluster.
 #[derive(Clone, Debug)]
 pub struct Founded {
-    /// Its id.
     pub cluster: ClusterId,
-    /// Its epoch.
     pub epoch: Epoch,
-    /// Its founders, in order of their names.
+    /// Sorted by name.
     pub founders: Vec<Registration>,
-    /// Founders per zone. Nodes of one zone may fail together.
+    /// The number of initial nodes per zone. Nodes in one zone may fail together.
     pub zones: BTreeMap<Zone, usize>,
-    /// What the owners' zones protect from.
+    /// The failures that the placement across zones tolerates.
     pub redundancy: Redundancy,
-    /// Number of partitions, as a power of two.
+    /// The number of partitions, as a power of two.
     pub partition_bits: PartitionBits,
-    /// How the founding began.
     pub start: FoundingStart,
 }
 
-/// How a founding began.
+/// The state in which a bootstrap found its nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FoundingStart {
-    /// No founder had accepted a cluster.
+    /// No initial node had accepted a cluster.
     Fresh,
-    /// Some founders had accepted this founding before; it was completed.
+    /// Some initial nodes had already accepted this cluster, and the bootstrap was completed.
     Resumed,
-    /// All founders had accepted this founding before; nothing was left to do.
+    /// All initial nodes had already accepted this cluster, so there was nothing to do.
     Complete,
 }
 
@@ -103,139 +95,97 @@ impl Founded {
     }
 }
 
-/// A seed that belongs to a cluster.
+/// A seed that already belongs to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("the seed {address} belongs to cluster {cluster}")]
 pub struct SeedInCluster {
-    /// Its peer address.
+    /// The seed's peer address.
     pub address: String,
-    /// Its cluster.
     pub cluster: ClusterId,
 }
 
-/// Why no cluster was founded.
+/// The reason why a bootstrap failed. All addresses are peer addresses.
 #[derive(Debug, Error)]
 pub enum InitError {
-    /// A founder does not answer; nothing was changed.
     #[error("{address} is not responding: {reason}; nothing was changed")]
-    Unreachable {
-        /// Its peer address.
-        address: String,
-        /// What happened.
-        reason: String,
-    },
-    /// Two addresses lead to the same node; nothing was changed.
+    Unreachable { address: String, reason: String },
     #[error("{first} and {second} are the same node; nothing was changed")]
-    SameNode {
-        /// One address.
-        first: String,
-        /// The other address.
-        second: String,
-    },
-    /// Two founders have the same name; nothing was changed.
+    SameNode { first: String, second: String },
     #[error("{first} and {second} are both named {name}; nothing was changed")]
     NameTaken {
-        /// The name.
         name: NodeName,
-        /// Address of one.
+        /// The address of the first node.
         first: String,
-        /// Address of the other.
+        /// The address of the second node.
         second: String,
     },
-    /// A founder belongs to another cluster than another founder does, or than this founding makes.
+    /// An initial node belongs to a different cluster than another initial node, or than the cluster being bootstrapped.
     #[error("{address} belongs to cluster {theirs}, not to {ours}")]
     OtherCluster {
-        /// Its peer address.
         address: String,
-        /// Its cluster.
+        /// The cluster of the node at `address`.
         theirs: ClusterId,
-        /// The cluster that another founder belongs to.
+        /// The cluster that another initial node belongs to.
         ours: ClusterId,
     },
-    /// A founder is no founder of the cluster that others accepted: it has to join instead.
+    /// A node is not an initial node of the cluster that the others accepted, so it has to join instead.
     #[error(
         "cluster {cluster} was bootstrapped without {node} at {address}: add the node with `kvctl \
          join`"
     )]
-    NotAFounder {
-        /// Its peer address.
-        address: String,
-        /// The node.
-        node: NodeName,
-        /// The cluster.
-        cluster: ClusterId,
-    },
-    /// All of the nodes have joined an existing cluster; nothing was changed.
+    NotAFounder { address: String, node: NodeName, cluster: ClusterId },
+    /// All of the nodes have joined an existing cluster. Nothing was changed.
     #[error("cluster {cluster} is already initialised")]
-    AllJoined {
-        /// The cluster.
-        cluster: ClusterId,
-    },
-    /// The cluster that some founders accepted has changed since: the rest have to join.
+    AllJoined { cluster: ClusterId },
+    /// The cluster that some initial nodes accepted has changed its ring since, so the remaining nodes have to join.
     #[error(
         "cluster {cluster} is already at epoch {epoch}, so {address} can no longer be an initial \
          node: add it with `kvctl join`"
     )]
     TooLate {
-        /// The cluster.
         cluster: ClusterId,
-        /// Its epoch.
         epoch: Epoch,
-        /// Peer address of the node that has not accepted it.
+        /// The address of the node that has not accepted the cluster.
         address: String,
     },
-    /// The node asked belongs to a cluster that does not know the address: nobody there is called.
+    /// The node that runs the bootstrap belongs to a cluster that has no node at this address. The address is not contacted.
     #[error(
         "this node belongs to cluster {cluster}, which has no node at {address}: add that node \
          with `kvctl join`"
     )]
-    Stranger {
-        /// The address.
-        address: String,
-        /// The cluster.
-        cluster: ClusterId,
-    },
-    /// A new cluster would take the addresses of an existing one; nothing was changed.
+    Stranger { address: String, cluster: ClusterId },
+    /// The new cluster would take over the addresses of an existing cluster.
     #[error(
         "{0}; nothing was changed. To create a separate cluster, restart the nodes without this seed"
     )]
     Seed(SeedInCluster),
-    /// A founder refused what the others accepted.
+    /// An initial node rejected the cluster.
     #[error("{address} rejected cluster {cluster}: {reason}")]
-    Refused {
-        /// Its peer address.
-        address: String,
-        /// The cluster.
-        cluster: ClusterId,
-        /// Why.
-        reason: String,
-    },
-    /// These nodes allow no ring; nothing was changed.
+    Refused { address: String, cluster: ClusterId, reason: String },
+    /// No valid ring can be built from these nodes.
     #[error("cannot bootstrap a cluster from these nodes; nothing was changed")]
     Impossible(#[from] FoundingError),
-    /// A founder stopped answering half-way; run it again with the same nodes.
+    /// An initial node stopped responding during the bootstrap.
     #[error(
         "{accepted} of {founders} initial nodes have accepted cluster {cluster}, but {address} is \
          not responding: {reason}; run `kvctl init` again with the same nodes"
     )]
     Interrupted {
-        /// The cluster.
         cluster: ClusterId,
-        /// How many have accepted.
+        /// The number of nodes that have accepted the cluster.
         accepted: usize,
-        /// How many there are.
+        /// The total number of initial nodes.
         founders: usize,
-        /// The one that does not answer.
+        /// The address of the node that is not responding.
         address: String,
-        /// What happened.
         reason: String,
     },
 }
 
-/// Checks that a node which belongs to a cluster is asked to call only that cluster's nodes.
+/// Checks that all `addresses` belong to the node's own cluster, so that a member never contacts unknown hosts for a bootstrap.
 ///
 /// # Errors
-/// [`InitError::Stranger`].
+/// Returns [`InitError::UnknownAddress`] otherwise.
 pub fn check_addresses(state: &ClusterState, addresses: &[String]) -> Result<(), InitError> {
     let known = || state.nodes.values().map(|node| &node.registration.peer_address);
     match addresses.iter().find(|address| known().all(|it| it != *address)) {
@@ -246,12 +196,10 @@ pub fn check_addresses(state: &ClusterState, addresses: &[String]) -> Result<(),
     }
 }
 
-/// Sorts the candidates into the order in which they are asked to accept, and returns the first state that some of
-/// them have accepted already. The order is the same everywhere, so that of two concurrent bootstraps one stops at its
-/// first step.
+/// Sorts the candidates into the order in which they are offered the cluster, and returns the initial state if some of them have already accepted one. Every node uses the same order, so one of two concurrent bootstraps fails at its first step.
 ///
 /// # Errors
-/// [`InitError`] if these nodes cannot all share one first state.
+/// Returns [`InitError`] if these nodes cannot all share one initial state.
 pub fn resume(candidates: &mut [Candidate]) -> Result<Option<ClusterState>, InitError> {
     check_distinct(candidates)?;
     candidates.sort_by_key(|candidate| candidate.registration.id);
@@ -273,7 +221,7 @@ pub fn resume(candidates: &mut [Candidate]) -> Result<Option<ClusterState>, Init
             let node = empty.registration.name.clone();
             return Err(InitError::NotAFounder { address, node, cluster });
         };
-        // Who is an initial node follows from the first ring only.
+        // Only the first ring determines the initial nodes.
         if epoch > first.epoch() {
             return Err(InitError::TooLate { cluster, epoch, address });
         }
@@ -281,10 +229,10 @@ pub fn resume(candidates: &mut [Candidate]) -> Result<Option<ClusterState>, Init
     first.cloned().map(Some).ok_or(InitError::AllJoined { cluster })
 }
 
-/// The first state of a new cluster of empty nodes. `seed` is one of their seeds that belongs to a cluster.
+/// Builds the initial state of a new cluster of empty nodes. `seed` is one of their seeds that already belongs to a cluster, if any does.
 ///
 /// # Errors
-/// [`InitError`] if there is such a seed, or the nodes allow no ring.
+/// Returns [`InitError`] if there is such a seed, if a node is too old for the options, or if no valid ring can be built.
 pub fn first_state(
     candidates: &[Candidate],
     options: &FoundingOptions,
@@ -317,11 +265,7 @@ pub fn first_state(
     Ok(state)
 }
 
-/// Checks that a node may accept a first state. The node that runs the bootstrap knows only its own seeds, so each
-/// checks whether one of its own belongs to another cluster.
-///
-/// # Errors
-/// The reason why it may not.
+/// Checks that a node may accept an initial state. The node that runs the bootstrap knows only its own seeds, so each node checks whether one of its own seeds belongs to another cluster.
 pub fn check_offer(
     node: NodeId,
     state: &ClusterState,

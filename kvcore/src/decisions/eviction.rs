@@ -1,4 +1,4 @@
-//! Which node the cluster evicts automatically, when, and what keeps it from that.
+//! Decides which nodes the cluster evicts automatically, and when.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,16 +11,16 @@ use crate::cluster::{ClusterState, group0_without};
 use crate::level::Level;
 use crate::time::Time;
 
-/// A node that has not heard of group 0 for so long, which no election takes, cannot know who was back meanwhile.
+/// A view of this age resets the timers, because nodes may have come back unnoticed. No election of group 0 takes this long.
 const VIEW_AGE_MAX: Duration = Duration::from_secs(30);
-/// Pause after an attempt: another one takes a survey of the whole cluster.
+/// The pause between attempts, because each attempt surveys the whole cluster.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// For how long nodes have been down. Every node keeps these, so that whoever leads group 0 next continues to count.
+/// Tracks how long nodes have been down. Every node runs these timers, so that a new leader of group 0 does not start from zero.
 #[derive(Debug, Default)]
 pub struct EvictionTimers {
     down_since: BTreeMap<NodeId, Time>,
-    /// The same without the time in maintenance.
+    /// Like `down_since`, but time in maintenance does not count.
     missed_since: BTreeMap<NodeId, Time>,
     not_before: Time,
 }
@@ -28,18 +28,18 @@ pub struct EvictionTimers {
 /// What group 0's leader should do about nodes that are down.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Eviction {
-    /// Nothing.
+    /// No node is overdue.
     None,
-    /// Nothing yet: the last attempt was a moment ago.
+    /// The last attempt was too recent.
     RetryLater,
-    /// These nodes are overdue, but stay.
+    /// These nodes are overdue, but cannot be evicted.
     Blocked(BTreeSet<NodeId>, RepairObstacle),
-    /// Apply a repair plan with these changes.
+    /// A repair plan with these changes should be applied.
     Due(Vec<Change>),
 }
 
 impl EvictionTimers {
-    /// Records who is down by a state of this age. Call it about once a second.
+    /// Records which nodes are down in `state`, a view of the given `age`. Call this about once a second.
     pub fn observe(&mut self, state: &ClusterState, age: Duration, now: Time) {
         let is_down = |node: &NodeId| age < VIEW_AGE_MAX && state.is_down(*node);
         let is_missed = |node: &NodeId| is_down(node) && !state.maintenance.contains(node);
@@ -47,8 +47,7 @@ impl EvictionTimers {
         note(&mut self.missed_since, state, now, is_missed);
     }
 
-    /// Decides whom to evict. A new node that has registered under the old one's name takes its place; otherwise all
-    /// others do.
+    /// Decides which nodes to evict. If a live node has registered under an evicted node's name, it replaces that node. Otherwise the replicas are spread over the remaining nodes.
     pub fn decide(&mut self, state: &ClusterState, now: Time) -> Eviction {
         let successor = |old| state.successor(old).filter(|new| !state.is_down(*new));
         let change = |old| match successor(old).and_then(|new| state.spec(new)) {
@@ -66,7 +65,7 @@ impl EvictionTimers {
         }
     }
 
-    /// The nodes without which group 0's voters are to be chosen again, if they are.
+    /// Returns the nodes to exclude if group 0's voters should be chosen again, or `None` if no change is due.
     #[must_use]
     pub fn outdated_voters(&self, state: &ClusterState, now: Time) -> Option<BTreeSet<NodeId>> {
         outdated_group0(state, &durations(&self.down_since, now))
@@ -89,19 +88,17 @@ fn durations(since: &BTreeMap<NodeId, Time>, now: Time) -> BTreeMap<NodeId, Dura
     since.iter().map(|(node, since)| (*node, now.since(*since))).collect()
 }
 
-/// Why a node that has been down for long is not given up.
+/// The reason why an overdue node is not evicted.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RepairObstacle {
-    /// Whatever stopped a zone ends for all of its nodes, and the others could hardly take its data.
+    /// A zone outage usually ends for all of its nodes together, and the other zones could hardly absorb its data.
     #[error("all nodes of zone {0} are down, and a zone outage is not repaired automatically")]
     ZoneDown(Zone),
 }
 
-/// The members that are to be given up now, if there are any, with what stands against it.
+/// Returns the members that are due for eviction, if any, and the obstacle that prevents it, if any.
 ///
-/// `down_for` tells for how long nodes have been down. One is given up at a time, the longest absent first; those that
-/// a recovery has barred go at once and together. A repair that waits for an overdue node starts over without
-/// that node too. Whoever is in maintenance is expected back.
+/// `down_for` holds each node's downtime. Nodes are evicted one at a time, longest downtime first. Nodes that a recovery has evicted are removed from the ring immediately and together. A repair that is stalled on an overdue node restarts without that node too. Nodes in maintenance are never overdue.
 #[must_use]
 pub fn overdue(
     state: &ClusterState,
@@ -136,13 +133,12 @@ pub fn overdue(
 fn obstacle(state: &ClusterState, node: NodeId) -> Option<RepairObstacle> {
     let zone = &state.ring.topology().get(node)?.zone;
     let in_zone: Vec<_> = state.ring.nodes().iter().filter(|other| other.zone == *zone).collect();
-    // Where a zone has one node, the rules for plans say whether the others can do without it.
+    // If the zone has only one node, the placement rules decide whether the other nodes can replace it.
     let is_down = in_zone.len() > 1 && in_zone.iter().all(|other| state.is_down(other.id));
     is_down.then(|| RepairObstacle::ZoneDown(zone.clone()))
 }
 
-/// The nodes without which the voters of group 0 are to be chosen anew, if they are: some have been down for long, or
-/// others are spread better over zones.
+/// Returns the nodes to exclude if group 0's voters should be chosen again, or `None` if no change is due. A change is due if a voter has been down for too long, or if other nodes are spread better over zones.
 pub(crate) fn outdated_group0(
     state: &ClusterState,
     down_for: &BTreeMap<NodeId, Duration>,

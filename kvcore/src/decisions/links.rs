@@ -1,4 +1,6 @@
-//! Which nodes that are up cannot reach each other, and which failures that turns into outages.
+//! Finds broken links between live nodes, and the further failures that would turn them into outages.
+//!
+//! A cut is a pair of live nodes without a direct connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +13,12 @@ use crate::report::Reports;
 #[derive(Debug)]
 pub struct Links<'a> {
     reports: &'a Reports,
-    /// For each pair, lower ID first, the nodes that can relay for it. Empty if no relay works.
+    /// For each cut, lower node ID first, the nodes that can relay for it. The list is empty if no relay works.
     cuts: BTreeMap<(NodeId, NodeId), Vec<NodeId>>,
 }
 
 impl<'a> Links<'a> {
-    /// Combines what all nodes say of their connections.
+    /// Combines the connection reports of all nodes.
     #[must_use]
     pub fn of(reports: &'a Reports) -> Self {
         let mut is_relayed: BTreeMap<(NodeId, NodeId), bool> = BTreeMap::new();
@@ -37,12 +39,12 @@ impl<'a> Links<'a> {
         Self { reports, cuts: cuts.collect() }
     }
 
-    /// The pairs of nodes without a direct connection.
+    /// Returns the pairs of nodes without a direct connection.
     pub fn cuts(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
         self.cuts.keys().copied()
     }
 
-    /// The voters that are up, of each partition in which two of them have no direct connection, with its majority.
+    /// Returns the live voters and the quorum size of each partition in which two live voters have no direct connection.
     #[must_use]
     pub fn affected(&self, state: &ClusterState) -> Vec<(Vec<NodeId>, usize)> {
         if self.cuts.is_empty() {
@@ -58,7 +60,7 @@ impl<'a> Links<'a> {
         partitions.filter(|(up, _)| has_cut(up)).collect()
     }
 
-    /// How many of the [affected](Self::affected) partitions would stop if these nodes were lost.
+    /// Returns how many of the [affected](Self::affected) partitions would become unavailable if the `is_lost` nodes failed.
     #[must_use]
     pub fn stopped(
         &self,
@@ -71,14 +73,14 @@ impl<'a> Links<'a> {
         u32::try_from(affected.iter().filter(stops).count()).unwrap_or(u32::MAX)
     }
 
-    /// The nodes whose loss may stop affected partitions: their voters, and relays without an alternative.
+    /// Returns the nodes whose loss may stop affected partitions: their voters, and relays that have no alternative.
     #[must_use]
     pub fn critical(&self, affected: &[(Vec<NodeId>, usize)]) -> BTreeSet<NodeId> {
         let sole_relays = self.cuts.values().filter(|relays| relays.len() == 1);
         affected.iter().map(|(up, _)| up).chain(sole_relays).flatten().copied().collect()
     }
 
-    /// Whether some voter that is left reaches a majority.
+    /// Returns whether some remaining voter can reach a majority.
     fn can_elect(&self, up: &[NodeId], majority: usize, is_lost: impl Fn(NodeId) -> bool) -> bool {
         let left = || up.iter().copied().filter(|node| !is_lost(*node));
         let reaches = |one, other| {
@@ -90,8 +92,7 @@ impl<'a> Links<'a> {
     }
 }
 
-/// A node that still gets heartbeats from one that counts as down. That one is cut off from group 0's leader, and is not
-/// to be evicted.
+/// Returns another node that still receives heartbeats from `node`, which is marked as down. In that case `node` is only cut off from group 0's leader, and must not be evicted.
 #[must_use]
 pub fn witness(reports: &Reports, node: NodeId) -> Option<NodeId> {
     let hears = |(other, report): (&NodeId, &crate::report::NodeReport)| {

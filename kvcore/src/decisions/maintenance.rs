@@ -1,4 +1,4 @@
-//! Whether a node can be taken down for maintenance.
+//! Decides whether a node can be taken down for maintenance.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,25 +8,22 @@ use super::links::Links;
 use crate::cluster::{ClusterState, Health};
 use crate::report::Reports;
 
-/// Why a node has to stay up.
+/// The reason why a node has to stay up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StillNeeded {
-    /// How many partitions would lose their majority.
+    /// The number of partitions that would lose their majority.
     pub partitions: usize,
-    /// The other nodes of those partitions that are not up.
+    /// The other nodes of those partitions that are down or did not report.
     pub missing: Vec<NodeName>,
-    /// Those that are up, but behind.
+    /// The nodes that are up, but behind.
     pub behind: Vec<NodeName>,
-    /// Those that are up, but cannot reach each other.
+    /// The nodes that are up, but cannot reach each other.
     pub cut: Vec<NodeName>,
 }
 
-/// Checks that no partition would lose its majority with this node only because others of its replicas are missing,
-/// behind or cut from each other. A replica counts once the `latest` reports show that it has applied what the `first` show as committed, so
-/// ongoing writes do not keep it from counting.
+/// Checks that stopping `node` would not cost a partition its majority because other replicas are down, behind or disconnected from each other. Partitions that have too few voters to spare one are ignored.
 ///
-/// # Errors
-/// [`StillNeeded`] if some would.
+/// A replica counts as current once the `latest` reports show that it has applied the commit index from the `first` reports. Ongoing writes therefore cannot keep it from counting.
 pub fn check(
     state: &ClusterState,
     node: NodeId,
@@ -73,7 +70,7 @@ fn current_replicas(first: &Reports, latest: &Reports) -> BTreeSet<(PartitionId,
     let led = replicas.clone().filter(|(_, it)| it.raft.leader.is_some());
     let led: BTreeSet<PartitionId> = led.map(|(_, it)| it.partition).collect();
     let current = replicas.filter(|(_, it)| {
-        // A restarted replica can neither vote nor take over before it has heard from its leader.
+        // A restarted replica can neither vote nor take over leadership until its leader has contacted it.
         !it.raft.is_set_aside
             && (it.raft.leader.is_some() || !led.contains(&it.partition))
             && committed.get(&it.partition).is_some_and(|at| it.raft.applied >= *at)

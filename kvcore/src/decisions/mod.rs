@@ -1,7 +1,6 @@
-//! Safety decisions that a node makes about the whole cluster, outside any replicated state machine.
+//! Cluster-wide safety decisions that a node makes outside any replicated state machine.
 //!
-//! The node and the simulator gather the facts, call these functions and carry out the result. Group 0 checks each
-//! resulting command again when it applies it.
+//! `kvnode` and the simulator gather the inputs, call these functions, and act on the result. Group 0 checks each resulting command again when it applies the command.
 
 pub mod bootstrap;
 pub mod eviction;

@@ -1,4 +1,4 @@
-//! Whether a load balancer should send requests to a node.
+//! Decides whether a load balancer should send requests to a node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,27 +9,26 @@ use crate::cluster::ClusterState;
 use crate::ids::GroupId;
 use crate::read_gate::ReadGate;
 
-/// More reasons than this help nobody.
+/// The maximum number of reasons that are listed individually.
 const REASONS_MAX: usize = 8;
-/// A peer is out of reach once dialling it has failed for this long: nodes that start together miss each other at first.
+/// A peer counts as unreachable once dialing it has failed for this long. Nodes that start together fail to connect at first.
 const OUT_OF_REACH_AFTER: Duration = Duration::from_secs(3);
 
-/// What a node has of a group.
+/// The state of a node's replica of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LocalGroup {
-    /// No replica.
+    /// The node has no replica.
     Missing,
-    /// A replica that knows no leader.
+    /// The replica has no known leader.
     Leaderless,
-    /// A voter that knows its leader, and has not caught up with it.
+    /// The replica is a voter with a known leader, and has not caught up yet.
     CatchingUp,
-    /// Any other replica that knows its leader.
+    /// Any other replica with a known leader.
     Led,
 }
 
 impl LocalGroup {
-    /// The state of a replica. Catching up counts only until the node `was_ready` once: later lag is no reason to take
-    /// it out of a load balancer.
+    /// Classifies a replica. Catching up matters only until the node has been ready once (`was_ready`). Later lag is no reason to take the node out of a load balancer.
     #[must_use]
     pub fn of(has_leader: bool, gate: &ReadGate, was_ready: bool) -> Self {
         match has_leader {
@@ -40,13 +39,12 @@ impl LocalGroup {
     }
 }
 
-/// Checks that a node reaches another member if there is one, and that every local group with a majority in reach knows
-/// a leader and has caught up. No other node could serve the rest, so they take none out of a load balancer.
+/// Checks that a node can reach another member, if there is one, and that every local group with a reachable majority has a leader and has caught up. Groups without a majority are ignored, because no other node could serve them either.
 ///
-/// `failing` says for how long dialling has failed, for each peer that the node has dialled.
+/// `failing` holds, for each peer that the node has dialed, how long dialing has been failing.
 ///
 /// # Errors
-/// The reasons why the node is not ready.
+/// Returns the reasons why the node is not ready.
 pub fn check(
     state: &ClusterState,
     here: NodeId,

@@ -1,6 +1,6 @@
-//! What has lost its majority, and which replica it continues from.
+//! Finds the groups that have lost their majority, and the replica that each can be recovered from.
 //!
-//! Replicas are ranked in [`Remnant::rank`](crate::cluster::Remnant::rank).
+//! Replicas are ranked by [`SurvivingReplica::rank`](crate::cluster::SurvivingReplica::rank).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,32 +11,30 @@ use crate::cluster::{self, ClusterState, Continuation};
 use crate::ids::{LogPosition, ReplicaId, Revision};
 use crate::report::{RaftReport, Reports};
 
-/// What has lost its majority, and what it can go on from.
+/// The groups that have lost their majority, and what they can be recovered from.
 #[derive(Debug)]
 pub struct Findings {
-    /// The nodes that held the majorities and do not answer.
+    /// The unresponsive nodes that held the majorities.
     pub gone: BTreeSet<NodeId>,
-    /// The node that group 0 can go on from, if it has lost its majority.
+    /// The node that group 0 can be recovered from, if group 0 has lost its majority.
     pub group0: Option<NodeId>,
-    /// The newest copy of each partition without a majority; none if there is no copy.
+    /// The most advanced replica of each partition without a majority, or `None` if no replica survives.
     pub partitions: BTreeMap<PartitionId, Option<Survivor>>,
-    /// Replicas of those partitions that cannot vote, although their nodes answer.
+    /// Replicas of those partitions that cannot vote, although their nodes respond.
     pub voteless: BTreeSet<ReplicaId>,
 }
 
-/// A replica that is left.
+/// The replica chosen to recover a partition from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Survivor {
-    /// Where it is.
     pub node: NodeId,
-    /// The replica.
     pub replica: ReplicaId,
-    /// The last entry of its log.
+    /// The position of the last log entry.
     pub last: LogPosition,
 }
 
 impl Findings {
-    /// What each partition can continue from.
+    /// Returns what each partition can continue from.
     pub fn continuations(&self) -> impl Iterator<Item = (PartitionId, Continuation)> {
         self.partitions.iter().map(|(partition, survivor)| {
             let replica = survivor.map(|it| Continuation::Replica(it.replica, it.last));
@@ -45,7 +43,7 @@ impl Findings {
     }
 }
 
-/// Finds what has no majority among the nodes that report.
+/// Finds the groups that have no majority among the nodes that reported.
 #[must_use]
 pub fn findings(state: &ClusterState, reports: &Reports) -> Findings {
     let is_live = |node| reports.contains_key(&node);
@@ -60,7 +58,7 @@ pub fn findings(state: &ClusterState, reports: &Reports) -> Findings {
         gone.extend(down);
         match group.partition() {
             Some(partition) => {
-                // Group 0 cannot know how far a swap has come, and asks for all who may still vote.
+                // Group 0 cannot know how far a swap has progressed, so it requires the eviction of every unresponsive node that may still vote.
                 let may_vote = state.needed_by(partition).into_iter().flatten().map(|it| it.node);
                 gone.extend(may_vote.filter(|node| !is_live(*node) && !state.is_barred(*node)));
                 partitions.insert(partition, newest_replica(state, reports, partition));
@@ -75,10 +73,10 @@ pub fn findings(state: &ClusterState, reports: &Reports) -> Findings {
     Findings { gone, group0, partitions, voteless }
 }
 
-/// Who has a connection to a node that does not answer here.
+/// Returns a node that is still connected to `node`, which did not respond to this node.
 #[must_use]
 pub fn witness(state: &ClusterState, reports: &Reports, node: NodeId) -> Option<NodeId> {
-    // Nobody dials a node that is given up or whose address is another's now, so nobody misses it.
+    // Peers do not dial a node that is evicted or whose address was taken over, so they never report it as unreachable.
     if state.is_barred(node) || state.is_gone(node) {
         return None;
     }
@@ -86,7 +84,7 @@ pub fn witness(state: &ClusterState, reports: &Reports, node: NodeId) -> Option<
     informed.find(|(_, report)| !report.unreachable.contains_key(&node)).map(|(other, _)| *other)
 }
 
-/// Whether a partition was recovered already: the copy that is left goes on as soon as its node hears of it.
+/// Returns whether a partition is already recovered, and its survivor will continue as soon as its node receives the new view.
 fn is_recovered(state: &ClusterState, reports: &Reports, partition: PartitionId) -> bool {
     let Some((survivor, _)) = state.survivor(partition) else { return false };
     let Some(report) = reports.get(&survivor.member.node) else { return false };

@@ -1,4 +1,4 @@
-//! Which replicas live, and hence what can be served: the cluster state held against what nodes report.
+//! Computes the availability of groups by combining the cluster state with the nodes' reports on their replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,51 +10,49 @@ use crate::ids::GroupId;
 use crate::report::{NodeReport, Part, RaftReport, Reports};
 use crate::settings::BEHIND_BYTES;
 
-/// A voter is behind when it lacks more log entries than this, or any that its leader does not have any more.
-/// Reports are not of one moment, and what is written in between is no lag: the bound is chosen to be well above
-/// that, not measured.
+/// A voter is behind if it lacks more log entries than this, or any entry that its leader has truncated.
+///
+/// Reports are not taken at the same instant, and writes in between are not real lag. The bound is chosen to be well above that skew; it is not measured.
 const BEHIND_ENTRIES: u64 = 10_000;
 
-/// A node is behind in all partitions in which it lags, once it lacks this many times the limit of one partition.
+/// A node counts as behind in every partition in which it lags, once its total lag exceeds this multiple of the per-partition limit.
 const BEHIND_PER_NODE: f64 = 8.0;
 
-/// What the replicas that live can tolerate around a plan. Elections count as complete.
+/// The fault tolerance of the live replicas before, during and after a plan. Elections are assumed to be complete.
 #[derive(Clone, Debug)]
 pub struct Outlook {
     /// With the current voters.
     pub before: Tolerance,
-    /// At any moment of the plan: partitions need a majority of the old and of the new voters.
+    /// At any time during the plan, when partitions need a majority of both the old and the new voters.
     pub during: Availability,
     /// With the new owners, if the nodes that are down stay down.
     pub after: Tolerance,
 }
 
-/// The protection that the least protected partition has.
+/// The fault tolerance of the least protected partition.
 #[derive(Clone, Debug)]
 pub struct Tolerance {
-    /// What can be served, and what another failure would stop.
+    /// What is available, and what another failure would make unavailable.
     pub availability: Availability,
-    /// The fewest live replicas of a partition.
+    /// The lowest number of live replicas of any partition.
     pub replicas_min: usize,
-    /// The fewest zones that the live replicas of a partition are in.
+    /// The lowest number of zones that any partition's live replicas span.
     pub zones_min: usize,
 }
 
-/// The cluster as one node sees it.
+/// The cluster as observed by one node.
 pub struct Survey<'a, F> {
-    /// The cluster state.
     pub state: &'a ClusterState,
-    /// What nodes say of their replicas: those of all, or of the asking node alone.
+    /// The replica reports of all nodes, or only of the observing node.
     pub reports: &'a Reports,
-    /// Whether a node lives.
     pub is_live: F,
 }
 
-/// A replica and the node that reports it.
+/// A replica's report and the node that sent it.
 type Reported<'a> = (NodeId, &'a RaftReport);
 
 impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
-    /// What of the partitions can be served.
+    /// Returns the availability of the partitions.
     pub fn partitions(&self) -> Availability {
         let copies = self.state.ring.replication_factor().as_usize();
         let groups = self.partition_groups().into_iter().map(|(_, group)| group);
@@ -63,7 +61,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         availability
     }
 
-    /// What failures would do before, during and after the change to a ring.
+    /// Returns the fault tolerance before, during and after the change to the `target` ring.
     pub fn outlook(&self, target: &Ring) -> Outlook {
         let new_zone_of = |node| target.snapshot().topology().get(node).map(|spec| &spec.zone);
         let elected = |group: Group| Group { has_leader: group.has_majority(), ..group };
@@ -120,7 +118,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         }
     }
 
-    /// Where two voters cannot reach each other, the loss of one more node can stop a partition that keeps its majority.
+    /// Accounts for broken links. If two voters cannot reach each other, losing one more node can stop a partition that still has a live majority.
     fn add_cuts(&self, availability: &mut Availability) {
         let links = Links::of(self.reports);
         let affected = links.affected(self.state);
@@ -139,13 +137,13 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         }
     }
 
-    /// Whether the group that replicates the cluster state can decide.
+    /// Returns the availability of group 0.
     pub fn cluster_group(&self) -> Availability {
         let copies = self.state.group0.len();
         Availability::of([self.group0()], copies, |node| self.zone_of(node))
     }
 
-    /// The groups that have lost their majority, each with those of its voters that are down.
+    /// Returns the groups that have lost their majority, each with its voters that are down.
     pub fn without_majority(&self) -> Vec<(GroupId, Vec<NodeId>)> {
         let groups = self.partition_groups().into_iter();
         let groups = groups.map(|(partition, group)| (GroupId::of_partition(partition), group));
@@ -157,7 +155,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         stuck.filter(|(_, it)| !it.has_majority()).map(|(id, it)| (id, down(&it))).collect()
     }
 
-    /// The partitions that have a live leader, with it.
+    /// Returns the leader of each partition that has a live leader.
     pub fn leaders(&self) -> BTreeMap<PartitionId, NodeId> {
         let led = |(partition, replicas): (PartitionId, Vec<Reported<'_>>)| {
             Some((partition, self.leader(&replicas)?))
@@ -165,7 +163,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         self.replicas().into_iter().filter_map(led).collect()
     }
 
-    /// The leader that a group's replicas name, the newest if they differ.
+    /// Returns the live leader that a group's replicas report. If they disagree, the highest term wins.
     fn leader(&self, replicas: &[Reported<'_>]) -> Option<NodeId> {
         let known = replicas.iter().filter_map(|(_, raft)| Some((raft.term, raft.leader?)));
         known.filter(|(_, leader)| (self.is_live)(*leader)).max().map(|(_, leader)| leader)
@@ -206,9 +204,9 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         self.state.nodes.get(&node).map(|record| &record.registration.zone)
     }
 
-    /// A group by the newest configuration that is reported, else by the cluster state.
+    /// Describes a group using the newest reported configuration, or else the cluster state.
     fn group(&self, group: GroupId, replicas: &[Reported<'_>], lag: &Lag) -> Group {
-        // What was set aside tells nothing of the group.
+        // A replica that was set aside does not reflect the group's state.
         let followed = || replicas.iter().filter(|(_, raft)| !raft.is_set_aside);
         let commit = followed().map(|(_, raft)| raft.commit).max().unwrap_or(0);
         let leaders = replicas.iter().filter(|(_, raft)| raft.part == Part::Leader);
@@ -223,7 +221,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
             let own = replicas.iter().find(|(holder, _)| holder == node);
             let state = match own {
                 _ if !(self.is_live)(*node) => VoterState::Down,
-                // An empty replica has no vote, but a leader that is there fills it.
+                // An empty replica cannot vote, but a leader, if there is one, will send it a snapshot.
                 Some((_, raft)) if raft.is_set_aside || (raft.applied == 0 && !has_leader) => {
                     VoterState::Down
                 }
@@ -252,12 +250,12 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
     }
 }
 
-/// How far followers may lag.
+/// The limits on follower lag.
 #[derive(Default)]
 struct Lag {
-    /// The entries that a follower of each node may lack in one partition.
+    /// For each leader's node, the number of entries that a follower may lack in one partition.
     entries_max: BTreeMap<NodeId, u64>,
-    /// The nodes whose lags are tolerable one by one, but not together.
+    /// The nodes whose lag is tolerable per partition, but not in total.
     far_behind: BTreeSet<NodeId>,
 }
 
@@ -286,8 +284,7 @@ impl Lag {
     }
 }
 
-/// Fills in the leaders that partitions have found since `reports` were collected. A leadership transfer leaves a
-/// partition without a leader for a few milliseconds, which is no outage.
+/// Fills in the leaders that partitions have elected since `reports` were collected. A leadership transfer leaves a partition leaderless for a few milliseconds, which is not an outage.
 pub fn add_later_leaders(reports: &mut Reports, later: &Reports) {
     for (node, report) in reports {
         let replicas = later.get(node).into_iter().flat_map(|later| &later.replicas);
@@ -306,7 +303,7 @@ fn raise<K: Ord>(counts: &mut BTreeMap<K, u32>, key: K, count: u32) {
     }
 }
 
-/// How many entries a follower of this node may lack.
+/// Returns how many entries a follower may lack when this node leads, based on the node's mean entry size.
 fn entries_max(report: &NodeReport) -> u64 {
     let logs = report.replicas.iter().map(|it| (it.raft.last + 1).saturating_sub(it.raft.first));
     let entry_bytes = report.log_bytes / logs.sum::<u64>().max(1);

@@ -29,7 +29,7 @@ fn set_health(state: &mut ClusterState, number: u128, health: Health) {
     state.nodes.get_mut(&node(number)).unwrap().health = health;
 }
 
-/// What these nodes report when they reach no other.
+/// Returns the reports of the `live` nodes, none of which knows a leader.
 fn reports(state: &ClusterState, live: &[u128]) -> Reports {
     let report = |here: NodeId| {
         let raft = |group: GroupId| {
@@ -55,7 +55,7 @@ fn reports(state: &ClusterState, live: &[u128]) -> Reports {
     live.iter().map(|it| (node(*it), report(node(*it)))).collect()
 }
 
-/// Observes n2 at these minutes, each with its health and the age of the view in seconds, and decides after the last.
+/// Observes n2 at each (minute, health, view age in seconds), and returns the decision after the last observation.
 fn eviction(looks: &[(u64, Health, u64)]) -> Eviction {
     let (mut state, mut timers, mut now) = (three_nodes(), EvictionTimers::default(), Time::ZERO);
     for &(minute, health, age) in looks {
@@ -121,7 +121,7 @@ fn a_log_of_a_later_term_is_newer_than_a_longer_one() {
     for (report, (term, last)) in reports.values_mut().zip([(3, 11), (3, 10), (2, 99)]) {
         let raft = &mut report.replicas[0].raft;
         (raft.last, raft.last_term) = (last, term);
-        // They are a minority of a larger group.
+        // The three nodes are a minority of a larger group.
         raft.voters.extend([4, 5, 6].map(node));
     }
     let found = recovery::findings(&state, &reports);
@@ -142,7 +142,7 @@ fn maintenance_waits_until_the_other_replicas_are_up() {
     assert_eq!(maintenance::check(&state, node(2), &all, &all), Ok(()));
 }
 
-/// Reports in which n1 leads partition 0 with a log of 1 MiB entries, and n2 has applied less of it.
+/// Returns reports in which n1 leads partition 0 with a log of 1 MiB entries, and n2 has applied only part of it.
 fn with_n2_at(applied: u64, commit: u64, state: &ClusterState) -> Reports {
     let mut reports = reports(state, &[1, 2, 3]);
     for (report, at) in reports.values_mut().zip([commit, applied, commit]) {
@@ -235,7 +235,7 @@ fn a_node_accepts_only_a_first_state_that_names_it_and_displaces_no_cluster() {
     assert_eq!(error, "invalid initial cluster state");
 }
 
-/// Reports of three nodes, of which n1 and n2 reach each other only through n3.
+/// Returns reports of three nodes, in which n1 and n2 reach each other only through n3.
 fn with_a_cut(state: &ClusterState) -> Reports {
     let mut reports = reports(state, &[1, 2, 3]);
     for (one, other) in [(1, 2), (2, 1)] {

@@ -1,8 +1,6 @@
 //! The disk budget of the Raft logs on a node.
 //!
-//! The logs may take half of the free space above the disk's reserve. A node reports in its heartbeats how much of that
-//! budget is in use. The leaders of its partitions then truncate the longest logs first, in the order of the
-//! [`Claim`]s, and the replicas that needed those logs get snapshots.
+//! The logs may use half of the free space above the disk's reserve. A node reports in its heartbeats how much of that budget is in use. The leaders of its partitions then truncate the longest logs first, in the order of their [`RetentionReason`]s, and the replicas that needed those logs get snapshots.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +9,19 @@ use serde::{Deserialize, Serialize};
 
 use super::{Limit, Pressure};
 
-/// The budget is this part of the free space above the reserve. Compactions need the rest.
+/// The budget is the free space above the reserve divided by this. Compactions need the rest.
 const SPARE_ONE_IN: u64 = 2;
-/// Replicas that catch up may use this part of the reserve, so that a node with a full disk can still be drained.
+/// Replicas that are catching up may use the reserve divided by this, so that a node with a full disk can still be drained.
 const RESERVE_ONE_IN: u64 = 8;
 /// Heavy writes are slowed until the free space would last this many seconds. A write takes several times its size
 /// until it is flushed and compacted, and several leaders write to one disk.
 const SPARE_SECONDS: u64 = 2;
 /// The minimum write rate, so that a disk that is really filling up returns 507 promptly.
 const WRITE_RATE_MIN: u64 = 9 << 20;
-/// A rise of so many thousandths is reported without waiting for the next heartbeat.
+/// A rise of this many thousandths is reported without waiting for the next heartbeat.
 const URGENT_STEP: u16 = 50;
 
-/// Whom a log is kept for, from the first to give way to the last.
+/// The kind of replica that a log is retained for, in the order in which such logs are truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
     /// A replica that does not respond.
@@ -35,7 +33,7 @@ pub(crate) enum Claim {
 }
 
 impl Claim {
-    /// The thousandths of the budget at which the longest log gives way, and at which all do.
+    /// Returns the budget usage, in thousandths, at which the longest log is truncated, and at which all logs are.
     const fn range(self) -> (u16, u16) {
         match self {
             Self::Absent => (500, 700),
@@ -50,21 +48,20 @@ impl Claim {
 pub struct DiskHeadroom {
     /// Free bytes above the reserve.
     pub spare_bytes: u64,
-    /// The reserve.
     pub reserve_bytes: u64,
 }
 
 /// The logs on a node that are longer than a healthy partition's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RetainedLogs {
-    /// Their bytes.
+    /// The total size.
     pub bytes: u64,
-    /// The bytes of the longest.
+    /// The size of the longest log.
     pub longest_bytes: u64,
 }
 
 impl RetainedLogs {
-    /// These logs and others.
+    /// Combines two sets of logs.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         let longest_bytes = self.longest_bytes.max(other.longest_bytes);
@@ -77,31 +74,31 @@ impl RetainedLogs {
 pub struct LogPressure {
     /// Thousandths of the budget that are in use.
     pub per_mille: u16,
-    /// The bytes of the node's longest log.
+    /// The size of the node's longest log.
     pub longest_bytes: u64,
 }
 
 impl DiskHeadroom {
-    /// The bytes that all logs together may take.
+    /// Returns the bytes that all logs together may use.
     #[must_use]
     pub fn log_budget(self) -> u64 {
         (self.spare_bytes / SPARE_ONE_IN).max(self.reserve_bytes / RESERVE_ONE_IN)
     }
 
-    /// The size of the WAL at which the memtables are flushed early, to free it before writes reach the reserve.
+    /// Returns the WAL size at which memtables are flushed early, to free the WAL before writes reach the reserve.
     #[must_use]
     pub fn wal_budget(self) -> u64 {
         self.log_budget()
     }
 
-    /// The pressure that lets compactions keep up with heavy writes in this space.
+    /// Returns the pressure that slows heavy writes enough for compactions to keep up in the remaining space.
     #[must_use]
     pub fn write_pressure(self) -> Pressure {
         let rate = (self.spare_bytes / SPARE_SECONDS).max(WRITE_RATE_MIN);
         Pressure::for_rate(Limit::PendingCompaction, rate)
     }
 
-    /// The overwritten bytes that a snapshot may keep on disk while no transfer reads it.
+    /// Returns the overwritten bytes that a snapshot may pin on disk while no transfer reads it.
     #[must_use]
     pub fn idle_snapshot_budget(self) -> u64 {
         self.log_budget() / 2
@@ -122,7 +119,7 @@ impl DiskHeadroom {
 }
 
 impl LogPressure {
-    /// The bytes of one partition's log that the node can keep for a claim.
+    /// Returns the bytes of one partition's log that the node can retain for `reason`.
     pub(crate) fn bytes_allowed(self, claim: Claim) -> u64 {
         let (start, end) = claim.range();
         if self.per_mille <= start {
@@ -132,13 +129,13 @@ impl LogPressure {
     }
 }
 
-/// What a node knows of the log budgets in its cluster.
+/// The log budget usage of this node and its peers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogSpace {
-    /// None until the shell has measured it.
+    /// `None` until the driver has measured it.
     pub headroom: Option<DiskHeadroom>,
     here: LogPressure,
-    /// Only the nodes that request something.
+    /// Only the peers that request truncation.
     others: BTreeMap<NodeId, LogPressure>,
 }
 
@@ -159,7 +156,7 @@ impl LogSpace {
         }
     }
 
-    /// Updates this node's pressure. Returns whether the other nodes should hear of it immediately.
+    /// Updates this node's pressure. Returns whether peers should be notified immediately.
     pub fn measure(&mut self, logs: RetainedLogs) -> bool {
         let pressure = self.headroom.map(|it| it.pressure(logs)).unwrap_or_default();
         let before = std::mem::replace(&mut self.here, pressure);
@@ -175,7 +172,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// The claims for which a log of 10 MiB, the longest, is kept.
+    /// Returns the reasons for which the longest log, of 10 MiB, is retained.
     fn kept(spare_mib: u64, logs_mib: u64) -> Vec<Claim> {
         let headroom = DiskHeadroom { spare_bytes: spare_mib * MIB, reserve_bytes: 512 * MIB };
         let logs = RetainedLogs { bytes: logs_mib * MIB, longest_bytes: 10 * MIB };

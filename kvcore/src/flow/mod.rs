@@ -1,12 +1,9 @@
-//! Flow control: writes are slowed, then rejected, before a store would stall.
+//! Flow control: slows writes, then rejects them, before a store would stall.
 //!
-//! Each node measures its [`Pressure`] and reports it in its heartbeats. A leader admits a write by the loads of its
-//! group's voters:
+//! Each node measures its [`Pressure`] and reports it in its heartbeats. A leader admits a write based on the loads of its group's voters:
 //!
-//! * While a majority keeps up, nothing is held back. A node that does not keep up is left behind: it stops taking
-//!   entries, hands its leaderships over, and catches up later.
-//! * Otherwise the voter under the highest pressure sets the pace, so that none is left behind and every write that
-//!   was admitted commits in time.
+//! - While a majority keeps up, writes are not throttled. A node that cannot keep up is left behind: it stops accepting entries, transfers its leaderships, and catches up later.
+//! - Otherwise the voter with the highest pressure sets the rate, so that no voter is left behind and every admitted write commits in time.
 
 pub mod log_space;
 
@@ -22,49 +19,46 @@ use serde::{Deserialize, Serialize};
 use self::log_space::LogSpace;
 use crate::time::Time;
 
-/// Pressure, in thousandths of a limit, from which writes are slowed, and at which they are rejected.
+/// The pressures, in thousandths of a limit, at which writes are slowed and at which they are rejected.
 const SLOW: u16 = 600;
 const REJECT: u16 = 1000;
-/// Pressure at which a follower stops taking entries. The margin is for writes that leaders have already admitted.
+/// The pressure at which a follower stops accepting entries. The margin above `REJECT` is for writes that leaders have already admitted.
 const STOP: u16 = 1200;
-/// What a leader takes beyond [`REJECT`] while its followers keep up, so that it has time to hand over.
+/// The pressure that a leader tolerates beyond [`REJECT`] while its followers keep up, so that it has time to transfer its leadership.
 const LEADER_MARGIN: u16 = 900;
-/// Bytes per second that a node admits at [`SLOW`]. The rate falls with the square of what is left to the limit.
+/// The bytes per second that a node admits at [`SLOW`]. The rate falls with the square of the remaining distance to the limit.
 const RATE_MAX: u64 = 64 << 20;
 const RATE_MIN: u64 = 256 << 10;
-/// A write that would wait longer than this for its turn is rejected.
+/// A write that would be delayed longer than this is rejected.
 const DELAY_MAX: Duration = Duration::from_millis(500);
-/// A node stays strained for so many times as long as it was under pressure, up to [`STRAINED_MAX`]: pressure drops
-/// whenever a long compaction ends, although the node is no faster than before.
+/// A node stays strained for this multiple of the time that it was under pressure, up to [`STRAINED_MAX`]. Pressure drops whenever a long compaction ends, although the node is no faster than before.
 const STRAINED_FACTOR: u32 = 4;
 const STRAINED_MAX: Duration = Duration::from_secs(180);
-/// A node counts as behind for this long after it last refused entries.
+/// How long a node counts as behind after it last rejected entries.
 const BEHIND_FOR: Duration = Duration::from_secs(10);
-/// A node that is behind and still at its limit after this long hands its leaderships over. At [`HAND_OVER`] it
-/// does not wait.
+/// A node that is behind and still at its limit after this long transfers its leaderships. At the pressure [`HAND_OVER`] it transfers them immediately.
 const HAND_OVER_AFTER: Duration = Duration::from_secs(2);
 const HAND_OVER: u16 = 1300;
-/// A node that has been silent for this long is not counted on.
+/// A node's load is unknown after this long without a heartbeat.
 const SILENCE_MAX: Duration = Duration::from_millis(1500);
 
-/// What limits the writes that a node can take. New kinds are added at the end: the position is sent.
+/// The resource that limits a node's writes. Variants are encoded by position, so add new variants at the end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Limit {
-    /// Memtables that wait to be flushed.
+    /// Memtables waiting to be flushed.
     #[default]
     Memtables,
     /// Files in level 0.
     Level0,
-    /// Bytes that wait to be compacted.
+    /// Bytes waiting to be compacted.
     PendingCompaction,
-    /// Committed entries that wait to be applied.
+    /// Committed entries waiting to be applied.
     ApplyBacklog,
     /// The store is stalling writes.
     WriteStall,
 }
 
 impl Limit {
-    /// All limits.
     pub const ALL: [Self; 5] = [
         Self::Memtables,
         Self::Level0,
@@ -73,7 +67,7 @@ impl Limit {
         Self::WriteStall,
     ];
 
-    /// Its name in metrics and messages.
+    /// Returns the name used in metrics and messages.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -99,28 +93,26 @@ impl fmt::Display for Limit {
     }
 }
 
-/// How close a node is to a limit. The higher pressure compares as greater.
+/// How close a node is to a limit. A higher pressure compares as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Pressure {
     /// Thousandths of the limit; writes are rejected at 1000.
     pub per_mille: u16,
-    /// The limit.
     pub limit: Limit,
 }
 
 impl Pressure {
-    /// That of a store which is stalling writes.
+    /// The pressure of a store that is stalling writes.
     pub const STALLED: Self = Self { per_mille: 2 * REJECT, limit: Limit::WriteStall };
 
-    /// The pressure of having `amount` of something of which `amount_max` is the limit.
+    /// Returns the pressure of `amount` against a limit of `amount_max`.
     #[must_use]
     pub fn of(limit: Limit, amount: u64, amount_max: u64) -> Self {
         let per_mille = amount.saturating_mul(REJECT.into()) / amount_max.max(1);
         Self { per_mille: u16::try_from(per_mille).unwrap_or(u16::MAX), limit }
     }
 
-    /// The pressure under which a node admits at most `bytes_per_second`. The result is rounded, because each change of
-    /// pressure is sent to all nodes.
+    /// Returns the pressure at which a node admits at most `bytes_per_second`. The result is rounded, because every change of pressure is sent to all nodes.
     #[must_use]
     pub fn for_rate(limit: Limit, bytes_per_second: u64) -> Self {
         const STEP: u16 = 25;
@@ -130,7 +122,7 @@ impl Pressure {
         Self { per_mille: REJECT.saturating_sub(left), limit }.if_felt()
     }
 
-    /// The same, but none at all where it has no effect: those changes are nobody's concern.
+    /// Returns this pressure if it is high enough to slow writes, and zero otherwise, so that harmless changes are not reported.
     #[must_use]
     pub fn if_felt(self) -> Self {
         if self.per_mille < SLOW { Self::default() } else { self }
@@ -140,26 +132,25 @@ impl Pressure {
 /// How well a node keeps up with writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Pace {
-    /// It has not been under pressure lately.
+    /// The node has not been under pressure recently.
     #[default]
     KeepsUp,
-    /// It is under pressure, or was lately.
+    /// The node is under pressure, or was recently.
     Strained,
-    /// It refuses entries, or did lately.
+    /// The node rejects entries, or did recently.
     Behind,
 }
 
-/// What a node reports for flow control.
+/// The flow control state that a node reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
-    /// Its pressure, if that has an effect.
+    /// Zero unless the pressure is high enough to slow writes.
     pub pressure: Pressure,
-    /// How well it keeps up.
     pub pace: Pace,
 }
 
 impl Load {
-    /// Whether the node takes no entries of partitions now.
+    /// Whether the node currently rejects log entries of partitions.
     #[must_use]
     pub fn refuses_entries(self) -> bool {
         self.pressure.per_mille >= STOP
@@ -170,11 +161,11 @@ impl Load {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Voter {
     pub load: Load,
-    /// Whether it is alive and being sent new entries.
+    /// Whether the voter is alive and receiving new entries.
     pub follows: bool,
 }
 
-/// The pressure by which a leader with the load `own` admits writes. It is among the voters.
+/// Returns the pressure at which a leader with the load `own` admits writes. `voters` includes the leader.
 pub(crate) fn pressure_of_group(own: Load, voters: &[Voter]) -> Pressure {
     let quorum = voters.len() / 2 + 1;
     let following = || voters.iter().filter(|voter| voter.follows).map(|voter| voter.load);
@@ -190,22 +181,22 @@ pub(crate) fn pressure_of_group(own: Load, voters: &[Voter]) -> Pressure {
     Pressure { per_mille, ..own.pressure }.max(of_voters.unwrap_or_default())
 }
 
-/// A node's part in flow control.
+/// A node's flow control state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Flow {
-    /// The last word of the store.
+    /// The pressure that the store last reported.
     pub store: Pressure,
     pub log_space: LogSpace,
     here: Load,
     measured: Time,
     strained_until: Time,
-    /// Since when the node is behind, and until when.
+    /// The start and end of the period in which the node counts as behind.
     behind: Option<(Time, Time)>,
-    /// What the others reported last, and when.
+    /// Each peer's last reported load, and the time of the report.
     others: BTreeMap<NodeId, (Load, Time)>,
-    /// How many of these reports are of a node that does not keep up.
+    /// The number of peers in `others` that do not keep up.
     others_loaded: usize,
-    /// The writes admitted so far have had their turn then. Clones share it, so all shards admit writes at one rate.
+    /// The earliest time at which the next write may be proposed. Clones share it, so one rate limit covers all shards.
     next_turn: Arc<AtomicU64>,
 }
 
@@ -214,25 +205,25 @@ impl Flow {
         self.here
     }
 
-    /// Whether any node, this one included, does not keep up.
+    /// Whether any node, including this node, does not keep up.
     pub fn is_active(&self) -> bool {
         self.others_loaded > 0 || self.here != Load::default()
     }
 
-    /// What another node reported last; none if it has been silent since.
+    /// Returns a peer's last reported load, or `None` if the report is stale.
     pub fn of(&self, node: NodeId, now: Time) -> Option<Load> {
         let (load, at) = self.others.get(&node)?;
         (now.since(*at) < SILENCE_MAX).then_some(*load)
     }
 
-    /// A node has reported its load. Its silence counts from `at`.
+    /// Records a peer's load. The report ages from `at`.
     pub fn heard(&mut self, node: NodeId, load: Load, at: Time) {
         let before = self.others.insert(node, (load, at)).map(|(load, _)| load);
         self.others_loaded -= usize::from(before.unwrap_or_default() != Load::default());
         self.others_loaded += usize::from(load != Load::default());
     }
 
-    /// Works out this node's load from the store's pressure and that of its own backlog. Returns it if it changed.
+    /// Computes this node's load from the store's pressure and the apply backlog. Returns the load if it changed.
     pub fn measure(&mut self, backlog: Pressure, now: Time) -> Option<Load> {
         let pressure = self.store.max(backlog).if_felt();
         let elapsed = now.since(std::mem::replace(&mut self.measured, now));
@@ -255,14 +246,14 @@ impl Flow {
         (std::mem::replace(&mut self.here, load) != load).then_some(load)
     }
 
-    /// Whether this node should let others lead.
+    /// Whether this node should transfer its leaderships.
     pub fn hands_over(&self, now: Time) -> bool {
         let per_mille = self.here.pressure.per_mille;
         let has_lasted = self.behind.is_some_and(|(since, _)| now.since(since) >= HAND_OVER_AFTER);
         per_mille >= HAND_OVER || (has_lasted && per_mille >= REJECT)
     }
 
-    /// When a write of so many bytes may be proposed under a pressure; the limit if it is rejected.
+    /// Returns when a write of `bytes` may be proposed under `pressure`, or the limit that rejects the write.
     pub fn admit(&self, pressure: Pressure, bytes: usize, now: Time) -> Result<Time, Limit> {
         if pressure.per_mille < SLOW {
             return Ok(now);
@@ -273,7 +264,7 @@ impl Flow {
         let (left, span) = (u64::from(REJECT - pressure.per_mille), u64::from(REJECT - SLOW));
         let rate = (RATE_MAX * left * left / (span * span)).max(RATE_MIN);
         let takes = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
-        // The pressure is another by the time that a huge write would have had its turn.
+        // Cap the delay after a huge write, because the pressure will have changed before it ends.
         let takes = takes.min(4 * DELAY_MAX);
         let turn = |next| Time::from_nanos(next).max(now);
         let after =

@@ -10,12 +10,12 @@ fn voter(per_mille: u16, pace: Pace) -> Voter {
     Voter { load: Load { pressure: pressure(per_mille), pace }, follows: true }
 }
 
-/// The pressure by which the first voter admits writes as the leader.
+/// Returns the pressure at which the first voter, as the leader, admits writes.
 fn of_group(voters: [Voter; 3]) -> u16 {
     pressure_of_group(voters[0].load, &voters).per_mille
 }
 
-/// Keeps the store under a pressure for so many seconds.
+/// Keeps the store at a pressure for `seconds`, and returns the resulting pace.
 fn press(flow: &mut Flow, now: &mut Time, per_mille: u16, seconds: u32) -> Pace {
     flow.store = pressure(per_mille);
     for _ in 0..10 * seconds {
@@ -34,9 +34,9 @@ fn writes_are_held_back_only_when_no_majority_keeps_up() {
     assert_eq!(of_group([strained(0), strained(700), strained(900)]), 900);
     assert_eq!(of_group([calm, strained(700), behind]), 700);
     assert_eq!(of_group([calm, behind, behind]), 1300);
-    // A follower that is down is no part of a majority.
+    // A follower that is down does not count toward a majority.
     assert_eq!(of_group([calm, Voter { follows: false, ..calm }, strained(900)]), 900);
-    // A leader has time to hand over, but not without a limit.
+    // A leader gets time to transfer its leadership, but only up to a limit.
     assert!(of_group([behind, calm, calm]) < REJECT);
     assert!(of_group([voter(1900, Pace::Behind), calm, calm]) >= REJECT);
 }

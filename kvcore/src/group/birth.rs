@@ -1,26 +1,25 @@
-//! How a replica comes into being.
+//! The initial on-disk state of a new replica.
 
 use crate::configuration::Configuration;
 use crate::ids::{Generation, LogIndex, LogPosition, ReplicaId, Term, Version};
 use crate::partition::PartitionState;
 use crate::storage::{Comparison, Progress, ReplicaRecord};
 
-/// First position of every group's log: born from a snapshot, so that a later replica starts from
-/// one too and knows the configuration.
+/// The first position of every group's log. A group starts from a synthetic snapshot at this position, so a replica that is added later also needs a snapshot, from which it learns the configuration.
 pub(crate) const BIRTH: LogPosition = LogPosition { index: LogIndex(1), term: Term(1) };
 
-/// How a replica comes into being.
+/// How a new replica is initialized.
 pub(crate) enum Birth {
-    /// With its group, which begins here: a synthetic snapshot of an empty partition, or of the cluster state.
+    /// An initial member of a new group. It starts from a synthetic snapshot of an empty partition, or of the cluster state.
     Founder(LogPosition, Configuration),
-    /// With a partition that restarts empty, and issues versions above this one.
+    /// A member of a partition that restarts empty. The partition issues only versions above the given version.
     Restart(Version, Configuration),
-    /// Later: it knows nothing until the leader sends a snapshot.
+    /// A replica that is added to an existing group. It has no state until the leader sends a snapshot.
     Later,
 }
 
 impl Birth {
-    /// What a replica born now has on disk.
+    /// Returns the records to persist for the new replica.
     pub fn records(
         self,
         replica: ReplicaId,

@@ -1,4 +1,4 @@
-//! Changes of a group's configuration, one at a time, with explicit joint configurations.
+//! Configuration changes. A leader proposes one change at a time, and enters and leaves joint configurations explicitly.
 
 use std::time::Duration;
 
@@ -19,23 +19,22 @@ use crate::time::Time;
 /// A change of a group's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ConfigurationChange {
-    /// Add a replica as learner.
+    /// Adds a replica as a learner.
     AddLearner(Member),
-    /// Enter a joint configuration in which `promote` vote and `demote` are on their way to being
-    /// learners.
+    /// Enters a joint configuration. The `promote` replicas vote immediately, and the `demote` replicas become learners when the group leaves the joint configuration.
     Swap {
         /// Learners that become voters.
         promote: Vec<ReplicaId>,
         /// Voters that become learners.
         demote: Vec<ReplicaId>,
     },
-    /// Leave the joint configuration.
+    /// Leaves the joint configuration.
     LeaveJoint,
-    /// Remove a learner.
+    /// Removes a learner.
     Remove(ReplicaId),
 }
 
-/// An entry that the voters who stay have to acknowledge before others lose their vote.
+/// An empty entry that the remaining voters must acknowledge before other voters are demoted.
 #[derive(Clone, Copy, Debug)]
 struct RollCall {
     term: Term,
@@ -43,28 +42,27 @@ struct RollCall {
     since: Time,
 }
 
-/// An acknowledgement that took longer says too little of who lives now. Scaled.
+/// A slower acknowledgement does not show that the voter is still alive. Scaled with the election timeout.
 const ROLL_CALL_MAX: Duration = Duration::from_secs(1);
 
-/// What a change carries beside raft-rs's own form of it.
+/// The data in the `context` field of a `ConfChangeV2`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ChangeContext {
-    /// Where the replicas that it adds are.
+    /// The added replicas and their nodes.
     added: Vec<Member>,
-    /// Revision of the view that it was made under.
+    /// The revision of the view under which the change was proposed.
     revision: Revision,
 }
 
-/// A leader's changes of its configuration.
+/// Proposes configuration changes on the leader.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    /// Whether voters who stay still live, before others lose their vote.
+    /// The liveness check in progress.
     roll_call: Option<RollCall>,
 }
 
 impl Changes {
-    /// Proposes a change of the configuration, made under a view of this revision, if this leader
-    /// may and the configuration allows it now.
+    /// Proposes a configuration change that was decided under the view with `revision`. Does nothing unless this leader may propose and the change applies to the current configuration.
     pub fn propose<R>(
         &self,
         raft: &mut RaftGroup,
@@ -93,9 +91,9 @@ impl Changes {
         }
     }
 
-    /// Whether each of these replicas has just acknowledged a new entry; asks them to if they have not.
+    /// Returns whether all `voters` have just acknowledged a new entry. Proposes that entry if no check is in progress.
     ///
-    /// A group with fewer voters may need one of them that has died since its last sign of life.
+    /// A group with fewer voters may depend on a voter that has failed since its last heartbeat response.
     pub fn have_just_answered<R>(
         &mut self,
         raft: &mut RaftGroup,
@@ -139,7 +137,7 @@ fn fits(raft: &RaftGroup, change: &ConfigurationChange) -> bool {
     }
 }
 
-/// Takes over a configuration that raft-rs has applied.
+/// Records a configuration that raft-rs has applied.
 pub(super) fn configuration_changed(
     raft: &mut RaftGroup,
     state: &ConfState,

@@ -1,4 +1,4 @@
-//! What time it is for a group: the median of its voters' wall clocks, plus the partition's offset.
+//! A group's clock: the median of its voters' wall clocks, plus the partition's offset.
 
 use std::time::Duration;
 
@@ -8,23 +8,22 @@ use crate::ids::ReplicaId;
 use crate::level::Level;
 use crate::partition::{JITTER_MS, Stamp};
 
-/// A partition with an offset and with keys that expire logs its time when half the offset has passed, but no more often
-/// than this. A new leader would take a longer pause for a step of the clock.
+/// The minimum interval between entries that carry only the time. A partition with an offset and expiring rows logs its time whenever half the offset has elapsed, because a new leader would mistake a longer gap for a clock step.
 const STAMP_EVERY_MIN: Duration = Duration::from_secs(1);
 
 impl RaftGroup {
-    /// The time for the next entry; none if that is not known yet, nor below the level that has it.
+    /// Returns the time for the next entry, or `None` if the time is not known yet or the feature level is below 2.
     pub fn stamp<R>(&self, turn: &Turn<'_, R>) -> Option<Stamp> {
         let (last, elapsed) = self.last_stamp(turn);
         let wall_ms = self.wall_ms(last.clock_ms.saturating_sub(last.ahead_ms), turn)?;
-        // A node whose view is old may follow a leader that has a newer one.
+        // An existing offset is honored at any level, because this node's view may be older than its previous leader's.
         if turn.level < Level::CLOCK_OFFSETS && last.ahead_ms == 0 {
             return Some(Stamp { clock_ms: wall_ms, ahead_ms: 0 });
         }
         Some(last.next(wall_ms, elapsed.map(|it| u64::try_from(it.as_millis()).unwrap_or(0))))
     }
 
-    /// The newest stamp, and the time since if this leader has made it.
+    /// Returns the latest entry time and, if this leader proposed that entry, the time elapsed since.
     fn last_stamp<R>(&self, turn: &Turn<'_, R>) -> (Stamp, Option<Duration>) {
         let state = &self.log().progress.state;
         match self.stamped {
@@ -52,8 +51,7 @@ impl RaftGroup {
         turn.clocks.median_ms(here, voters, before_ms, turn.now)
     }
 
-    /// Whether this leader should log the time although nobody writes: readers translate expiry times by the logged
-    /// offset.
+    /// Returns whether this leader should log the time even without writes. Readers use the logged offset to translate expiry times.
     pub fn is_stamp_due<R>(&self, turn: &Turn<'_, R>) -> bool {
         let state = &self.log().progress.state;
         let matters = state.has_endings() || state.offset.ahead_ms > 0;
@@ -65,7 +63,7 @@ impl RaftGroup {
         self.stamp(turn).is_some_and(|next| is_old || next.ahead_ms != last.ahead_ms)
     }
 
-    /// How long this leader can go without logging the time, if no clock steps.
+    /// Returns how long this leader can wait before it must log the time, assuming that no clock steps.
     pub fn next_stamp_in<R>(&self, turn: &Turn<'_, R>) -> Duration {
         let (last, elapsed) = self.last_stamp(turn);
         if last.ahead_ms == 0 || !self.log().progress.state.has_endings() {
@@ -75,13 +73,12 @@ impl RaftGroup {
         elapsed.map_or(Duration::ZERO, |elapsed| pause.saturating_sub(elapsed))
     }
 
-    /// What time it is for the partition: never earlier than its log says, even if clocks were set back.
+    /// Returns the partition's current time. It is never earlier than the logged time, even if clocks were set back.
     pub fn partition_ms<R>(&self, turn: &Turn<'_, R>) -> u64 {
         self.stamp(turn).unwrap_or_default().clock_ms.max(self.log().progress.state.clock_ms)
     }
 
-    /// Tells readers what time it is for the partition. While that is not known, they get the latest that it can be: they
-    /// ask for an entry with the time before they say that a value has expired.
+    /// Publishes the partition's time to the read gate. While the time is unknown, publishes an upper bound. That is safe because a reader requests an entry with the time before it treats a value as expired.
     pub fn show_clock<R>(&self, turn: &Turn<'_, R>) {
         let state = &self.log().progress.state;
         if state.has_endings() {

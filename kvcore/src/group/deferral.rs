@@ -1,8 +1,6 @@
-//! A follower that nobody reads from applies its entries in batches.
+//! Deferred apply: a follower that serves no reads applies its entries in batches.
 //!
-//! Applying costs less for several entries at once, and the group's progress is written once for all of them. So the
-//! follower ignores the commit index of an append, and goes by that of the next heartbeat. To Raft, this is a follower
-//! that has not heard of a commit yet.
+//! A batch is cheaper to apply, and the group's progress is written only once for it. The follower therefore ignores the commit index in an append and uses the commit index of the next heartbeat. This is safe: to Raft, the follower has not learned of the commit yet.
 
 use std::time::Duration;
 
@@ -13,29 +11,29 @@ use super::raft_group::RaftGroup;
 use crate::ids::LogIndex;
 use crate::time::Time;
 
-/// The most entries and bytes that wait. Heartbeats of all groups come together, and their turn must stay short.
+/// Limits on deferred entries and bytes. The heartbeats of all groups arrive together, and the turn that handles them must stay short.
 const ENTRIES_MAX: u64 = 16;
 const BYTES_MAX: usize = 32 << 10;
-/// Nothing is deferred for so long after a read.
+/// How long deferral stays disabled after a read.
 const AFTER_READ: Duration = Duration::from_secs(10);
 
-/// When a follower has to apply entries as soon as they are committed.
+/// Decides whether a follower may defer applying committed entries.
 #[derive(Debug)]
 pub(crate) struct Deferral {
-    /// The last entry that somebody may wait for.
+    /// The last entry that must be applied without delay.
     awaited: LogIndex,
     read_until: Time,
-    /// Bytes appended since the commit index was this.
+    /// A commit index, and the bytes appended while it was current.
     waiting: (LogIndex, usize),
 }
 
 impl Deferral {
-    /// Nothing is known of the entries that are in the log at the start.
+    /// The entries up to `last` were in the log at startup. Their contents are unknown, so they are not deferred.
     pub fn new(last: LogIndex) -> Self {
         Self { awaited: last, read_until: Time::ZERO, waiting: (LogIndex(0), 0) }
     }
 
-    /// Takes the commit index out of an append if nothing `is_wanted` soon.
+    /// Lowers an append's commit index to this replica's commit index if applying can wait. `is_urgent` prevents deferral.
     pub fn defer(
         &mut self,
         raft: &RaftGroup,
@@ -49,8 +47,7 @@ impl Deferral {
             return;
         };
         let committed = raft.committed();
-        // Among others, this keeps Raft's rule that a replica which has a change of the configuration knows the one
-        // before it to be committed.
+        // Only writes are deferred. This also preserves Raft's rule that a replica with a configuration change in its log knows that the previous change is committed.
         if contents != Contents::OnlyWrites {
             self.awaited = self.awaited.max(LogIndex(last.index));
         }

@@ -1,5 +1,6 @@
-//! What has expired is removed by a command of the leader, so that all replicas remove it at the same place of the
-//! log. Readers do not wait for that: they are told what time it is.
+//! Removal of expired rows.
+//!
+//! The leader proposes a command that lists the expired rows, so that all replicas remove them at the same log index. Readers do not wait for the removal: they compare expiry times with the partition's clock.
 
 use std::time::Duration;
 
@@ -14,35 +15,34 @@ use crate::partition::Command;
 use crate::partition::system::Due;
 use crate::time::Time;
 
-/// Rows that are removed with one command: a millisecond's work, so that nobody waits long behind it.
+/// The maximum number of rows that one command removes. That is about a millisecond of work, so other commands are not delayed for long.
 pub const DUE_ROWS_MAX: usize = 128;
-/// An answer of the shell, or a command, that did not come after this long was lost with a leadership.
+/// A search or a command that has not completed within this time is considered lost in a leader change.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How much later than it expired something may be removed before that is in a hurry.
+/// How long after its expiry a row may remain before its removal counts as late and gets priority.
 const LATE_MS: u64 = 60_000;
 
-/// What a leader knows of the next thing to expire.
+/// Tracks when the leader next has to remove expired rows.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Expiry {
-    /// Nothing expires before then, in unix milliseconds; 0 if that is not known.
+    /// A lower bound for the next expiry time, in Unix milliseconds, or 0 if unknown.
     next_ms: u64,
-    /// Everything that expired before then is removed. The store walks over what was removed until it has compacted
-    /// it, so the next look begins here.
+    /// All rows that expired before this time have been removed. The next search starts here, because the store would otherwise scan their tombstones until they are compacted.
     removed_ms: u64,
-    /// The same once what was found is removed.
+    /// The value that `removed_ms` can advance to once the rows from the last search are removed.
     found_ms: u64,
-    /// Since when the shell looks for what has expired, or that is being removed.
+    /// When the search in progress started. Stays set until the rows that it found are removed.
     under_way: Option<Time>,
 }
 
 impl Expiry {
-    /// Something expires then. Clients can name any time, also one before what was removed last.
+    /// Records that a row expires at `at_ms`. Clients can set any expiry time, even one before `removed_ms`.
     pub fn note(&mut self, at_ms: u64) {
         self.next_ms = self.next_ms.min(at_ms);
         self.removed_ms = self.removed_ms.min(at_ms);
     }
 
-    /// When the leader has to look again, in unix milliseconds; 0 while it is looking.
+    /// Returns when the leader must search again, in Unix milliseconds, or 0 while a search is in progress.
     pub fn next_ms(&self) -> u64 {
         if self.under_way.is_some() { 0 } else { self.next_ms }
     }
@@ -54,40 +54,40 @@ impl Expiry {
         }
     }
 
-    /// Whether removing has fallen behind, as far as that is known.
+    /// Returns whether removal is known to have fallen behind.
     fn is_late(&self, now_ms: u64) -> bool {
         let since_ms = self.removed_ms.max(self.next_ms);
         since_ms > 0 && now_ms.saturating_sub(since_ms) > LATE_MS
     }
 
-    /// The shell looks. What is written from now on it may not see.
+    /// Records the start of a search. The search may miss rows that are written from now on.
     fn look(&mut self, now: Time) {
         self.under_way = Some(now);
         self.next_ms = u64::MAX;
         self.found_ms = 0;
     }
 
-    /// The shell has found nothing that expires before then.
+    /// Records that the search found no row that expires before `at_ms`.
     fn nothing_before(&mut self, at_ms: u64) {
         self.under_way = None;
         self.note(at_ms);
     }
 
-    /// What was found is removed, as far as it had expired by the partition's clock: it has to be looked again.
+    /// Records that the rows from the search were removed, if they had expired by the partition's `clock_ms`. Another search is then due.
     pub fn removed(&mut self, clock_ms: u64) {
-        // What was written since the shell looked is not among it.
+        // Do not skip rows that were written after the search started.
         let removed_ms = self.found_ms.min(clock_ms).min(self.next_ms).max(self.removed_ms);
         *self = Self { removed_ms, ..Self::default() };
     }
 
-    /// The data or the leader is another: nothing is known.
+    /// Resets the tracker after a snapshot or a leader change.
     pub fn forget(&mut self) {
         *self = Self::default();
     }
 }
 
 impl Expiry {
-    /// Whether something has expired that this leader is not removing yet.
+    /// Returns whether this leader should start a search for expired rows.
     pub fn has_expired<R>(&self, raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
         let state = raft.log().progress.state;
         if !state.has_endings() || !raft.is_leader() || !raft.may_serve(turn) {
@@ -96,12 +96,12 @@ impl Expiry {
         self.is_due(raft.partition_ms(turn), turn.now)
     }
 
-    /// Whether what has expired here is removed later than it should be.
+    /// Returns whether the removal of this partition's expired rows has fallen behind.
     pub fn is_late_to_remove<R>(&self, raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
         self.is_late(raft.partition_ms(turn))
     }
 
-    /// Has the shell look for what has expired.
+    /// Requests a search for expired rows from the driver.
     pub fn start_search<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         self.look(turn.now);
         let (group, generation) = (raft.group, raft.log().record.generation);
@@ -109,7 +109,7 @@ impl Expiry {
         turn.effects.push(Effect::FindExpired { group, generation, from_ms, through_ms });
     }
 
-    /// The shell has found these rows, and says when the next thing expires.
+    /// Proposes the removal of the `due` rows that a search found. If it found none, `next_ms` is the next expiry time.
     pub fn found<R>(
         &mut self,
         raft: &RaftGroup,
@@ -139,7 +139,7 @@ mod tests {
         assert!(!Expiry::default().is_late(u64::MAX));
         expiry.removed(1000);
         assert!(!expiry.is_late(500 + LATE_MS) && expiry.is_late(501 + LATE_MS));
-        // After a quiet hour, what expires now has not waited.
+        // After an idle hour, a row that has just expired is not late.
         let hour = 3_600_000;
         expiry.look(Time::from_nanos(1));
         expiry.nothing_before(hour);
@@ -155,7 +155,7 @@ mod tests {
         expiry.note(50);
         expiry.nothing_before(1000);
         assert!(!expiry.is_due(49, now) && expiry.is_due(50, now));
-        // An answer that never comes is not waited for for ever.
+        // A search that never completes times out.
         expiry.look(now);
         assert!(expiry.is_due(10, now + PATIENCE));
     }

@@ -1,8 +1,6 @@
-//! Reads log entries from disk for followers that catch up, within byte credits.
+//! Reads log entries from disk for followers that are catching up, limited by byte credits.
 //!
-//! raft-rs limits the messages in flight for each follower, which does not bound a node with many partitions. So
-//! entries from disk hold a credit until the follower acknowledges them. Each peer has a limit, and so has the host.
-//! The partitions of a peer take turns, and an empty window admits an entry of any size.
+//! raft-rs limits the messages in flight per follower, which does not bound the memory of a node with many partitions. Entries read from disk therefore hold a credit until the follower acknowledges them. Each peer has a credit limit, and so does the host. A peer's partitions are served round-robin, and an empty window admits an entry of any size.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -18,23 +16,23 @@ use crate::event::Effect;
 use crate::ids::{GroupId, LogIndex, ReplicaId};
 use crate::time::Time;
 
-/// Reads in progress. Their size is unknown until they complete.
+/// The maximum number of concurrent reads. The size of a read is unknown until it completes.
 const READS_MAX: usize = 4;
-/// One peer may hold this part of the credits.
+/// One peer may hold the host's credit limit divided by this.
 const PEER_ONE_IN: u64 = 4;
-/// A message takes at least this part of a peer's credits, which bounds the number of credits.
+/// A message costs at least the peer's credit limit divided by this, which bounds the number of credits.
 const MESSAGE_ONE_IN: u64 = 256;
-/// A message that is not acknowledged within this time gives up its credit. Scaled.
+/// The credit of a message is released if the message is not acknowledged within this time. Scaled with the election timeout.
 const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The log reads of a host's leaders.
+/// The log reads of all leaders on a host.
 #[derive(Debug, Default)]
 pub(crate) struct LogFetches {
     peers: BTreeMap<NodeId, Peer>,
-    /// The followers that are in a peer's queue or being read for.
+    /// The followers that are in a peer's queue or have a read in progress.
     queued: BTreeSet<Follower>,
     reads: Vec<Read>,
-    /// The peer that was last read for. Peers that hold equally much take turns.
+    /// The peer that was served last. Peers that hold equal credit are served round-robin.
     last_served: Option<NodeId>,
 }
 
@@ -57,7 +55,7 @@ struct Read {
     low: LogIndex,
 }
 
-/// Entries that were sent and are not acknowledged.
+/// The credit for entries that were sent but not yet acknowledged.
 #[derive(Debug)]
 struct Credit {
     follower: Follower,
@@ -67,7 +65,7 @@ struct Credit {
 }
 
 impl LogFetches {
-    /// Queues the followers for which raft-rs has missed entries in memory.
+    /// Queues the followers for which raft-rs requested entries that are not in memory.
     pub fn queue_wanted(&mut self, raft: &RaftGroup) {
         if !raft.log().take_wanted_entries() {
             return;
@@ -85,7 +83,7 @@ impl LogFetches {
         }
     }
 
-    /// Starts the reads that there are credits for.
+    /// Starts as many reads as the credits allow.
     pub fn start<'a, R>(
         &mut self,
         raft_of: impl Fn(GroupId) -> Option<&'a RaftGroup>,
@@ -103,7 +101,7 @@ impl LogFetches {
         while self.reads.len() < READS_MAX
             && let Some(follower) = self.next_follower(turn)
         {
-            // A silent follower would hold each credit until it expires. Its next response queues it again.
+            // Skip an unresponsive follower, which would hold each credit until it expires. Its next response queues it again.
             let raft = raft_of(follower.group).filter(|it| it.is_heard(follower.replica, turn.now));
             let Some((raft, low)) = raft.zip(raft.and_then(|it| follower.next_on_disk(it))) else {
                 self.queued.remove(&follower);
@@ -115,7 +113,7 @@ impl LogFetches {
         }
     }
 
-    /// Takes the first follower of the peer that holds the least, if that peer and the host have credit left.
+    /// Dequeues the first follower of the peer that holds the least credit, if that peer and the host are below their limits.
     fn next_follower<R>(&mut self, turn: &Turn<'_, R>) -> Option<Follower> {
         let limit = turn.settings.catch_up_bytes_max;
         let held = |node: NodeId, peer: &Peer| {
@@ -135,7 +133,7 @@ impl LogFetches {
         self.peers.get_mut(&node)?.waiting.pop_front()
     }
 
-    /// Sends entries that were read. `raft` is none if the replica has been removed meanwhile.
+    /// Sends the entries that a read returned. `raft` is `None` if the replica was removed in the meantime.
     pub fn fetched<R>(
         &mut self,
         (group, low): (GroupId, LogIndex),
@@ -147,7 +145,7 @@ impl LogFetches {
         let Some(position) = self.reads.iter().position(is_it) else { return };
         let Read { follower, .. } = self.reads.swap_remove(position);
         self.queued.remove(&follower);
-        // Without entries the log was truncated, and the next heartbeat response leads to a snapshot.
+        // No entries means that the log was truncated. The next heartbeat response then triggers a snapshot.
         let (Some(raft), Some(last)) = (raft, entries.last()) else { return };
         if follower.next_on_disk(raft) == Some(low) {
             let least = turn.settings.catch_up_bytes_max / PEER_ONE_IN / MESSAGE_ONE_IN;
@@ -166,7 +164,7 @@ impl LogFetches {
 }
 
 impl Follower {
-    /// The entry that raft-rs would send next, if it is in the log but not in memory.
+    /// Returns the index that raft-rs would send next, if that entry is only on disk.
     fn next_on_disk(self, raft: &RaftGroup) -> Option<LogIndex> {
         let progress = raft.raw.raft.prs().get(self.replica.get())?;
         let next = LogIndex(progress.next_idx);
@@ -179,7 +177,7 @@ impl Follower {
 }
 
 impl Credit {
-    /// False once the entries are acknowledged, or the leader has gone back to send them again.
+    /// Returns `false` once the entries are acknowledged, the credit has expired, or the leader has rewound to resend them.
     fn is_in_flight(&self, raft: &RaftGroup, now: Time) -> bool {
         let Some(progress) = raft.raw.raft.prs().get(self.follower.replica.get()) else {
             return false;

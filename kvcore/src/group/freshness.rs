@@ -1,16 +1,12 @@
-//! How old the state of a replica may be at the most, so that stale reads can tell.
+//! Computes an upper bound on a replica's staleness, for stale reads.
 //!
-//! A replica is as new as the last moment of which is proven that all that was committed before it is applied
-//! here. What arrives proves nothing by the time of its arrival: it may have waited in a queue, or come from a
-//! leader that is none any more. So times go round, each read on one clock alone:
+//! A replica is fresh as of time t if it has applied everything that was committed before t. The arrival time of a message proves nothing, because the message may have been queued or sent by a deposed leader. Instead, timestamps make a round trip, and each is compared only with the clock that produced it:
 //!
-//! 1. A heartbeat carries the leader's time, and its answer returns that. What a majority has returned is a moment
-//!    at which the leader was one: nobody else can have committed anything before it.
-//! 2. An answer carries the follower's time. Once a moment after its arrival is proven, the next heartbeat returns
-//!    it, with the last index of the leader's log.
-//! 3. A follower that has applied that index has all that was committed before its own time that came back.
+//! 1. A heartbeat carries the leader's timestamp, and the response returns it. Once a majority has returned a timestamp, the leadership is confirmed as of that time: no other leader can have committed anything before it.
+//! 2. A response also carries the follower's timestamp. Once the leadership is confirmed as of a time after the response arrived, the next heartbeat returns that timestamp, with the leader's last index.
+//! 3. When the follower has applied that index, it is fresh as of the returned timestamp.
 //!
-//! The times travel in fields of heartbeats that raft-rs does not use.
+//! The timestamps travel in heartbeat fields that raft-rs does not use.
 
 use std::collections::BTreeMap;
 
@@ -22,26 +18,26 @@ use crate::ids::{LogIndex, ReplicaId, Term};
 use crate::message::GroupHeartbeat;
 use crate::time::Time;
 
-/// What a replica knows of its own age, and as a leader of that of others.
+/// Tracks the freshness of this replica and, on a leader, the timestamps of the followers.
 #[derive(Debug)]
 pub(crate) struct Freshness {
     started: Time,
-    /// As a follower: the leader's time in its last heartbeat, with the leader and its term.
+    /// On a follower: the sender, term and timestamp of the last heartbeat.
     heard: Option<(ReplicaId, Term, Time)>,
-    /// A moment and the last index at it, until that is applied.
+    /// A confirmed time, and the index that must be applied before the replica is fresh as of that time.
     proven: Option<(Time, LogIndex)>,
-    /// As a leader: what the others have answered in this term.
+    /// On a leader: the followers' timestamps in `term`.
     followers: BTreeMap<ReplicaId, Follower>,
     term: Term,
 }
 
 #[derive(Debug, Default)]
 struct Follower {
-    /// The last time of the leader's that it has returned.
+    /// The latest leader timestamp that the follower has returned.
     returned: Time,
-    /// A time of its own, and when that came here.
+    /// A follower timestamp that awaits confirmation, and its arrival time on the leader's clock.
     asks: Option<(Time, Time)>,
-    /// A time of its own that is proven.
+    /// The latest confirmed follower timestamp.
     proven: Time,
 }
 
@@ -50,7 +46,7 @@ impl Freshness {
         Self { started, heard: None, proven: None, followers: BTreeMap::new(), term: Term(0) }
     }
 
-    /// Puts times into a heartbeat or its answer.
+    /// Adds timestamps to an outgoing heartbeat or heartbeat response.
     pub fn stamp(&self, message: &mut Message, last_index: u64, now: Time) {
         let to = ReplicaId(message.to);
         match message.get_msg_type() {
@@ -70,28 +66,27 @@ impl Freshness {
         }
     }
 
-    /// The time of a follower's own that is proven, for the leader of this term to return.
+    /// Returns the follower's confirmed timestamp, which the leader of `term` sends back in its heartbeats.
     pub fn proven_of(&self, follower: ReplicaId, term: Term) -> Time {
         let follower = self.followers.get(&follower).filter(|_| self.term == term);
         follower.map_or(Time::ZERO, |follower| follower.proven)
     }
 
-    /// A heartbeat of the leader of this term.
+    /// Handles a heartbeat from the leader of the current term.
     fn heartbeat(&mut self, beat: &Beat, now: Time) {
         self.heard = Some((beat.from, beat.term, beat.sent));
-        // A time from before this process started may be from before the machine did, and mean nothing.
+        // A timestamp from before this process started may predate a reboot, which makes it meaningless.
         if beat.returned >= self.started && beat.returned <= now {
             self.prove(beat.returned, beat.last);
         }
     }
 
-    /// What is proven first is kept until it is applied: while writes go on, the newest never is.
+    /// Records a confirmed time unless an earlier one is still pending. Under continuous writes, the newest index would never be applied before it is replaced.
     fn prove(&mut self, at: Time, last: LogIndex) {
         self.proven.get_or_insert((at, last));
     }
 
-    /// Forgets what followers answered to the leader of another term, and that leader's last index: the log may be
-    /// shorter now, and an idle group would never get there.
+    /// On a term change, discards the followers' timestamps and the pending index. The new leader's log may be shorter, and an idle group would never reach that index.
     fn begin(&mut self, term: Term) {
         if self.term != term {
             self.followers.clear();
@@ -100,7 +95,7 @@ impl Freshness {
         }
     }
 
-    /// A follower's answer to this leader.
+    /// Handles a follower's heartbeat response on the leader.
     fn answer(&mut self, beat: &Beat, leader: ReplicaId, voters: &Configuration, now: Time) {
         let follower = self.followers.entry(beat.from).or_default();
         follower.returned = follower.returned.max(beat.returned.min(now));
@@ -115,13 +110,13 @@ impl Freshness {
         }
     }
 
-    /// The last moment that a majority has returned; of both sets of voters while they change.
+    /// Returns the latest leader timestamp that a majority has returned. A joint configuration needs a majority of both voter sets.
     fn led_at(&self, leader: ReplicaId, configuration: &Configuration, now: Time) -> Time {
         let returned = |id: &ReplicaId| match *id == leader {
             true => now,
             false => self.followers.get(id).map_or(Time::ZERO, |follower| follower.returned),
         };
-        // There are few voters and many heartbeats: this needs no memory.
+        // Quadratic but free of allocations: there are few voters and many heartbeats.
         let of = |voters: &[ReplicaId]| {
             let by_majority = |time: &Time| {
                 let since = voters.iter().filter(|voter| returned(voter) >= *time);
@@ -134,22 +129,22 @@ impl Freshness {
     }
 }
 
-/// What a heartbeat or its answer says of times.
+/// The timestamps in a heartbeat or heartbeat response.
 #[derive(Debug)]
 pub(crate) struct Beat {
     is_answer: bool,
     from: ReplicaId,
     term: Term,
-    /// The sender's time.
+    /// The sender's timestamp.
     sent: Time,
-    /// The receiver's own, which the sender returns.
+    /// An earlier timestamp of the receiver, which the sender returns.
     returned: Time,
-    /// In a heartbeat: the last index of the leader's log.
+    /// In a heartbeat: the leader's last log index.
     last: LogIndex,
 }
 
 impl Beat {
-    /// The times in a message, if it carries any.
+    /// Extracts the timestamps from a Raft heartbeat or heartbeat response.
     pub fn of(message: &Message) -> Option<Self> {
         let (log_term, hint) =
             (Time::from_nanos(message.log_term), Time::from_nanos(message.reject_hint));
@@ -162,20 +157,20 @@ impl Beat {
         Some(Self { is_answer, from, term, sent, returned, last: LogIndex(message.index) })
     }
 
-    /// The times in a heartbeat that raft-rs does not see.
+    /// Extracts the timestamps from a coalesced heartbeat.
     pub fn of_heartbeat(heartbeat: &GroupHeartbeat, sent: Time) -> Self {
         let GroupHeartbeat { from, term, commit, returned, .. } = *heartbeat;
         Self { is_answer: false, from, term, sent, returned, last: commit }
     }
 
-    /// The times in the answer to one.
+    /// Extracts the timestamps from the response to a coalesced heartbeat.
     pub fn of_answer(answer: &GroupHeartbeat, sent: Time) -> Self {
         Self { is_answer: true, ..Self::of_heartbeat(answer, sent) }
     }
 }
 
 impl Freshness {
-    /// What this replica knows as a leader of its own age; at every tick, since a sole voter hears nobody.
+    /// Updates the leader's own freshness. Called on every tick, because a sole voter receives no responses.
     pub fn note_led(&mut self, raft: &RaftGroup, now: Time) {
         if !raft.is_leader() {
             return;
@@ -188,7 +183,7 @@ impl Freshness {
         }
     }
 
-    /// Takes the times of a message that raft-rs has taken.
+    /// Records the timestamps of a heartbeat or response, after the message itself has been handled.
     pub fn note_beat(&mut self, raft: &RaftGroup, beat: &Beat, now: Time) {
         if beat.term != raft.term() {
             return;
@@ -202,12 +197,12 @@ impl Freshness {
         }
     }
 
-    /// Whether readers learn how new their state is once more is applied.
+    /// Returns whether a confirmed time is waiting for entries to be applied.
     pub fn awaits_entries(&self) -> bool {
         self.proven.is_some()
     }
 
-    /// Tells readers how new the state that they see now is, if they may see any.
+    /// Publishes the confirmed time to the read gate once its index is applied, unless the replica serves no reads.
     pub fn show_complete(&mut self, raft: &RaftGroup) {
         if raft.is_damaged() || raft.is_set_aside() {
             return;

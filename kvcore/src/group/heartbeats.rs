@@ -1,9 +1,6 @@
-//! Heartbeats of groups at rest, batched into one message for each node.
+//! Coalesced heartbeats: the heartbeats of idle groups, batched into one message per node.
 //!
-//! A group is at rest while no follower lacks an entry and no read waits for a round. Its heartbeats then only prevent
-//! elections and track the followers' staleness. With thousands of groups they are most of an idle node's work, so
-//! `replica/tick.rs` handles them and their responses without raft-rs. An unexpected heartbeat or response is passed to
-//! raft-rs as the message that it stands for.
+//! A leader coalesces its heartbeats while every follower has all entries and no read waits for a ReadIndex round. The heartbeats then only prevent elections and track the followers' staleness. With thousands of groups they are most of an idle node's work, so `Replica` handles them and their responses without raft-rs. An unexpected heartbeat or response is converted to the equivalent Raft message and stepped into raft-rs.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +12,7 @@ use crate::message::{GroupHeartbeat, PeerMessage};
 use crate::time::Time;
 
 impl GroupHeartbeat {
-    /// The message of raft-rs that a heartbeat stands for.
+    /// Converts a coalesced heartbeat to the equivalent `MsgHeartbeat`.
     pub fn request(self, sent: Time) -> Message {
         let (log_term, reject_hint) = (sent.as_nanos(), self.returned.as_nanos());
         let index = self.commit.get();
@@ -25,7 +22,7 @@ impl GroupHeartbeat {
         )
     }
 
-    /// The message of raft-rs that an answer stands for.
+    /// Converts a coalesced response to the equivalent `MsgHeartbeatResponse`.
     pub fn answer(self, sent: Time) -> Message {
         let (log_term, reject_hint) = (self.returned.as_nanos(), sent.as_nanos());
         let times = Message { log_term, reject_hint, ..Message::default() };
@@ -42,7 +39,7 @@ impl GroupHeartbeat {
     }
 }
 
-/// Heartbeats that leave together at the end of a tick.
+/// The heartbeats that are sent together at the end of a tick.
 #[derive(Debug, Default)]
 pub(crate) struct Heartbeats {
     by_node: BTreeMap<NodeId, Vec<GroupHeartbeat>>,
@@ -53,7 +50,7 @@ impl Heartbeats {
         self.by_node.entry(to).or_default().push(heartbeat);
     }
 
-    /// Sends them.
+    /// Sends one message per node.
     pub fn release<R>(&mut self, now: Time, effects: &mut Vec<Effect<R>>) {
         for (to, heartbeats) in std::mem::take(&mut self.by_node) {
             let message = PeerMessage::GroupHeartbeats { sent: now, heartbeats };

@@ -1,9 +1,8 @@
-//! When a replica may vote, campaign or hold a lease, and how leadership is transferred.
+//! Rules for voting, campaigning and holding a lease, and leadership transfer.
 //!
-//! A lease rests on a promise. A follower that heard from its leader at time t neither votes nor campaigns before t +
-//! `Settings::vote_refusal` as it was at t, by its own clock and regardless of its ticks. A restarted node does not
-//! remember t, so it waits one election timeout from its start. Only a request to campaign breaks the promise on purpose, so a leader
-//! that has started a transfer has no lease until the term changes.
+//! A lease relies on a promise by the followers. A follower that receives a message from its leader at time t neither votes nor campaigns before t + `Settings::no_vote_period`. It uses the setting as of t, and measures the time on its own clock, not in ticks. A restarted node has lost t, so it waits one election timeout after it starts.
+//!
+//! Only a leadership transfer overrides the promise. A leader that has started a transfer therefore holds no lease for the rest of its term.
 
 use raft::CAMPAIGN_TRANSFER;
 use std::hash::Hasher;
@@ -20,26 +19,26 @@ use crate::rejection::Rejection;
 use crate::settings::Settings;
 use crate::time::Time;
 
-/// A transfer of leadership under way.
+/// A leadership transfer in progress.
 #[derive(Debug)]
 struct Transfer<R> {
     since: Time,
     reply: Option<R>,
 }
 
-/// What a replica remembers beside raft-rs's own state.
+/// The election and lease state that a replica keeps in addition to raft-rs's.
 #[derive(Debug)]
 pub(crate) struct Leadership<R> {
     rank: u8,
-    /// When all promises have ended that were made before the start.
+    /// The time by which all promises from before the restart have expired.
     recovered_at: Time,
-    /// When the promises to leaders end; none until one was heard.
+    /// When the promises to leaders expire. `None` until the first message from a leader.
     promised_until: Option<Time>,
     led_since: Option<(Term, Time)>,
     transfer: Option<Transfer<R>>,
-    /// The term in which a transfer was started: no lease in it.
+    /// The term in which a transfer was started. The leader holds no lease in that term.
     no_lease_in: Option<Term>,
-    /// The election timeout of a term, in ticks.
+    /// A term and its election timeout, in ticks.
     election_ticks: Option<(Term, usize)>,
 }
 
@@ -60,13 +59,12 @@ impl<R> Leadership<R> {
         self.promise_until(turn.now + turn.settings.vote_refusal());
     }
 
-    /// The replica neither votes nor campaigns before then.
+    /// Promises not to vote or campaign before `until`.
     pub fn promise_until(&mut self, until: Time) {
         self.promised_until = self.promised_until.max(Some(until));
     }
 
-    /// Tells the leader what is left of the promise, in the response to a round. It counts on the shortest promise
-    /// without being told.
+    /// Adds the remaining duration of the promise to a response to a ReadIndex round. If it is omitted, the leader assumes the minimum.
     pub fn stamp(&self, message: &mut Message, turn: &Turn<'_, R>) {
         if confirms_round(message) {
             let left = self.promised_until.unwrap_or(Time::ZERO).since(turn.now);
@@ -76,12 +74,12 @@ impl<R> Leadership<R> {
         }
     }
 
-    /// The term that the replica was last seen to lead.
+    /// Returns the term that this replica led at the last call of `note_role`.
     pub fn term_led(&self) -> Option<Term> {
         self.led_since.map(|(term, _)| term)
     }
 
-    /// The replica leads this term from now on, or none.
+    /// Records that this replica leads the given term from now on, or does not lead.
     pub fn note_role(&mut self, leads: Option<Term>, now: Time) {
         self.led_since = leads.map(|term| (term, now));
     }
@@ -90,24 +88,24 @@ impl<R> Leadership<R> {
         self.transfer.is_some()
     }
 
-    /// Whether the replica has led long enough to judge whether another should.
+    /// Returns whether this replica has led long enough to judge whether another replica should lead.
     pub fn settled(&self, now: Time, settings: &Settings) -> bool {
         self.led_since.is_some_and(|(_, since)| now.since(since) >= settings.vote_refusal())
     }
 
-    /// Whether a promise forbids to vote or campaign now.
+    /// Returns whether a promise currently forbids voting and campaigning.
     pub fn promised(&self, turn: &Turn<'_, R>) -> bool {
         let just_started =
             !turn.faults.no_vote_refusal_after_restart() && turn.now < self.recovered_at;
         just_started || (!turn.faults.tick_bursts() && self.has_heard_lately(turn))
     }
 
-    /// Whether a leader was heard so lately that it may hold a lease.
+    /// Returns whether a leader's last message is so recent that the leader may still hold a lease.
     pub fn has_heard_lately(&self, turn: &Turn<'_, R>) -> bool {
         self.promised_until.is_some_and(|until| turn.now < until)
     }
 
-    /// Whether a message asks for what this replica has promised not to do.
+    /// Returns whether a message must be dropped because acting on it could break a promise.
     pub fn refuses(&self, message: &Message, turn: &Turn<'_, R>) -> bool {
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
@@ -122,7 +120,7 @@ impl<R> Leadership<R> {
 }
 
 impl<R> Leadership<R> {
-    /// Takes another place among the owners.
+    /// Sets this replica's rank among the partition's owners, which determines its election timeout.
     pub fn set_rank(&mut self, raft: &mut RaftGroup, rank: u8, settings: &Settings) {
         if self.rank != rank {
             self.rank = rank;
@@ -131,16 +129,14 @@ impl<R> Leadership<R> {
         }
     }
 
-    /// Whether this leader may hold a lease.
+    /// Returns whether this leader may hold a lease.
     pub fn may_hold_lease(&self, raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
         raft.may_serve(turn)
             && self.transfer.is_none()
             && (turn.faults.lease_after_aborted_transfer() || self.no_lease_in != Some(raft.term()))
     }
 
-    /// Sets the election timeout that raft-rs drew at random to one that depends on rank, group and
-    /// term alone: the owners' ranges are disjoint, so that the first attempt wins, and equal
-    /// inputs give equal traces.
+    /// Replaces raft-rs's randomized election timeout with one derived from the rank, group, replica and term. The ranges of different ranks are disjoint, so the first campaign wins. The result is deterministic, so equal inputs give equal traces.
     pub fn pin_election_timeout(&mut self, raft: &mut RaftGroup, settings: &Settings) {
         let term = raft.term();
         let known = self.election_ticks.filter(|(of, _)| *of == term);
@@ -160,7 +156,7 @@ impl<R> Leadership<R> {
         settings.election_ticks + rank * settings.election_rank_ticks + spread
     }
 
-    /// Starts to give leadership to another voter.
+    /// Starts to transfer leadership to another voter.
     pub fn transfer(
         &mut self,
         raft: &mut RaftGroup,
@@ -190,14 +186,14 @@ impl<R> Leadership<R> {
         raft.raw.transfer_leader(to.get());
     }
 
-    /// Gives a transfer up that has not succeeded in time, so that proposals go on.
+    /// Aborts a transfer that has timed out, so that proposals resume.
     pub fn end_overdue_transfer(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
         let overdue = self.transfer.as_ref().is_some_and(|transfer| {
             turn.now.since(transfer.since) >= turn.settings.transfer_timeout()
         });
         if overdue && raft.is_leader() {
             raft.raw.raft.abort_leader_transfer();
-            let transfer = self.transfer.take().expect("an overdue one exists");
+            let transfer = self.transfer.take().expect("an overdue transfer exists");
             turn.reply_all(transfer.reply, &Reply::Refused(Rejection::NotNow));
         }
     }
@@ -213,14 +209,14 @@ fn confirms_round(message: &Message) -> bool {
     message.get_msg_type() == MessageType::MsgHeartbeatResponse && !message.context.is_empty()
 }
 
-/// For how long the sender of a response to a round has promised not to vote; zero for the shortest promise. It travels
-/// in a field that raft-rs does not use.
+/// Returns how long the sender of a response to a ReadIndex round has promised not to vote. Zero means the minimum. The duration travels in a field that raft-rs does not use.
 pub(super) fn promise_in(message: &Message) -> Option<Duration> {
     confirms_round(message).then(|| Duration::from_millis(message.index))
 }
 
-/// The best voter to hand leadership to: of the staying ones that `fit`, the one that has most. Of equals each
-/// term prefers another: one that gives the leadership away itself is not chosen for ever.
+/// Returns the best target for a leadership transfer: the active, eligible voter with the highest matched index.
+///
+/// Ties are broken differently in each term, so that a voter that hands the leadership on is not chosen every time.
 pub(crate) fn successor(raft: &RaftGroup, fit: impl Fn(ReplicaId) -> bool) -> Option<ReplicaId> {
     raft.configuration()
         .voters

@@ -1,8 +1,6 @@
-//! Entries for learners, sent a few times a second or less instead of one by one.
+//! Batches appends to learners, and sends them at most a few times a second.
 //!
-//! A learner counts in no quorum and nobody waits for its acknowledgement. What reaches it in one
-//! frame it writes in one batch and makes durable with one sync, and it acknowledges that once: a
-//! copy that follows costs the nodes of both sides a fraction of what a voter costs them.
+//! A learner counts toward no quorum, so no write waits for its acknowledgement. The learner handles all entries of a frame with one write batch, one sync and one acknowledgement. It therefore costs both nodes a fraction of what a voter costs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,15 +13,14 @@ use crate::ids::{GroupId, LogIndex, Term};
 use crate::message::PeerMessage;
 use crate::time::Time;
 
-/// Bytes of entries held for one node; with more of them all leave at once.
+/// The limit on entry bytes held for one node. Reaching it sends all of the node's appends immediately.
 const BYTES_MAX: usize = 1 << 20;
-/// Entries of one group held for one node; more leave at once, so that a learner that keeps up is
-/// never far behind.
+/// The limit on entries held for one learner. Reaching it sends them immediately, so that a healthy learner is never far behind.
 const ENTRIES_MAX: usize = 64;
-/// How long entries wait for others of their group while no move waits for the learner.
+/// How long an append is held while no move waits for the learner.
 pub(crate) const LEISURE: Duration = Duration::from_secs(1);
 
-/// What is held for each node.
+/// The appends that are held for each node.
 #[derive(Debug, Default)]
 pub(crate) struct LearnerMail {
     held: BTreeMap<NodeId, Held>,
@@ -42,7 +39,7 @@ struct Waiting {
 }
 
 impl LearnerMail {
-    /// Holds an append until the first tick at or after `due`, or until what is held became much.
+    /// Holds an append until the first tick at or after `due`, or until a size limit is reached.
     pub fn hold<R>(
         &mut self,
         to: NodeId,
@@ -74,12 +71,12 @@ impl LearnerMail {
         }
     }
 
-    /// Whether entries are held for a node's replica of one group.
+    /// Returns whether an append is held for a node's replica of a group.
     pub fn holds(&self, to: NodeId, group: GroupId) -> bool {
         self.held.get(&to).is_some_and(|held| held.appends.contains_key(&group))
     }
 
-    /// Sends what is held for a node's replica of one group.
+    /// Sends the append that is held for a node's replica of a group.
     pub fn release_group<R>(&mut self, to: NodeId, group: GroupId, effects: &mut Vec<Effect<R>>) {
         let Some(held) = self.held.get_mut(&to) else { return };
         let Some(Waiting { append, due: _ }) = held.appends.remove(&group) else { return };
@@ -87,8 +84,7 @@ impl LearnerMail {
         effects.push(sent(to, group, append));
     }
 
-    /// Lets what is held say how far its entries are committed by now, so that its receivers apply
-    /// them in the turn that appends them. `committed` is what a group's leader of a term knows.
+    /// Updates the commit index of the held appends, so that learners apply the entries in the turn that appends them. `committed` returns a group's commit index if its local replica leads the given term.
     pub fn note_commits(&mut self, committed: impl Fn(GroupId, Term) -> Option<LogIndex>) {
         for held in self.held.values_mut() {
             for (group, Waiting { append, due: _ }) in &mut held.appends {
@@ -99,7 +95,7 @@ impl LearnerMail {
         }
     }
 
-    /// Sends what is due.
+    /// Sends the appends that are due.
     pub fn release_due<R>(&mut self, now: Time, effects: &mut Vec<Effect<R>>) {
         for (to, held) in &mut self.held {
             let due = held.appends.extract_if(.., |_, waiting| waiting.due <= now);
@@ -111,7 +107,7 @@ impl LearnerMail {
         self.held.retain(|_, held| !held.appends.is_empty());
     }
 
-    /// Forgets everything that is held: its receivers find out and ask again.
+    /// Drops all held appends. The learners notice the gap, and the leaders resend the entries.
     pub fn clear(&mut self) {
         self.held.clear();
     }
@@ -131,8 +127,7 @@ fn bytes_of(append: &Message) -> usize {
     append.entries.iter().map(|entry| entry.data.len()).sum()
 }
 
-/// One append with the entries of two if the second goes on where the first ends, as raft-rs joins
-/// appends itself; otherwise the first goes before it.
+/// Merges two appends if `later` starts where `earlier` ends, like raft-rs's own batching. Otherwise returns both, and `earlier` must be sent first.
 fn join(mut earlier: Message, mut later: Message) -> (Option<Message>, Message) {
     let end = earlier.index + earlier.entries.len() as u64;
     let goes_on = earlier.term == later.term
@@ -172,7 +167,7 @@ mod tests {
         message
     }
 
-    /// For each message that was sent, the index before its entries and their number.
+    /// Returns the previous index and the entry count of each sent message.
     fn ranges(effects: &[Effect<()>]) -> Vec<(u64, usize)> {
         let range = |effect: &Effect<()>| match effect {
             Effect::Send { message: PeerMessage::Raft { message, .. }, to: NODE } => {
@@ -189,7 +184,7 @@ mod tests {
         mail.hold(NODE, GROUP, append(10, 2, 5), DUE, &mut effects);
         mail.hold(NODE, GROUP, append(12, 1, 5), DUE, &mut effects);
         assert!(effects.is_empty());
-        // After a rejection it begins again further back.
+        // After a rejection, the leader resends from an earlier index.
         mail.hold(NODE, GROUP, append(9, 1, 5), DUE, &mut effects);
         assert_eq!(ranges(&effects), [(10, 3)]);
         mail.release_due(DUE, &mut effects);

@@ -1,7 +1,9 @@
-//! A group's log as raft-rs sees it: a bounded tail in memory, the rest on disk.
+//! A group's log, as raft-rs's `Storage`: a bounded tail in memory, and the rest on disk.
 //!
-//! Entries that are not applied are always in memory, so everything raft-rs must have at once is
-//! here. Older entries are fetched without blocking the core. Terms of all entries are known.
+//! Invariants:
+//!
+//! - Unapplied entries are always in memory, so raft-rs can get every entry that it needs synchronously. Older entries are fetched without blocking the core.
+//! - The term of every entry is known without a disk read.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -12,29 +14,29 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use crate::ids::{LogIndex, LogPosition, ReplicaId, Term};
 use crate::storage::{Progress, ReplicaRecord};
 
-/// Bytes of an entry beside its data, roughly.
+/// The approximate size of an entry without its data, in bytes.
 const ENTRY_OVERHEAD: u64 = 24;
 
-/// Entries for which a queue keeps its capacity when it empties.
+/// The capacity, in entries, that a queue keeps when it empties.
 const CAPACITY_KEPT: usize = 32;
 
-/// Which snapshot a replica may be offered, where not simply the newest.
+/// Overrides which snapshot a replica is offered. The default is the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SnapshotWish {
-    /// None for now: it takes one already, or its last attempt was too short ago.
+    /// Offer no snapshot: the replica is already receiving one, or is backing off after a failure.
     None,
-    /// The one of this index, of which it has a part.
+    /// Prefer the snapshot at this index, which the replica has partly received.
     At(LogIndex),
 }
 
-/// The log of one replica with the durable state around it.
+/// A replica's log and its persistent Raft state.
 #[derive(Debug)]
 pub(crate) struct GroupLog {
     pub record: ReplicaRecord,
     pub progress: Progress,
     tail: VecDeque<Entry>,
     tail_bytes: u64,
-    /// The bytes and the index of the largest entry that was appended lately.
+    /// The size in bytes and the index of the largest recent entry.
     largest: (u64, LogIndex),
     last: LogIndex,
     fetched: Option<(LogIndex, Vec<Entry>)>,
@@ -66,8 +68,7 @@ impl GroupLog {
         self.last
     }
 
-    /// Adds entries after, or over, what is there. Returns the old last index if entries beyond the
-    /// new end must go, and whether the record of terms changed.
+    /// Appends entries, overwriting any conflicting suffix. Returns the old last index if stale entries remain after the new end, and whether `record.terms` changed.
     pub fn append(&mut self, entries: &[Entry]) -> (Option<LogIndex>, bool) {
         let Some(first) = entries.first().map(|entry| LogIndex(entry.index)) else {
             return (None, false);
@@ -76,7 +77,7 @@ impl GroupLog {
         assert!(first <= old_last.next(), "raft-rs leaves no gap in the log");
         assert!(first > self.progress.applied.index, "raft-rs never overwrites applied entries");
         while self.tail.back().is_some_and(|entry| entry.index >= first.get()) {
-            let dropped = entry_bytes(&self.tail.pop_back().expect("it has a back"));
+            let dropped = entry_bytes(&self.tail.pop_back().expect("the tail is not empty"));
             self.tail_bytes -= dropped;
             self.progress.log_bytes = self.progress.log_bytes.saturating_sub(dropped);
         }
@@ -92,7 +93,7 @@ impl GroupLog {
                 terms_changed = true;
             }
             let bytes = entry_bytes(entry);
-            // Among entries of about one size, the newest stays in the log longest.
+            // Among entries of similar size, track the newest, because it stays in the log longest.
             if bytes >= self.large_entry_bytes() / 2 {
                 self.largest = (bytes, LogIndex(entry.index));
             }
@@ -100,49 +101,48 @@ impl GroupLog {
             self.progress.log_bytes += bytes;
             self.tail.push_back(entry.clone());
         }
-        self.last = LogIndex(entries.last().expect("there is a first").index);
+        self.last = LogIndex(entries.last().expect("the entries are not empty").index);
         let beyond = (self.last < old_last).then_some(old_last);
         (beyond, terms_changed)
     }
 
-    /// The entries that are not applied yet.
+    /// Returns clones of the unapplied entries.
     pub fn unapplied(&self) -> Vec<Entry> {
         self.unapplied_entries().cloned().collect()
     }
 
-    /// The same, without copies.
     pub fn unapplied_entries(&self) -> impl Iterator<Item = &Entry> {
         let applied = self.progress.applied.index.get();
         self.tail.iter().filter(move |entry| entry.index > applied)
     }
 
-    /// Drops applied entries from memory until they fit, and those up to `unneeded` in any case.
+    /// Evicts applied entries from memory until the tail fits in `bytes_max`. Applied entries up to `unneeded` are always evicted.
     pub fn trim(&mut self, bytes_max: u64, unneeded: LogIndex) {
         while self.first_in_tail() <= self.progress.applied.index
             && (self.tail_bytes > bytes_max || self.first_in_tail() <= unneeded)
         {
-            self.tail_bytes -= entry_bytes(&self.tail.pop_front().expect("it has a front"));
+            self.tail_bytes -= entry_bytes(&self.tail.pop_front().expect("the tail is not empty"));
         }
         release_capacity(&mut self.tail);
     }
 
-    /// The memory that the entries take.
+    /// Returns the memory that the tail uses.
     pub fn memory_bytes(&self) -> u64 {
         self.tail_bytes + (self.tail.len() * size_of::<Entry>()) as u64
     }
 
-    /// Roughly the size of the log's largest entry; zero if that is not known.
+    /// Returns the approximate size of the log's largest entry, or 0 if it is unknown.
     pub fn large_entry_bytes(&self) -> u64 {
         let (bytes, index) = self.largest;
         if index > self.record.truncated.index { bytes } else { 0 }
     }
 
-    /// Whether the log has an entry, but not in memory.
+    /// Returns whether the entry is in the log but not in memory.
     pub fn is_only_on_disk(&self, index: LogIndex) -> bool {
         self.record.truncated.index < index && index < self.first_in_tail()
     }
 
-    /// Drops the log through an applied index. Returns the range of indexes that went.
+    /// Truncates the log up to and including `through`, but not past the applied index. Returns the half-open range of removed indexes.
     pub fn truncate(&mut self, through: LogIndex) -> Option<(LogIndex, LogIndex)> {
         let through = through.min(self.progress.applied.index);
         let from = self.record.truncated.index.next();
@@ -152,11 +152,11 @@ impl GroupLog {
         let term = self.term_of(through).expect("the log holds its applied entries");
         let kept = self.last.get() - through.get();
         let all = self.last.get() - self.record.truncated.index.get();
-        // Entries are about equal in size; after a restart nothing better is known.
+        // Assume entries of equal size. Their real sizes are unknown after a restart.
         self.progress.log_bytes = self.progress.log_bytes / all.max(1) * kept;
         self.record.truncated = LogPosition { index: through, term };
         while self.tail.front().is_some_and(|entry| entry.index <= through.get()) {
-            self.tail_bytes -= entry_bytes(&self.tail.pop_front().expect("it has a front"));
+            self.tail_bytes -= entry_bytes(&self.tail.pop_front().expect("the tail is not empty"));
         }
         while self.record.terms.get(1).is_some_and(|run| run.index <= through.next()) {
             self.record.terms.remove(0);
@@ -167,10 +167,10 @@ impl GroupLog {
         Some((from, through.next()))
     }
 
-    /// Puts a snapshot in place of everything. Returns the range of indexes that went.
+    /// Replaces the whole log with a snapshot at `position`. Returns the half-open range of removed indexes.
     pub fn restore(&mut self, position: LogPosition) -> (LogIndex, LogIndex) {
         let applied = self.progress.applied.index;
-        assert!(position.index >= applied, "a snapshot takes a replica forwards");
+        assert!(position.index >= applied, "a snapshot never lowers the applied index");
         let range = (self.record.truncated.index.next(), self.last.max(position.index).next());
         self.tail.clear();
         self.tail_bytes = 0;
@@ -183,7 +183,7 @@ impl GroupLog {
         range
     }
 
-    /// Term of an entry that the log still knows.
+    /// Returns the term of an entry in the log, or of the last truncated entry.
     pub fn term_of(&self, index: LogIndex) -> Option<Term> {
         if index == self.record.truncated.index {
             return Some(self.record.truncated.term);
@@ -194,8 +194,7 @@ impl GroupLog {
         self.record.terms.iter().rev().find(|run| run.index <= index).map(|run| run.term)
     }
 
-    /// Lends entries read from disk for one answer, as far as the log still has them: while they were read
-    /// another leader's may have taken their place.
+    /// Makes entries that were read from disk available to raft-rs until `clear_fetched`. Drops those that a new leader overwrote during the read.
     pub fn lend(&mut self, low: LogIndex, mut entries: Vec<Entry>) {
         let is_gone = |it: &Entry| self.term_of(LogIndex(it.index)) != Some(Term(it.term));
         let kept = entries.iter().position(is_gone).unwrap_or(entries.len());
@@ -203,32 +202,29 @@ impl GroupLog {
         self.fetched = Some((low, entries));
     }
 
-    /// Ends the loan.
     pub fn end_loan(&mut self) {
         self.fetched = None;
     }
 
-    /// Whether entries were missed in memory since the last call.
+    /// Returns whether raft-rs has requested entries that are not in memory since the last call.
     pub fn take_wanted_entries(&self) -> bool {
         self.wanted_entries.take()
     }
 
-    /// Whether a snapshot was asked for since the last call.
+    /// Returns whether raft-rs has requested a snapshot that does not exist yet since the last call.
     pub fn take_wanted_snapshot(&self) -> bool {
         self.wanted_snapshot.take()
     }
 
-    /// Sets the snapshots that may be offered, the newest last.
+    /// Sets the snapshots that raft-rs may offer, oldest first.
     pub fn offer_snapshots(&mut self, snapshots: Vec<Snapshot>) {
         self.snapshots = snapshots;
     }
 
-    /// The snapshots that may be offered.
     pub fn offered_snapshots(&self) -> &[Snapshot] {
         &self.snapshots
     }
 
-    /// Sets what certain replicas are to be offered.
     pub fn wish_snapshots(&mut self, wishes: BTreeMap<ReplicaId, SnapshotWish>) {
         self.wishes = wishes;
     }
@@ -260,7 +256,7 @@ impl Storage for GroupLog {
         if low <= self.record.truncated.index.get() {
             return Err(StorageError::Compacted.into());
         }
-        assert!(high <= self.last.get() + 1, "raft-rs asks for entries that exist");
+        assert!(high <= self.last.get() + 1, "raft-rs requests only entries that exist");
         if low >= self.first_in_tail().get() {
             let skip = usize::try_from(low - self.first_in_tail().get()).expect("fits memory");
             let count = usize::try_from(high - low).expect("fits memory");
@@ -277,7 +273,7 @@ impl Storage for GroupLog {
             self.wanted_entries.set(true);
             return Err(StorageError::LogTemporarilyUnavailable.into());
         }
-        // Only what lies beyond the applied index is asked for without a way to wait.
+        // raft-rs requests only unapplied entries synchronously, and those are always in memory.
         Err(StorageError::Unavailable.into())
     }
 
@@ -320,7 +316,7 @@ impl Storage for GroupLog {
     }
 }
 
-/// Whether a configuration names a replica: a snapshot older than that is of no use to it.
+/// Returns whether a configuration contains a replica. A replica cannot use a snapshot from before it was added.
 fn names(state: &ConfState, replica: u64) -> bool {
     [
         state.get_voters(),
@@ -345,7 +341,7 @@ fn limited<'a>(entries: impl Iterator<Item = &'a Entry>, bytes_max: u64) -> Vec<
     taken
 }
 
-/// Frees the capacity that a backlog has left behind. Otherwise every partition would keep that of its longest backlog.
+/// Frees the capacity left over from a backlog. Otherwise every partition would keep its peak capacity.
 pub(super) fn release_capacity(entries: &mut VecDeque<Entry>) {
     if entries.capacity() > CAPACITY_KEPT.max(4 * entries.len()) {
         entries.shrink_to(CAPACITY_KEPT.max(2 * entries.len()));

@@ -1,4 +1,4 @@
-//! The state machine that a group drives, and the committed entries that wait for it.
+//! A group's state machine, and the committed entries that wait to be applied to it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,31 +18,29 @@ use crate::partition::{EntryPayload, RowRead, WriteOutcome};
 use crate::storage::{FetchedRow, PrefetchTicket, Store, StoreError, WriteOp};
 use crate::{cluster, codec, partition};
 
-/// So many changes are written one by one before group 0's state is written as a whole again.
+/// Group 0 persists its state as incremental changes, and rewrites the full state after this many.
 const CHANGES_KEPT_MAX: usize = 64;
 
-/// A replica's state machine.
 #[derive(Debug)]
 pub(crate) struct StateMachine {
     pub(super) kind: Machine,
     /// Committed entries that wait to be applied.
     pub(super) committed: VecDeque<Entry>,
-    /// Changes of group 0's state on disk since it was written as a whole.
+    /// The number of incremental changes on disk since group 0's full state was last written.
     changes_kept: usize,
 }
 
-/// The two kinds of state machine.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "all replicas but one are partitions")]
 pub(crate) enum Machine {
-    /// Group 0: the cluster state, absent until a replica that is no founder got its snapshot.
+    /// Group 0's cluster state. `None` on an added replica until it has installed its first snapshot.
     Cluster(Option<Arc<ClusterState>>),
-    /// A partition: its records are in the store under those of the batch that is being built.
+    /// A partition. Its rows are in the store, overlaid by the changes of the current turn.
     Partition { written: Written },
 }
 
 impl Machine {
-    /// That of a partition, with an empty batch.
+    /// Creates a partition's state machine with no pending changes.
     pub fn partition() -> Self {
         Self::Partition { written: Written::default() }
     }
@@ -53,7 +51,7 @@ impl StateMachine {
         Self { kind, committed: VecDeque::new(), changes_kept: 0 }
     }
 
-    /// The cluster state, if this is a replica of group 0 that has one.
+    /// Returns the cluster state, if this is an initialized replica of group 0.
     pub fn cluster_state(&self) -> Option<&Arc<ClusterState>> {
         match &self.kind {
             Machine::Cluster(state) => state.as_ref(),
@@ -61,7 +59,7 @@ impl StateMachine {
         }
     }
 
-    /// The cluster state with all that is in the log, committed or not: what a replica knows that is left alone.
+    /// Returns the cluster state with the whole log applied, including uncommitted entries. A recovery from this replica alone starts from that state.
     pub fn last_cluster_state(&self, raft: &RaftGroup) -> Option<Arc<ClusterState>> {
         let mut state = Arc::clone(self.cluster_state()?);
         for entry in raft.log().unapplied() {
@@ -77,25 +75,25 @@ impl StateMachine {
         Some(state)
     }
 
-    /// Whether the replica waits for rows from the disk.
+    /// Returns whether applying is paused until rows arrive from disk.
     pub fn is_parked(&self) -> bool {
         matches!(&self.kind, Machine::Partition { written } if written.prefetched.is_parked())
     }
 
-    /// Bytes of the committed entries that wait to be applied.
+    /// Returns the memory used by committed entries that wait to be applied.
     pub fn unapplied_bytes(&self) -> u64 {
-        /// What an entry takes in memory beside its data.
+        /// The memory that an entry uses in addition to its data.
         const ENTRY_BYTES: u64 = 256;
         self.committed.iter().map(|entry| ENTRY_BYTES + entry.data.len() as u64).sum()
     }
 
-    /// Whether the turn writes as much as it may, and something of this group.
+    /// Returns whether this group must stop applying for this turn: the turn has reached its byte limit, and the group has changed at least one row in it.
     pub fn has_its_share<R>(&self, turn: &Turn<'_, R>) -> bool {
         let Machine::Partition { written } = &self.kind else { return false };
         turn.record_bytes >= turn.settings.turn_bytes_max && !written.is_empty()
     }
 
-    /// Applies the commands of an entry: all of them, or none if data that they need is not at hand.
+    /// Applies the commands of an entry atomically. If a row that they need is unavailable, none of them is applied.
     pub(super) fn apply_commands<R, S: Store>(
         &mut self,
         raft: &mut RaftGroup,
@@ -123,7 +121,7 @@ impl StateMachine {
                 if next.revision > from {
                     let change = ViewChange { from, to, commands: entry.data.clone() };
                     turn.view_changes.push(change.clone());
-                    // All of it is written rarely: that of a large cluster takes a megabyte.
+                    // Write the full state rarely, because it takes a megabyte in a large cluster.
                     self.changes_kept += 1;
                     if next.level != level
                         || level < Level::VIEW_DELTAS
@@ -140,7 +138,8 @@ impl StateMachine {
             Machine::Partition { written } => {
                 let payload = EntryPayload::decode_shared(&entry.data)
                     .map_err(|error| undecodable(entry, &error))?;
-                let partition = raft.group.partition().expect("group 0 has the other machine");
+                let partition =
+                    raft.group.partition().expect("only partitions have a partition state machine");
                 let record_bytes = turn.record_bytes;
                 let mut records = TurnRecords { partition, generation, disk, written, turn };
                 let mut state = raft.raw.store().progress.state;
@@ -170,7 +169,7 @@ impl StateMachine {
         }
     }
 
-    /// The next entry cannot be applied without a row that is not in memory.
+    /// Pauses applying, and requests the `missing` row that the next entry needs.
     pub fn park<R>(&mut self, raft: &RaftGroup, missing: RowRead, turn: &mut Turn<'_, R>) {
         let Machine::Partition { written } = &mut self.kind else {
             unreachable!("group 0 reads no rows");
@@ -178,7 +177,7 @@ impl StateMachine {
         written.prefetched.park(raft, missing, &self.committed, turn);
     }
 
-    /// Takes rows from the disk.
+    /// Accepts rows that were read from disk.
     pub fn prefetched(&mut self, ticket: PrefetchTicket, rows: Vec<FetchedRow>) {
         if let Machine::Partition { written } = &mut self.kind {
             written.prefetched.arrived(ticket, rows);

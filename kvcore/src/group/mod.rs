@@ -1,7 +1,8 @@
-//! One Raft group's replica: raft-rs, its log, its proposals, its reads and its snapshots.
+//! One replica of a Raft group: the raft-rs node with its log, proposals, reads and snapshots.
 //!
-//! Within a turn: events are handed to raft-rs, then [`Replica::drive`] takes what raft-rs wants
-//! done until there is nothing left. Nothing calls into raft-rs between `ready` and `advance`.
+//! The core works in turns, which are iterations of its event loop. In each turn, events are stepped into raft-rs, and then [`Replica::drive`] handles each `Ready` that results. This module does no I/O. It adds writes and effects to the `Turn`, and the driver (`kvnode` or the simulator) executes them.
+//!
+//! Invariant: nothing calls into raft-rs between `ready` and `advance`.
 
 mod birth;
 mod change;

@@ -1,7 +1,6 @@
-//! A look at the messages of other replicas before raft-rs sees them.
+//! Validates messages from other replicas before they reach raft-rs.
 //!
-//! raft-rs trusts its peers: some messages that no replica sends end the process, and others bring something into the log
-//! that ends every replica which applies it. A node may be old, faulty or taken over, so nothing of that is let in.
+//! raft-rs trusts its peers. Some invalid messages make it panic, and others add an entry to the log that crashes every replica that applies it. A peer may be outdated, faulty or compromised, so such messages are rejected here.
 
 use placement::NodeId;
 use protobuf::Message as _;
@@ -18,24 +17,21 @@ use crate::message::Implausible;
 use crate::partition::{Command, EntryPayload};
 use crate::snapshot::SnapshotManifest;
 
-/// How far another replica's term may be ahead: more elections than there ever are.
+/// How far a peer's term may be ahead of the local term. No group holds this many elections.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
-/// The longest change of a configuration: it names a handful of replicas. Protobuf's decoder recurses for what it skips.
+/// The maximum size of an encoded configuration change, which names only a few replicas. The limit matters because the protobuf decoder recurses when it skips unknown fields.
 const CHANGE_BYTES_MAX: usize = 2 << 10;
 
-/// What a message brings into the log.
+/// The kind of entries that a message appends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Contents {
-    /// Only clients' writes to a partition, and truncations.
+    /// Only client writes to a partition, and log truncations.
     OnlyWrites,
-    /// Something else, or nothing.
+    /// Any other entry, or the message is not an append.
     Other,
 }
 
-/// Whether a message could come from a replica on this node.
-///
-/// # Errors
-/// Why it could not.
+/// Checks that a correct replica on node `from` could have sent the message.
 pub(super) fn check_message(
     raft: &RaftGroup,
     is_log_proven: bool,
@@ -50,15 +46,15 @@ pub(super) fn check_message(
     let Message { term, index, commit, reject_hint, request_snapshot, .. } = *message;
     let numbers = [term, index, commit, reject_hint, request_snapshot];
     let is_ahead = term > inner.term.saturating_add(TERMS_AHEAD_MAX);
-    // raft-rs takes a message without a term for one of its own.
+    // raft-rs treats a message with term 0 as a local message.
     if term == 0 || is_ahead || numbers.iter().any(|number| *number >= COUNTER_MAX) {
         return Err(Implausible::Number);
     }
-    // raft-rs takes what its log does not have for an entry of term 0.
+    // raft-rs reports term 0 for an index beyond its log, so such a position would appear to match.
     let is_nowhere = |index: u64, term: u64| term == 0 && index > inner.raft_log.last_index();
     match kind {
         MessageType::MsgAppend if is_nowhere(index, message.log_term) => Err(Implausible::Number),
-        // Each group begins with a snapshot: none has entries that follow nothing.
+        // Every group starts from a snapshot, so no entry follows index 0.
         MessageType::MsgAppend if index == 0 && !message.entries.is_empty() => {
             Err(Implausible::Entries)
         }
@@ -113,7 +109,7 @@ fn check_entries(raft: &RaftGroup, message: &Message) -> Result<Contents, Implau
     Ok(all)
 }
 
-/// Whether what a snapshot carries is sound, also for the next start, when raft-rs begins with the configuration in it.
+/// Returns whether a snapshot's payload is valid and has the same configuration as its metadata. raft-rs uses the payload's configuration after a restart.
 fn can_go_on_from(raft: &RaftGroup, snapshot: &Snapshot) -> bool {
     let carried = match raft.group.partition() {
         None => cluster_snapshot(&snapshot.data).map(|it| it.configuration),
@@ -125,7 +121,7 @@ fn can_go_on_from(raft: &RaftGroup, snapshot: &Snapshot) -> bool {
     carried.is_some_and(|it| it.to_conf_state() == *snapshot.get_metadata().get_conf_state())
 }
 
-/// What an entry holds; none if it could not be applied.
+/// Classifies an entry. Returns `None` if the entry could not be applied.
 fn contents(raft: &RaftGroup, entry: &Entry) -> Option<Contents> {
     let can_apply = match (entry.get_entry_type(), raft.group.partition()) {
         (EntryType::EntryNormal, _) if entry.data.is_empty() => true,
@@ -151,7 +147,7 @@ fn contents(raft: &RaftGroup, entry: &Entry) -> Option<Contents> {
     can_apply.then_some(Contents::Other)
 }
 
-/// Whether raft-rs can restore a configuration: it ends the process for others.
+/// Returns whether raft-rs can restore a configuration. It panics on an invalid one.
 fn is_sound(state: &ConfState) -> bool {
     let (voters, outgoing) = (state.get_voters(), state.get_voters_outgoing());
     let (learners, next) = (state.get_learners(), state.get_learners_next());

@@ -1,14 +1,10 @@
-//! Rows from the disk for entries that wait to be applied.
+//! Prefetches rows from disk for committed entries that wait to be applied.
 //!
-//! Applying reads memory only. When a row is not there, the entry is undone and the partition parks: it applies
-//! nothing, but appends, votes and sends heartbeats as ever. The shell reads that row, and those that the entries
-//! after it will need, and returns them in an event. They are kept here, so the store's cache may evict them.
+//! Applying reads only from memory. If a row is missing, the entry is rolled back and the partition parks: it stops applying, but still appends, votes and sends heartbeats. The driver reads the missing row and the rows that later entries will need, and returns them in an event. The rows are kept here, so it does not matter if the store's cache evicts them.
 //!
-//! A parked partition is not written to, so rows are current when they arrive. A row that is kept here, or its
-//! absence, is void once its key is written or a snapshot is installed.
+//! A parked partition is not written to, so the rows are current when they arrive. A prefetched row, or its recorded absence, is invalidated when its key is written or a snapshot is installed.
 //!
-//! Parking costs a turn. So while misses are frequent, the shell also warms the cache for entries as they are
-//! appended, and the read overlaps with replication. Nothing depends on that.
+//! Parking costs a turn. While misses are frequent, the driver therefore also warms the cache as entries are appended, so that the read overlaps with replication. Warming is only an optimization.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -21,21 +17,21 @@ use crate::event::Effect;
 use crate::partition::{EntryPayload, Forecast, Need, RowKind, RowRead};
 use crate::storage::{FetchedRow, Prefetch, PrefetchTicket, Unreadable};
 
-/// No further entry is looked at once so many rows are to be read.
+/// A request stops including further entries once it has this many rows.
 const ROWS_AHEAD_MAX: usize = 1024;
 
-/// Each miss on a node has the cache warmed for so many of its next entries, up to [`WARM_ENTRIES_MAX`].
+/// Each miss on a node enables cache warming for this many of its next entries, up to [`WARM_ENTRIES_MAX`].
 const WARM_ENTRIES_PER_MISS: u32 = 32;
 const WARM_ENTRIES_MAX: u32 = 1024;
-/// An entry that reads more rows is not warmed for: they might evict each other, and one turn is little beside them.
+/// The cache is not warmed for an entry that reads more rows than this. The rows might evict each other, and an extra turn costs little by comparison.
 const WARM_ROWS_MAX: usize = 64;
 
-/// The rows that were read for a partition.
+/// The prefetched rows of a partition.
 #[derive(Debug, Default)]
 pub(crate) struct Prefetched {
     records: HashMap<Bytes, Row>,
     system: HashMap<Bytes, Row>,
-    /// The last request, and whether it is still unanswered.
+    /// The last request. It is outstanding while `is_parked` is set.
     request: Option<PrefetchTicket>,
     is_parked: bool,
 }
@@ -47,7 +43,7 @@ struct Row {
 }
 
 impl Prefetched {
-    /// A row, if enough of it was read.
+    /// Returns a row, if the prefetched part of it satisfies `need`.
     pub fn get(
         &self,
         kind: RowKind,
@@ -61,7 +57,7 @@ impl Prefetched {
         rows.get(key).filter(|row| row.need >= need).map(|row| &row.value)
     }
 
-    /// Forgets a row that was written.
+    /// Drops a row because its key was written.
     pub fn void(&mut self, kind: RowKind, key: &[u8]) {
         let rows = self.rows(kind);
         if !rows.is_empty() {
@@ -69,19 +65,19 @@ impl Prefetched {
         }
     }
 
-    /// Forgets all rows, and the request that is on its way.
+    /// Drops all rows and abandons the outstanding request.
     pub fn clear(&mut self) {
         if self.request.is_some() {
             *self = Self::default();
         }
     }
 
-    /// Whether the partition waits for rows.
+    /// Returns whether the partition is waiting for rows.
     pub fn is_parked(&self) -> bool {
         self.is_parked
     }
 
-    /// Requests a missing row, and those that the `committed` entries will need.
+    /// Parks the partition, and requests the `missing` row and the rows that the `committed` entries will need.
     pub fn park<R>(
         &mut self,
         raft: &RaftGroup,
@@ -106,7 +102,7 @@ impl Prefetched {
         turn.effects.push(Effect::Prefetch(request));
     }
 
-    /// Takes rows from the disk, unless the replica has moved on since it asked for them.
+    /// Accepts rows from disk and unparks the partition, unless the request is outdated.
     pub fn arrived(&mut self, ticket: PrefetchTicket, rows: Vec<FetchedRow>) {
         if !self.is_parked || self.request != Some(ticket) {
             return;
@@ -131,7 +127,7 @@ impl Prefetched {
         rows.filter_map(|row| row.value.as_ref().ok()?.as_ref()).map(Bytes::len).sum()
     }
 
-    /// Makes the request for those of the `wanted` rows that are not here. The first one is not.
+    /// Builds a request for the `wanted` rows that are not prefetched yet. The first wanted row is always missing.
     fn request(&mut self, ticket: PrefetchTicket, wanted: Vec<RowRead>, share: usize) -> Prefetch {
         let is_same_entry = self.request.replace(ticket) == Some(ticket);
         self.is_parked = true;
@@ -140,7 +136,7 @@ impl Prefetched {
             self.records.retain(|key, _| keys.contains(key));
             self.system.retain(|key, _| keys.contains(key));
         }
-        // An entry that needs more than the partition's share gets twice as much each time.
+        // If one entry needs more than the partition's share, each request doubles the bytes held.
         let held = self.bytes();
         let bytes_max = if is_same_entry { share.max(held) } else { share.saturating_sub(held) };
         let mut rows: Vec<RowRead> = Vec::with_capacity(wanted.len());
@@ -156,7 +152,7 @@ impl Prefetched {
     }
 }
 
-/// Has the cache warmed for entries that are being appended, if the node has had misses lately.
+/// Warms the store's cache for entries that are being appended, if the node has had recent misses.
 pub(super) fn warm<R>(raft: &RaftGroup, entries: &[Entry], turn: &mut Turn<'_, R>) {
     let Some(partition) = raft.group.partition() else { return };
     let log = raft.log();

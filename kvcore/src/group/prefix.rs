@@ -1,9 +1,8 @@
-//! A replica follows a leader only after it has compared their logs, once for each term and process.
+//! Detects diverged logs. A replica follows a leader only after it has compared their logs, once per term and process.
 //!
-//! A new leader sends its [`Outline`] ahead of its first entry, so an election takes no longer. A replica that lacks
-//! the outline drops the leader's messages and asks for it. A replica whose log contradicts that of a leader with a
-//! majority is set aside: it keeps its data, and takes part in nothing until an operator replaces it. An order to
-//! destroy a replica needs the same comparison.
+//! A new leader sends its [`LogSummary`] ahead of its first entry, so the comparison does not slow down elections. A replica that lacks the summary drops the leader's messages and requests it.
+//!
+//! If a replica's log contradicts the log of a leader that has a majority, the replica is set aside: it keeps its data, but takes no part in the group until an operator replaces it. A request to destroy a replica requires the same comparison.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,18 +22,18 @@ use crate::message::PeerMessage;
 use crate::outline::{Outline, TENURES_MAX, Tenure};
 use crate::time::Time;
 
-/// Leaders whose logs are remembered to match: the current one, and deposed ones that have yet to notice.
+/// How many matching leaders are tracked: the current leader, and deposed leaders that have not stepped down yet.
 const MATCHED_MAX: usize = 4;
-/// For so long, a replica whose log contradicted this one gets no vote.
+/// How long this replica denies its vote to a replica whose log contradicted its own.
 const DISPUTE: Duration = Duration::from_secs(10);
 
-/// What a replica knows of the logs of its leaders.
+/// The results of comparing this replica's log with the logs of its leaders.
 #[derive(Debug, Default)]
 pub(crate) struct Prefix {
     matched: Vec<(Member, Term)>,
-    /// Leaders whose logs contradict this one, and when that was last seen.
+    /// The leaders whose logs contradict this log, and when that was last detected.
     disputed: BTreeMap<ReplicaId, Time>,
-    /// The leader that was last asked for its outline, and when.
+    /// The recipient and time of the last request for a log summary.
     asked: Option<(ReplicaId, Time)>,
     /// The last term whose first entry this replica has marked.
     marked: Term,
@@ -48,28 +47,28 @@ impl Prefix {
         self.matched.push((leader, term));
     }
 
-    /// Whether this log may be replaced or deleted on the word of a leader that it was not compared with.
+    /// Returns whether a leader may overwrite or destroy this log without a comparison.
     fn is_exempt<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
         let is_empty = raft.log().last() == LogIndex(0);
         is_empty || turn.level < Level::LOG_COMPARISON || turn.faults.logs_not_compared()
     }
 
-    /// Whether this log is known not to contradict that of a leader on this node.
+    /// Returns whether this log is known not to contradict the log of a leader on `node`.
     pub fn agrees_with<R>(&self, raft: &RaftGroup, node: NodeId, turn: &Turn<'_, R>) -> bool {
         Self::is_exempt(raft, turn) || self.matched.iter().any(|(leader, _)| leader.node == node)
     }
 
-    /// Whether a leader's log has contradicted this one lately, and neither was set aside.
+    /// Returns whether a leader's log recently contradicted this log without either replica being set aside.
     pub fn is_disputed(&self) -> bool {
         !self.disputed.is_empty()
     }
 
-    /// Forgets old disputes.
+    /// Expires old disputes.
     pub fn tick(&mut self, now: Time) {
         self.disputed.retain(|_, at| now.since(*at) < DISPUTE);
     }
 
-    /// Whether raft-rs may see a message. If it is of a leader whose log was not compared, that leader is asked.
+    /// Returns whether a message may be stepped into raft-rs. If the sender is a leader whose log has not been compared yet, requests its log summary.
     pub fn admits<R>(
         &mut self,
         raft: &RaftGroup,
@@ -82,7 +81,7 @@ impl Prefix {
         let is_empty = raft.log().last() == LogIndex(0);
         match message.get_msg_type() {
             _ if raft.is_set_aside() => false,
-            // An empty replica may have replaced one that acknowledged entries.
+            // An empty replica does not vote, because it may have replaced a replica that acknowledged entries.
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 !is_empty && !self.disputed.contains_key(&sender)
             }
@@ -108,7 +107,7 @@ impl Prefix {
         }
     }
 
-    /// Marks the first entry of a new leadership and announces it. raft-rs has not handed that entry out yet.
+    /// Marks a new leader's first entry with its incarnation, and sends the log summary to the other members. Must run before raft-rs returns that entry in a `Ready`.
     pub fn begin_tenure<R>(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
         let term = raft.term();
         if !raft.is_leader() || self.marked == term {
@@ -128,7 +127,7 @@ impl Prefix {
         for entry in sent.filter(|entry| entry.index == index && entry.term == term.get()) {
             entry.context = context.clone();
         }
-        // A sole voter leads before its term is durable. Its learners ask.
+        // A sole voter becomes leader before its term is durable, so it sends nothing yet. Its learners request the summary later.
         if raft.log().progress.term == term {
             for member in raft.configuration().members.iter().filter(|it| it.replica != raft.id) {
                 self.send_outline(raft, member.node, member.replica, turn);
@@ -136,7 +135,7 @@ impl Prefix {
         }
     }
 
-    /// A replica asks for this leader's outline. The leader's vote must be durable.
+    /// Responds to a request for this leader's log summary. The leader's vote must be durable.
     pub fn outline_requested<R>(
         &self,
         raft: &RaftGroup,
@@ -163,7 +162,7 @@ impl Prefix {
         turn.effects.push(Effect::Send { to: node, message });
     }
 
-    /// Compares this log with a leader's. Returns whether the replica has to be set aside.
+    /// Compares this log with a leader's. Returns whether this replica must be set aside.
     pub fn outline_arrived<R>(
         &mut self,
         raft: &RaftGroup,
@@ -173,7 +172,7 @@ impl Prefix {
         turn: &Turn<'_, R>,
     ) -> bool {
         let is_known = self.matched.contains(&(leader, theirs.term));
-        // Until a snapshot is installed, the outline here is that of the log which it replaces.
+        // While a snapshot waits to be installed, the local summary still describes the log that it replaces.
         if is_known || raft.is_set_aside() || raft.raw.raft.snap().is_some() {
             return false;
         }
@@ -182,7 +181,7 @@ impl Prefix {
             self.disputed.remove(&leader.replica);
             return false;
         }
-        // A leader without a majority may itself be the one that differs.
+        // A leader without a majority may be the replica that has diverged.
         let is_led = raft.leads_with_authority() || leadership.has_heard_lately(turn);
         if theirs.has_authority() && !is_led {
             self.disputed.clear();
@@ -194,7 +193,7 @@ impl Prefix {
         false
     }
 
-    /// Another process of a node was admitted. It may have another log, so nothing of the last one holds.
+    /// Discards the comparisons with a node after a new process of that node was admitted, because the process may have a different log.
     pub fn peer_replaced(&mut self, raft: &mut RaftGroup, node: NodeId) {
         self.matched.retain(|(leader, _)| leader.node != node);
         if raft.leader_node() == Some(node) && !raft.is_leader() {
@@ -203,7 +202,7 @@ impl Prefix {
     }
 }
 
-/// This log's outline, with the entries that raft-rs has not handed out yet.
+/// Returns the summary of this log, including raft-rs's unstable entries.
 fn outline(raft: &RaftGroup) -> Outline {
     let (log, raft_log) = (raft.log(), &raft.raw.raft.raft_log);
     let (record, unstable) = (&log.record, &raft_log.unstable);
@@ -225,7 +224,7 @@ fn outline(raft: &RaftGroup) -> Outline {
     }
 }
 
-/// Remembers the tenure that an entry begins, before the entry counts as applied.
+/// Records the term range that an entry starts, if any. Must run before the applied index advances to the entry.
 pub(super) fn note_tenure(raft: &mut RaftGroup, entry: &Entry) {
     let log = raft.raw.mut_store();
     let (tenure, tenures) = (Tenure::begun_by(entry), &mut log.record.tenures);

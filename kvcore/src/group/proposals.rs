@@ -1,4 +1,4 @@
-//! Entries that this replica has proposed, until their commands are answered.
+//! Tracks the entries that this replica has proposed, until their clients have a response.
 
 use std::collections::VecDeque;
 
@@ -11,10 +11,10 @@ use crate::partition::{Command, WriteOutcome};
 use crate::rejection::Rejection;
 use crate::time::Time;
 
-/// Election timeouts after which the clients of an entry that no majority takes are told that its outcome is unknown.
+/// How many election timeouts an entry may wait for a majority before its clients get `Reply::Unknown`.
 const COMMIT_TIMEOUTS: u32 = 5;
 
-/// A command of either kind of group.
+/// A command for a partition or for group 0.
 #[derive(Debug)]
 pub(crate) enum Work {
     Partition(Command),
@@ -22,7 +22,7 @@ pub(crate) enum Work {
 }
 
 impl Work {
-    /// Whether it is a client's write.
+    /// Returns whether the command is a client write.
     pub fn changes_keys(&self) -> bool {
         matches!(self, Self::Partition(command) if command.changes_keys())
     }
@@ -34,24 +34,22 @@ pub(crate) struct Proposal<R> {
     pub index: LogIndex,
     pub term: Term,
     pub replies: Vec<Option<R>>,
-    /// When it was proposed.
+    /// When the entry was proposed.
     pub at: Time,
-    /// When it was durable on this node.
+    /// When the entry became durable on this node.
     pub synced: Option<Time>,
-    /// Whether its clients were told that its outcome is unknown.
+    /// Whether the clients have already received `Reply::Unknown`.
     pub is_overdue: bool,
 }
 
-/// Entries that this replica proposed and that are not resolved.
+/// This replica's unresolved proposals.
 #[derive(Debug)]
 pub(crate) struct Proposals<R> {
-    /// Those of the current leadership, by index.
+    /// The proposals of the current leadership, in index order.
     current: VecDeque<Proposal<R>>,
-    /// Those of earlier leaderships. They are resolved by what is applied at their index, or by the
-    /// first entry of a later term that is applied: until then, an entry that was overwritten here
-    /// can still be committed from another replica's log.
+    /// The proposals of earlier leaderships. An orphan is resolved when an entry at its index, or any entry of a later term, is applied. Until then it can still be committed from another replica's log, even if it was overwritten here.
     orphans: Vec<Proposal<R>>,
-    /// Since when there are orphans, no leader and no message from another replica, as of the last tick.
+    /// Since when there have been orphans, no leader and no message from another replica, as of the last tick.
     leaderless_since: Option<Time>,
 }
 
@@ -61,7 +59,7 @@ impl<R> Default for Proposals<R> {
     }
 }
 
-/// What became of the commands of an entry.
+/// The result of applying an entry.
 pub(crate) enum Outcomes {
     /// One outcome per command of a partition.
     Partition(Vec<WriteOutcome>),
@@ -69,12 +67,12 @@ pub(crate) enum Outcomes {
     Cluster(Vec<ClusterOutcome>),
     /// A configuration change was applied.
     Changed,
-    /// An empty entry: a new leader's, or a configuration change that was refused.
+    /// An empty entry, such as a new leader's first entry, or a rejected configuration change.
     Nothing,
 }
 
 impl Outcomes {
-    /// Through which index the entry's last truncation cuts the log.
+    /// Returns the index through which the entry's last truncation command truncates the log.
     pub fn truncation(&self) -> Option<LogIndex> {
         match self {
             Self::Partition(outcomes) => outcomes.iter().rev().find_map(|outcome| {
@@ -95,7 +93,7 @@ impl<R> Proposals<R> {
         self.current.push_back(proposal);
     }
 
-    /// This node's log is durable up to an index.
+    /// Records that the local log is durable up to and including `through`.
     pub fn note_synced(&mut self, through: LogIndex, now: Time) {
         let covered = self.current.iter_mut().rev().skip_while(|it| it.index > through);
         for proposal in covered.take_while(|it| it.synced.is_none()) {
@@ -103,23 +101,22 @@ impl<R> Proposals<R> {
         }
     }
 
-    /// The replica does not lead any more.
+    /// Turns all current proposals into orphans when the replica loses its leadership.
     pub fn orphan_all(&mut self) {
         self.orphans.extend(self.current.drain(..));
     }
 
-    /// Another replica has sent a message, so an election may still succeed.
+    /// Records a message from another replica, which shows that an election may still succeed.
     pub fn note_contact(&mut self) {
         self.leaderless_since = None;
     }
 
-    /// Whether an entry has waited so long for a majority that further writes would only pile up behind it.
+    /// Returns whether the oldest proposal has timed out waiting for a majority. Further writes would only queue up behind it.
     pub fn is_stalled(&self) -> bool {
         self.current.front().is_some_and(|proposal| proposal.is_overdue)
     }
 
-    /// Responds to the writes that wait for a majority in vain, so that they release the node's write budget. Their
-    /// entries can still commit, so the outcome is unknown.
+    /// Times out writes that cannot reach a majority, so that they release the node's write budget. Their entries can still commit, so the outcome is unknown.
     pub fn expire(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         let (now, timeout) = (turn.now, turn.settings.election_timeout);
         self.leaderless_since = (!self.orphans.is_empty() && raft.leader().is_none())
@@ -143,7 +140,7 @@ impl<R> Proposals<R> {
         }
     }
 
-    /// Answers what the entry applied at this place decides.
+    /// Responds to the proposals that are decided by the entry applied at `index` and `term`.
     pub fn resolve(
         &mut self,
         index: LogIndex,
@@ -152,13 +149,13 @@ impl<R> Proposals<R> {
         turn: &mut Turn<'_, R>,
     ) {
         while self.current.front().is_some_and(|proposal| proposal.index <= index) {
-            let proposal = self.current.pop_front().expect("it has a front");
+            let proposal = self.current.pop_front().expect("the queue is not empty");
             answer(proposal, index, term, outcomes, turn);
         }
         if self.orphans.is_empty() {
             return;
         }
-        // Terms never go down along a log: after this entry none of an earlier term can follow.
+        // Terms never decrease along a log, so no entry of an earlier term can commit after this entry.
         let (resolved, orphans) = std::mem::take(&mut self.orphans)
             .into_iter()
             .partition(|it| it.index <= index || it.term < term);
@@ -169,8 +166,7 @@ impl<R> Proposals<R> {
         }
     }
 
-    /// A snapshot took the place of the log up to an index: what became of the entries before it
-    /// cannot be known here.
+    /// Responds with `Reply::Unknown` to the proposals up to `index`. A snapshot has replaced those entries, so this replica cannot learn their outcomes.
     pub fn forget_through(&mut self, index: LogIndex, turn: &mut Turn<'_, R>) {
         self.orphan_all();
         let (gone, orphans) =
@@ -182,7 +178,7 @@ impl<R> Proposals<R> {
         }
     }
 
-    /// The replica ends: nothing more can be known.
+    /// Responds with `Reply::Unknown` to all proposals, because the replica is stopping.
     pub fn abandon(&mut self, turn: &mut Turn<'_, R>) {
         self.orphan_all();
         for proposal in std::mem::take(&mut self.orphans) {

@@ -1,4 +1,4 @@
-//! Commands on their way into the log, the checks before them, and truncation, which is a command like any other.
+//! Admits commands and batches them into log entries. Log truncation is proposed as a command too.
 
 use std::collections::VecDeque;
 
@@ -18,16 +18,15 @@ use crate::partition::{Command, Condition, EntryPayload, Room, Stamp, WriteOutco
 use crate::rejection::Rejection;
 use crate::time::Time;
 
-/// A truncation joins an entry that has at least one in so many of the bytes at which a log is long.
+/// Waiting commands count as large, and carry a truncation with them, from `log_truncate_bytes` divided by this.
 const LARGE_ENTRY_ONE_IN: u64 = 8;
 
-/// The commands of one replica.
+/// Queues and proposes the commands of one replica.
 #[derive(Debug)]
 pub(crate) struct Proposer<R> {
     waiting: Waiting<R>,
     pub(super) proposals: Proposals<R>,
-    /// A truncation is on its way, through this index. Forgotten whenever a command of the node's
-    /// own is dropped, so that it is proposed again.
+    /// The index of the truncation in flight. Cleared whenever an internal command is dropped, so that the truncation is proposed again.
     truncating: Option<LogIndex>,
     graces: truncation::GracePeriods,
 }
@@ -40,11 +39,11 @@ impl<R> Default for Proposer<R> {
     }
 }
 
-/// Commands that will share the next entry, each with whom to answer, if anybody waits.
+/// The commands that will share the next entry, each with its reply handle if a client is waiting.
 #[derive(Debug)]
 struct Waiting<R> {
     commands: VecDeque<(Work, Option<R>)>,
-    /// Flow control holds them back until then.
+    /// Flow control holds the commands back until this time.
     not_before: Time,
 }
 
@@ -53,7 +52,7 @@ impl<R> Waiting<R> {
         self.commands.is_empty()
     }
 
-    /// Bytes of the commands for a partition.
+    /// Returns the total size of the partition commands.
     pub fn bytes(&self) -> u64 {
         let size = |(work, _): &(Work, _)| match work {
             Work::Partition(command) => command.size() as u64,
@@ -72,17 +71,17 @@ impl<R> Waiting<R> {
 }
 
 impl<R> Proposer<R> {
-    /// Whether commands wait to be proposed.
+    /// Returns whether commands are waiting to be proposed.
     pub fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// A snapshot has replaced the log that was to be truncated.
+    /// Clears the truncation in flight after a snapshot has replaced the log.
     pub fn forget_truncation(&mut self) {
         self.truncating = None;
     }
 
-    /// Takes a command; it is proposed when the turn drives the group.
+    /// Queues a command, or rejects it. The command is proposed when the group is next driven.
     pub fn submit(
         &mut self,
         raft: &RaftGroup,
@@ -104,13 +103,13 @@ impl<R> Proposer<R> {
             Some(Reply::Refused(Rejection::Overloaded))
         } else {
             match throttle::admit(raft, &work, turn) {
-                // Later commands leave with the first, and the ones after them wait that much longer.
+                // Only the first waiting command sets the delay. Later commands are proposed with it, and delay the next batch instead.
                 Ok(at) if self.waiting.is_empty() => {
                     self.waiting.not_before = at;
                     None
                 }
                 Ok(_) => None,
-                // Nodes of an earlier version could not read which limit it is.
+                // Nodes below level 7 cannot decode the `Throttled` variant.
                 Err(_) if turn.level < Level::FLOW_CONTROL => {
                     Some(Reply::Refused(Rejection::Overloaded))
                 }
@@ -125,7 +124,7 @@ impl<R> Proposer<R> {
         }
     }
 
-    /// A deliberate fault: each write of a batch that has a condition becomes a batch.
+    /// Injected fault: splits a conditional batch into one batch per write.
     fn submit_apart(&mut self, work: Work, mut reply: Option<R>) {
         let mut works = match work {
             Work::Partition(Command::Batch(writes))
@@ -141,7 +140,7 @@ impl<R> Proposer<R> {
         self.waiting.commands.extend(last.map(|work| (work, reply.take())));
     }
 
-    /// Puts waiting commands into entries.
+    /// Proposes the waiting commands, batched into entries.
     pub fn propose_waiting(
         &mut self,
         raft: &mut RaftGroup,
@@ -156,14 +155,14 @@ impl<R> Proposer<R> {
             self.refuse_waiting(raft, turn);
             return;
         }
-        // The next look at them may be a tick away.
+        // Propose up to one tick early, because the next check may be a tick away.
         if self.waiting.not_before > turn.now + turn.settings.tick {
             return;
         }
         let stamp = raft.stamp(turn);
         let has_endings = raft.log().progress.state.has_endings();
         if stamp.is_none() && self.waiting.needs_time(has_endings) {
-            // A new leader hears the clocks of most voters within two heartbeats.
+            // A new leader learns the clocks of most voters within two heartbeats.
             return;
         }
         self.truncate_beside_large_commands(raft, transfers, turn);
@@ -184,14 +183,14 @@ impl<R> Proposer<R> {
         }
     }
 
-    /// Remembers whom the entry that raft-rs took last answers.
+    /// Records the reply handles for the entry that was just proposed.
     pub fn note_proposal(&mut self, raft: &RaftGroup, replies: Vec<Option<R>>, at: Time) {
         let index = LogIndex(raft.raw.raft.raft_log.last_index());
         let term = raft.term();
         self.proposals.push(Proposal { index, term, replies, at, synced: None, is_overdue: false });
     }
 
-    /// This replica does not lead: nothing that waits here was proposed.
+    /// Responds with `NotLeader` to all waiting commands. None of them was proposed.
     pub fn refuse_waiting(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         let elsewhere = turn.not_leader(raft.leader_node());
         self.truncating = None;
@@ -219,7 +218,7 @@ impl<R> Proposer<R> {
             }
             Some(_) => {
                 let mut payload = EntryPayload { commands: Vec::new(), clock_ms, ahead_ms };
-                // The partition's clock does not go back, so it may be further ahead than its offset says.
+                // The partition's clock never goes back, so it may be further ahead of the wall clock than the entry's offset.
                 let ahead_ms =
                     ahead_ms + raft.log().progress.state.clock_ms.saturating_sub(clock_ms);
                 let mut bytes = 0;
@@ -240,14 +239,14 @@ impl<R> Proposer<R> {
         }
     }
 
-    /// Proposes an entry for nothing but the time, if that is due and no other entry is about to carry it.
+    /// Submits a command that only logs the time, if that is due and no other command is waiting.
     pub fn propose_time(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         if !self.has_waiting() && raft.is_stamp_due(turn) {
             self.submit(raft, Work::Partition(Command::Tick), None, turn);
         }
     }
 
-    /// Proposes to truncate the log if it is long.
+    /// Submits a truncation if the log has reached `log_truncate_bytes`.
     pub fn propose_truncation(
         &mut self,
         raft: &RaftGroup,
@@ -257,8 +256,7 @@ impl<R> Proposer<R> {
         self.truncate_from(raft, transfers, turn.settings.log_truncate_bytes, turn);
     }
 
-    /// Adds a truncation to the waiting commands if they are large. It costs little there, and entries that are
-    /// still in the log at a flush are written once more.
+    /// Adds a truncation to the waiting commands if they are large. The extra command is cheap, and entries that are still in the log at a memtable flush are written to disk a second time.
     pub fn truncate_beside_large_commands(
         &mut self,
         raft: &RaftGroup,
@@ -271,7 +269,7 @@ impl<R> Proposer<R> {
         }
     }
 
-    /// Submits a truncation if the log has at least so many bytes.
+    /// Submits a truncation if the log has at least `bytes_min` bytes.
     fn truncate_from(
         &mut self,
         raft: &RaftGroup,
@@ -299,8 +297,7 @@ impl<R> Proposer<R> {
     }
 }
 
-/// Refuses clients' writes while the partition is read-only, so that they do not fill its log. Those that are in the
-/// log already are refused when they are applied.
+/// Rejects client writes while the partition is read-only, so that they do not fill its log. Writes that are already in the log are rejected when they are applied.
 fn read_only<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<Reply> {
     let Work::Partition(command) = work else { return None };
     let state = &raft.log().progress.state;
@@ -309,8 +306,7 @@ fn read_only<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<Rep
     command.changes_keys().then_some(Reply::Written(WriteOutcome::ReadOnly { until_ms }))
 }
 
-/// Refuses what the disks of the group have no room for. New values need a majority of disks that are not
-/// below their reserve; a delete makes room, and may use half of it.
+/// Rejects a command if the voters' disks lack space for it. New values need a majority of disks that are not below their reserve. A delete frees space, so it may use half of the reserve.
 fn room_missing<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<Reply> {
     let worst = match work {
         Work::Partition(command) => match command.room()? {
@@ -330,7 +326,7 @@ fn room_missing<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<
     if voters.iter().filter(has_room).count() <= voters.len() / 2 {
         return Some(Reply::Refused(Rejection::DiskFull));
     }
-    // Another node is about to lead.
+    // If the local disk is full, another node is about to take over the leadership.
     (rooms.here == DiskRoom::Full).then_some(turn.not_leader(None))
 }
 

@@ -1,6 +1,6 @@
-//! This node's part in one Raft group: raft-rs, its log, and what follows from them alone.
+//! The raft-rs node of one replica, with its log and the state that derives directly from them.
 //!
-//! Every other part of a replica works on it, and it knows none of them.
+//! The other components of a replica operate on `RaftGroup`, which depends on none of them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,12 +21,12 @@ use crate::settings::{BEHIND_BYTES, Settings};
 use crate::storage::{BootReplica, StoreError, WriteOp};
 use crate::time::Time;
 
-/// The last place among owners that has an election range of its own; later ones share it.
+/// The highest owner rank with its own election timeout range. Higher ranks share this range.
 pub(crate) const RANK_MAX: u8 = 7;
 
-/// Senders remembered per replica; more than any configuration has.
+/// The limit on tracked senders per replica, which exceeds the size of any configuration.
 const SENDERS_MAX: usize = 16;
-/// A follower that has answered within this time is alive: five heartbeats. Scaled.
+/// A follower counts as alive for this long after a response: five heartbeats. Scaled with the election timeout.
 pub(crate) const HEARD_WITHIN: Duration = Duration::from_secs(1);
 
 /// The Raft state of one replica.
@@ -35,50 +35,48 @@ pub(crate) struct RaftGroup {
     pub id: ReplicaId,
     pub(super) raw: RawNode<GroupLog>,
     pub(super) gate: Arc<ReadGate>,
-    /// Whether the replica's record and its progress have changed in this turn.
+    /// Whether the replica's record or its progress has changed in this turn and must be written.
     pub(super) record_dirty: bool,
     pub(super) progress_dirty: bool,
-    /// The last stamp that this replica has proposed as a leader, with its term and the time.
+    /// The last entry time that this replica proposed as leader, with the term and the local time of the proposal.
     pub(super) stamped: Option<(Stamp, Term, Time)>,
     condition: Condition,
-    /// Nodes that messages came from, for replicas that the configuration here does not name yet.
+    /// The nodes of replicas that have sent messages but are not in the local configuration yet.
     senders: BTreeMap<ReplicaId, NodeId>,
-    /// Until when each other replica counts as heard. raft-rs forgets at every check of its quorum whom it
-    /// has heard, until they answer again: that is no sign of death.
+    /// Until when each other replica counts as alive. raft-rs's `recent_active` is unsuitable, because every quorum check resets it until the next response.
     heard: BTreeMap<ReplicaId, Time>,
 }
 
-/// What surrounds a replica when it starts.
+/// The node-wide inputs for starting a replica.
 pub(crate) struct Origin<'a> {
     pub now: Time,
     pub settings: &'a Settings,
     pub logger: &'a slog::Logger,
 }
 
-/// Whether a replica's data can be read.
+/// The health of a replica's stored data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Condition {
-    /// As far as is known.
+    /// No problem is known.
     #[default]
     Sound,
-    /// A part of it cannot, or it is not to be relied on. The replica applies and serves nothing, gives its
-    /// leadership away, and takes a snapshot. Its log and its votes are in other files, and are good.
+    /// Some data is unreadable or untrustworthy. The replica stops applying and serving, transfers its leadership, and requests a snapshot. Its log and votes are in other files and remain valid.
     Damaged,
-    /// The log lacks entries that this node had confirmed, up to this one. It must not vote any more.
+    /// The log lacks entries up to this index that the node had acknowledged. The replica must not vote again.
     Forgetful(LogIndex),
 }
 
-/// Voters of a group, summed up.
+/// Statistics on a group's voters.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Voters {
-    /// Those that live and are caught up.
+    /// The number of voters that are alive and caught up.
     pub healthy: usize,
-    /// Log entries that they lack.
+    /// The total number of log entries that the voters lack.
     pub backlog: u64,
 }
 
 impl RaftGroup {
-    /// Starts raft-rs on what is on disk.
+    /// Starts raft-rs from the persisted state.
     pub(super) fn new(boot: BootReplica, gate: ReadGate, origin: &Origin<'_>) -> Self {
         let Origin { settings, logger, .. } = *origin;
         let BootReplica { group, record, progress, tail, .. } = boot;
@@ -94,8 +92,7 @@ impl RaftGroup {
             max_inflight_msgs: settings.append_inflight_max,
             check_quorum: true,
             pre_vote: true,
-            // raft-rs would add entries to an empty append that waits, without looking where that
-            // one starts: the follower then acknowledges entries that it does not have.
+            // With batching, raft-rs adds entries to a queued empty append without checking its start index. The follower then acknowledges entries that it does not have.
             batch_append: false,
             skip_bcast_commit: true,
             max_uncommitted_size: settings.uncommitted_bytes_max,
@@ -126,7 +123,7 @@ impl RaftGroup {
         }
     }
 
-    /// Remembers where a replica is that the configuration does not name yet.
+    /// Records the node of a replica that is not in the configuration yet.
     pub fn note_sender(&mut self, sender: ReplicaId, node: NodeId) {
         if self.configuration().node_of(sender).is_none() {
             if self.senders.len() >= SENDERS_MAX {
@@ -136,18 +133,17 @@ impl RaftGroup {
         }
     }
 
-    /// A follower has responded to this leader.
+    /// Records a follower's response to this leader.
     pub fn note_heard<R>(&mut self, follower: ReplicaId, turn: &Turn<'_, R>) {
         let until = self.heard.entry(follower).or_default();
         *until = (turn.now + turn.settings.scaled(HEARD_WITHIN)).max(*until);
     }
 
-    /// A follower counts as alive until then.
     pub fn note_heard_until(&mut self, follower: ReplicaId, until: Time) {
         self.heard.insert(follower, until);
     }
 
-    /// The data cannot be read or relied on.
+    /// Marks the data as unreadable or untrustworthy, and closes the read gate.
     pub fn mark_damaged(&mut self) {
         self.condition = Condition::Damaged;
         self.gate.close();
@@ -173,7 +169,6 @@ impl RaftGroup {
         self.raw.raft.state == StateRole::Leader
     }
 
-    /// The leader's replica, if one is known.
     pub fn leader(&self) -> Option<ReplicaId> {
         match self.raw.raft.leader_id {
             0 => None,
@@ -181,7 +176,6 @@ impl RaftGroup {
         }
     }
 
-    /// The leader's node, if one is known.
     pub fn leader_node(&self) -> Option<NodeId> {
         self.leader().and_then(|leader| self.node_of(leader))
     }
@@ -190,36 +184,34 @@ impl RaftGroup {
         self.configuration().node_of(replica).or_else(|| self.senders.get(&replica).copied())
     }
 
-    /// Whether a node may send messages of a replica: nobody else is known to have it.
+    /// Returns whether `node` may send messages as `replica`. It may unless the configuration places the replica on another node.
     pub fn may_speak_for(&self, node: NodeId, replica: ReplicaId) -> bool {
         self.configuration().node_of(replica).is_none_or(|known| known == node)
     }
 
-    /// The last index known to be committed.
     pub fn committed(&self) -> LogIndex {
         LogIndex(self.raw.raft.raft_log.committed)
     }
 
-    /// Whether this replica leads and has committed an entry of its own term: it then has applied or knows all
-    /// that earlier leaders committed.
+    /// Returns whether this replica leads and has committed an entry of its own term. Its commit index then covers everything that earlier leaders committed.
     pub fn leads_with_authority(&self) -> bool {
         self.is_leader() && self.raw.raft.commit_to_current_term()
     }
 
-    /// Whether this leader's log has a change of the configuration that it has yet to apply.
+    /// Returns whether this leader's log has an unapplied configuration change.
     pub fn has_pending_change(&self) -> bool {
         self.raw.raft.has_pending_conf()
     }
 
-    /// Whether all of the log is durable here. raft-rs campaigns only then without a panic: a sole
-    /// voter leads at once and counts on its log, and a snapshot that is not durable leaves a gap
-    /// behind the applied index that raft-rs knows.
+    /// Returns whether the whole local log is durable.
+    ///
+    /// Campaigning before that can make raft-rs panic. A sole voter becomes leader immediately and assumes a durable log, and a snapshot that is not durable yet leaves a gap after raft-rs's applied index.
     pub fn is_log_durable(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         log.persisted == log.last_index()
     }
 
-    /// The memory of this follower's entries while some wait to be made durable or applied, and otherwise zero.
+    /// Returns the memory of a follower's entries while some of them wait to be synced or applied, and 0 otherwise.
     pub fn backlog_bytes(&self) -> u64 {
         let is_behind = self.log().progress.applied.index < self.committed();
         let is_working = !self.is_leader() && !self.is_damaged() && !self.is_set_aside();
@@ -229,23 +221,23 @@ impl RaftGroup {
         }
     }
 
-    /// Whether this leader may propose and answer: it votes in its own applied configuration, and can read its data.
+    /// Returns whether this leader may propose and serve reads: it is a voter in its applied configuration, and its data is not damaged.
     pub fn may_serve<R>(&self, turn: &Turn<'_, R>) -> bool {
         let votes = turn.faults.leader_outside_serves() || self.configuration().is_voter(self.id);
         votes && !self.is_damaged()
     }
 
-    /// Whether the data cannot be read, and another leader is wanted.
+    /// Returns whether the data is damaged, in which case another replica should lead.
     pub fn is_damaged(&self) -> bool {
         self.condition == Condition::Damaged
     }
 
-    /// Whether the replica was set aside.
+    /// Returns whether the replica was set aside because its log contradicts its leader's.
     pub fn is_set_aside(&self) -> bool {
         self.log().record.is_set_aside
     }
 
-    /// Whether a leader counts on entries that are not here.
+    /// Returns whether the message is a heartbeat that commits entries beyond the local log. A leader sends such a commit index only if this replica has acknowledged those entries.
     pub fn is_counted_on(&self, message: &Message) -> bool {
         let inner = &self.raw.raft;
         message.get_msg_type() == MessageType::MsgHeartbeat
@@ -253,8 +245,9 @@ impl RaftGroup {
             && message.commit > inner.raft_log.last_index()
     }
 
-    /// Notes whether a leader counts on entries that are not here any more. Once its log is proven, a replica does not
-    /// believe that of anybody: it can only have forgotten something before it started.
+    /// Returns whether a heartbeat shows that acknowledged entries were lost, and records the loss.
+    ///
+    /// Entries can be lost only before the process starts. Once the log is confirmed, `check_message` therefore rejects such a heartbeat as invalid.
     pub fn has_forgotten(&mut self, message: &Message) -> bool {
         let has_forgotten = self.is_counted_on(message);
         if has_forgotten {
@@ -263,7 +256,7 @@ impl RaftGroup {
         has_forgotten
     }
 
-    /// Fails if the log was found to have forgotten entries.
+    /// Returns an error if the log has lost acknowledged entries.
     pub fn check_memory(&self) -> Result<(), StoreError> {
         let Condition::Forgetful(confirmed) = self.condition else { return Ok(()) };
         let last = self.raw.raft.raft_log.last_index();
@@ -280,15 +273,15 @@ impl RaftGroup {
         Err(StoreError { what: StoreError::FORGOTTEN, reason })
     }
 
-    /// Asks the leader for a snapshot, again and again until one is being taken.
+    /// Requests a snapshot from the leader if the data is damaged. Called repeatedly until the snapshot arrives.
     pub fn request_snapshot_if_damaged(&mut self) {
         if self.is_damaged() && !self.is_leader() {
-            // It is refused while there is no leader, or while one is on its way.
+            // raft-rs rejects the request while there is no leader or a snapshot is pending.
             let _ = self.raw.request_snapshot();
         }
     }
 
-    /// A snapshot took the place of all data.
+    /// Clears the damage after a snapshot has replaced all data.
     pub fn data_replaced<R>(&mut self, turn: &mut Turn<'_, R>) {
         if self.is_damaged() {
             self.condition = Condition::Sound;
@@ -296,12 +289,12 @@ impl RaftGroup {
         }
     }
 
-    /// Whether a follower has answered this leader lately.
+    /// Returns whether a follower has responded to this leader recently.
     pub fn is_heard(&self, replica: ReplicaId, now: Time) -> bool {
         self.heard.get(&replica).is_some_and(|until| now < *until)
     }
 
-    /// Whether a follower lacks many bytes of what is committed, at the average size of this log's entries.
+    /// Returns whether a follower lacks more than `BEHIND_BYTES` of committed entries, estimated from the average entry size.
     pub fn lacks_much(&self, replica: ReplicaId) -> bool {
         let log = self.log();
         let entries = log.last().get().saturating_sub(log.record.truncated.index.get());
@@ -310,14 +303,14 @@ impl RaftGroup {
         lacks.saturating_mul(log.progress.log_bytes / entries.max(1)) > BEHIND_BYTES
     }
 
-    /// The last applied entry that no follower lacks, as far as this replica knows.
+    /// Returns the last applied index that all followers have. On a follower, returns the applied index.
     pub fn had_by_all(&self) -> LogIndex {
         let applied = self.log().progress.applied.index;
         let tracked = self.is_leader().then(|| self.raw.raft.prs().iter()).into_iter().flatten();
         tracked.map(|(_, it)| LogIndex(it.matched)).fold(applied, LogIndex::min)
     }
 
-    /// Whether a follower has everything and has acknowledged lately.
+    /// Returns whether a follower has the whole log and is recently active.
     pub fn is_caught_up(&self, replica: ReplicaId) -> bool {
         let last = self.raw.raft.raft_log.last_index();
         self.raw
@@ -327,12 +320,12 @@ impl RaftGroup {
             .is_some_and(|progress| progress.recent_active && progress.matched == last)
     }
 
-    /// Whether a follower has acknowledged anything lately.
+    /// Returns raft-rs's `recent_active` flag for a follower.
     pub fn is_active(&self, replica: ReplicaId) -> bool {
         self.raw.raft.prs().get(replica.get()).is_some_and(|progress| progress.recent_active)
     }
 
-    /// How the voters do, for a summary over many groups.
+    /// Returns the voter statistics, which the node sums over its groups.
     pub fn voters_at_a_glance(&self, is_fit: impl Fn(NodeId) -> bool, now: Time) -> Voters {
         let last = self.raw.raft.raft_log.last_index();
         let mut voters = Voters::default();
@@ -349,7 +342,7 @@ impl RaftGroup {
         voters
     }
 
-    /// Whether a follower takes a copy, and so applies nothing.
+    /// Returns whether any follower is receiving or has requested a snapshot. Such a follower applies no entries.
     pub fn is_sending_snapshot(&self) -> bool {
         self.raw.raft.prs().iter().any(|(_, progress)| {
             progress.state == ProgressState::Snapshot
@@ -357,8 +350,7 @@ impl RaftGroup {
         })
     }
 
-    /// Whether a replica counts in no quorum, and raft-rs sends it entries without waiting for the
-    /// acknowledgement of those before.
+    /// Returns whether `receiver` is a partition's learner in the `Replicate` state. It counts toward no quorum, and raft-rs pipelines its appends.
     pub fn follows_as_learner(&self, receiver: ReplicaId) -> bool {
         let progress = self.raw.raft.prs().get(receiver.get());
         self.group != GroupId::CLUSTER
@@ -366,15 +358,14 @@ impl RaftGroup {
             && progress.is_some_and(|progress| progress.state == ProgressState::Replicate)
     }
 
-    /// Sends what is held for the learners.
+    /// Sends the appends that are held for this group's learners.
     pub fn hurry_learners<R>(&self, turn: &mut Turn<'_, R>) {
         for node in self.configuration().members.iter().map(|member| member.node) {
             turn.learner_mail.release_group(node, self.group, turn.effects);
         }
     }
 
-    /// An operator has chosen another copy of a node. That copy is behind, and has not lost what the last one
-    /// acknowledged.
+    /// Resets the progress of a node's replicas after an operator has chosen another clone of its data directory. The clone is merely behind, and must not appear to have lost the entries that the previous one acknowledged.
     pub fn forget_acknowledged(&mut self, node: NodeId) {
         let members = self.configuration().members.iter();
         let replicas: Vec<u64> =
@@ -388,8 +379,7 @@ impl RaftGroup {
         }
     }
 
-    /// Tells raft-rs how much is applied. Of a snapshot it may hear only once that is durable: its
-    /// applied index never passes its persisted one.
+    /// Reports the applied index to raft-rs. The index is capped at raft-rs's persisted index, which it must never pass, so a snapshot is reported only once it is durable.
     pub fn advance_applied(&mut self) {
         let log = &self.raw.raft.raft_log;
         let applied = self.log().progress.applied.index.get().min(log.persisted);
@@ -398,7 +388,7 @@ impl RaftGroup {
         }
     }
 
-    /// Truncates the log as an applied command says.
+    /// Executes an applied truncation command.
     pub fn truncate_log<R>(&mut self, through: LogIndex, turn: &mut Turn<'_, R>) {
         if let Some((from, to)) = self.raw.mut_store().truncate(through) {
             turn.write(WriteOp::DropEntries { group: self.group, from, to });

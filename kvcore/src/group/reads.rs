@@ -1,5 +1,6 @@
-//! Linearizable reads that need a round: a quorum confirms the leader, then the read waits until
-//! what was committed at its arrival is applied. A confirmed round also grants the lease.
+//! Linearizable reads through ReadIndex rounds.
+//!
+//! In a round, a quorum confirms the leader. Each read then waits until everything that was committed when it arrived is applied. A confirmed round also grants the lease, under which reads need no round. At most one round is in flight.
 
 use std::time::Duration;
 
@@ -13,15 +14,15 @@ use crate::ids::{LogIndex, Term};
 use crate::rejection::Rejection;
 use crate::time::Time;
 
-/// Reads of one group.
+/// The pending reads of one group.
 #[derive(Debug)]
 pub(crate) struct Reads<R> {
-    /// Reads that arrived after the round under way was sent.
+    /// The reads that arrived after the round in flight was sent.
     waiting: Vec<R>,
-    /// A renewal of the lease is wanted even without reads.
+    /// Whether to start a round to renew the lease, even if no read is waiting.
     renewal_wanted: bool,
     round: Option<Round<R>>,
-    /// Reads that are confirmed and wait for an index to be applied.
+    /// Confirmed reads, with the index that must be applied before they are served.
     confirmed: Vec<(LogIndex, Vec<R>)>,
     rounds: u64,
 }
@@ -30,8 +31,7 @@ pub(crate) struct Reads<R> {
 struct Round<R> {
     context: Vec<u8>,
     term: Term,
-    /// When it was sent; `None` if the configuration changed since, which bars it from granting a
-    /// lease.
+    /// When the round was sent. `None` if the configuration has changed since, in which case the round grants no lease.
     sent: Option<Time>,
     /// The shortest promise among the responses so far.
     promised: Duration,
@@ -51,7 +51,7 @@ impl<R> Default for Reads<R> {
 }
 
 impl<R> Reads<R> {
-    /// Takes a linearizable read.
+    /// Queues a linearizable read, or rejects it.
     pub fn submit(&mut self, raft: &RaftGroup, reply: R, turn: &mut Turn<'_, R>) {
         if !raft.is_leader() || !raft.may_serve(turn) {
             let leader = if raft.is_leader() { None } else { raft.leader_node() };
@@ -63,13 +63,14 @@ impl<R> Reads<R> {
         }
     }
 
-    /// Readers under the lease ask for it to be renewed.
+    /// Requests a round that renews the lease.
     pub fn renew_lease(&mut self) {
         self.renewal_wanted = true;
     }
 
-    /// Sends the next round if one is wanted and possible. raft-rs drops a round asked for before
-    /// the leader has committed in its own term, so that is awaited; a context is never used twice.
+    /// Starts the next round if one is needed and none is in flight.
+    ///
+    /// Waits until the leader has committed an entry of its own term, because raft-rs drops earlier ReadIndex requests. A context is never reused.
     pub fn start_round(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
         if raft.is_leader() && !raft.may_serve(turn) {
             self.refuse(raft, turn);
@@ -100,8 +101,7 @@ impl<R> Reads<R> {
         raft.raw.read_index(context);
     }
 
-    /// The configuration changed: a lease rests on the refusals of a quorum of the configuration
-    /// that is in force, so the next round must earn it again.
+    /// Revokes the lease after a configuration change. A lease needs promises from a quorum of the current configuration, so only a new round can grant it again.
     pub fn end_lease(&mut self, raft: &RaftGroup) {
         raft.gate.set_lease(Time::ZERO);
         if let Some(round) = &mut self.round {
@@ -109,7 +109,7 @@ impl<R> Reads<R> {
         }
     }
 
-    /// Notes what a follower has promised, before raft-rs counts its response.
+    /// Records a follower's promise. Must run before raft-rs counts the response.
     pub fn note_response(&mut self, message: &Message) {
         if let Some(round) = self.round.as_mut().filter(|round| round.context == message.context)
             && let Some(promised) = promise_in(message)
@@ -118,7 +118,7 @@ impl<R> Reads<R> {
         }
     }
 
-    /// A quorum has confirmed a round.
+    /// Handles a round that a quorum has confirmed: grants the lease, and queues the reads until `index` is applied.
     pub fn round_confirmed(
         &mut self,
         raft: &RaftGroup,
@@ -136,7 +136,7 @@ impl<R> Reads<R> {
             && leadership.may_hold_lease(raft, turn)
         {
             let votes = raft.configuration().is_voter(raft.id);
-            assert!(votes || turn.faults.leader_outside_serves(), "who holds a lease has a vote");
+            assert!(votes || turn.faults.leader_outside_serves(), "only a voter holds a lease");
             let counted_from = if turn.faults.lease_from_receipt() { turn.now } else { sent };
             raft.gate.set_lease(counted_from + turn.settings.lease(round.promised));
         }
@@ -145,8 +145,7 @@ impl<R> Reads<R> {
         }
     }
 
-    /// Answers reads whose index is applied. The batch of this turn is written before effects are
-    /// carried out, so what was applied in this turn counts.
+    /// Responds to the reads whose index is applied. Entries applied in this turn count, because the turn's batch is written before its effects are executed.
     pub fn release(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         if self.confirmed.is_empty() {
             return;
@@ -162,7 +161,7 @@ impl<R> Reads<R> {
         }
     }
 
-    /// This replica does not lead: reads go elsewhere. Confirmed ones stay, they are decided.
+    /// Responds with `NotLeader` to all unconfirmed reads. Confirmed reads stay valid after a leader change, so they are kept.
     pub fn refuse(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         self.renewal_wanted = false;
         let leader = if raft.is_leader() { None } else { raft.leader_node() };
@@ -172,7 +171,7 @@ impl<R> Reads<R> {
         turn.reply_all(round.into_iter().chain(waiting), &elsewhere);
     }
 
-    /// The replica ends.
+    /// Responds with `NotLeader` to all reads, because the replica is stopping.
     pub fn abandon(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         self.refuse(raft, turn);
         let elsewhere = turn.not_leader(None);

@@ -1,4 +1,4 @@
-//! Events are removed by commands of the leader once nobody watches any more.
+//! Proposes commands that remove a partition's events once no watch needs them.
 
 use std::time::Duration;
 
@@ -9,23 +9,23 @@ use super::turn::Turn;
 use crate::partition::Command;
 use crate::time::Time;
 
-/// A command that has not come back after this long was lost with a leadership.
+/// A command that has not been applied within this time is considered lost in a leader change.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The removal of a partition's events.
+/// Tracks the removal of a partition's events.
 #[derive(Debug, Default)]
 pub(crate) struct EventRetention {
-    /// Since when a command is on its way that removes events.
+    /// When the `TrimEvents` command in flight was submitted.
     forgetting_since: Option<Time>,
 }
 
 impl EventRetention {
-    /// The command was applied.
+    /// Records that the command was applied.
     pub fn forgotten(&mut self) {
         self.forgetting_since = None;
     }
 
-    /// Removes some events that are not wanted any more, if there are any.
+    /// Submits a `TrimEvents` command if there are events to remove and no such command is in flight.
     pub fn tick<R>(
         &mut self,
         raft: &RaftGroup,

@@ -1,4 +1,4 @@
-//! What a turn changes in a partition. Each row is written once, as the last command leaves it.
+//! Buffers a partition's row changes during a turn. Each row is written to the store once, with its final value.
 
 use std::collections::HashMap;
 
@@ -12,23 +12,23 @@ use crate::partition::system::{Due, Memory};
 use crate::partition::{Need, Record, RecordHead, Records, RowKind, RowRead};
 use crate::storage::{ReadError, Store, Unreadable, WriteOp};
 
-/// The memory of a changed row beside its key and value: here, in the turn's batch, and in the store's batch.
+/// The memory overhead of a changed row in this buffer, the turn's batch and the store's batch together.
 const ROW_BYTES: usize = 384;
-/// Capacity for more rows is freed after each turn. Otherwise every partition would keep its peak capacity.
+/// The capacity, in rows, that is kept after a turn. Otherwise every partition would keep its peak capacity.
 const ROWS_KEPT: usize = 28;
 
-/// The rows that are changed and not written yet.
+/// The changed rows that have not been written to the store yet.
 #[derive(Debug, Default)]
 pub(crate) struct Written {
     records: Rows,
     system: Rows,
-    /// The entry that is being applied, counted from any place.
+    /// A sequence number for the entry that is being applied. It is not a log index.
     entry: u64,
-    /// What that entry has changed, as it was before.
+    /// The previous state of each row that the current entry has changed.
     before: Vec<(RowKind, Bytes, Option<Row>)>,
-    /// When the first of what it wrote expires, in unix milliseconds.
+    /// The earliest expiry time that the current entry has written, in Unix milliseconds.
     first_due_ms: Option<u64>,
-    /// What was read from the disk for the next entries; the changes lie over it.
+    /// The rows that were read from disk for the next entries. Changed rows take precedence over them.
     pub(super) prefetched: Prefetched,
 }
 
@@ -37,16 +37,16 @@ type Rows = HashMap<Bytes, Row>;
 /// Why a command cannot be applied.
 #[derive(Debug)]
 pub(super) enum Unavailable {
-    /// This row has to come from the disk first.
+    /// The row must be read from disk first.
     NotInMemory(RowRead),
     Unreadable(Unreadable),
 }
 
 #[derive(Debug)]
 struct Row {
-    /// None if it is removed.
+    /// `None` if the row is deleted.
     value: Option<Bytes>,
-    /// The last entry that changed it.
+    /// The sequence number of the last entry that changed the row.
     entry: u64,
 }
 
@@ -55,14 +55,14 @@ impl Written {
         self.records.is_empty() && self.system.is_empty()
     }
 
-    /// Forgets all changes.
+    /// Discards all changes and prefetched rows.
     pub fn clear(&mut self) {
         self.records.clear();
         self.system.clear();
         self.prefetched.clear();
     }
 
-    /// An entry is applied. Returns when the first of what it wrote expires.
+    /// Finishes the current entry. Returns the earliest expiry time that it wrote.
     pub fn end_entry(&mut self) -> Option<u64> {
         self.entry += 1;
         for (kind, key, _) in self.before.drain(..) {
@@ -71,7 +71,7 @@ impl Written {
         self.first_due_ms.take()
     }
 
-    /// An entry cannot be applied: nothing of it remains.
+    /// Rolls back all changes of the current entry.
     pub fn undo_entry(&mut self) {
         for (kind, key, before) in std::mem::take(&mut self.before) {
             match before {
@@ -82,8 +82,7 @@ impl Written {
         self.end_entry();
     }
 
-    /// Takes all changes to write them. They are sorted, since the store finds a key's place faster after its
-    /// neighbour's.
+    /// Moves all changes into `ops`. They are sorted by key, because the store inserts neighboring keys faster.
     pub fn take_into(
         &mut self,
         ops: &mut Vec<WriteOp>,
@@ -123,7 +122,7 @@ impl Written {
     }
 }
 
-/// A partition's rows as a command sees them within a turn.
+/// A partition's rows as a command sees them: the turn's changes first, then prefetched rows, then the store's memory.
 pub(super) struct TurnRecords<'a, 'b, R, S> {
     pub partition: PartitionId,
     pub generation: Generation,

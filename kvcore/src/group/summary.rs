@@ -1,4 +1,4 @@
-//! What a replica shows of itself to the rest of the node.
+//! The summary that a replica exposes to the rest of the node.
 
 use placement::NodeId;
 
@@ -9,62 +9,55 @@ use crate::ids::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term};
 use crate::partition::PartitionState;
 use crate::storage::Comparison;
 
-/// What a replica is in its group.
+/// A replica's role in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It leads.
     Leader,
-    /// It follows and votes.
+    /// A voter that follows the leader.
     Follower,
-    /// It follows without a vote.
+    /// A follower without a vote.
     Learner,
-    /// It tries to become leader.
+    /// A candidate or pre-candidate.
     Candidate,
 }
 
-/// A replica at a glance.
+/// A summary of one replica's state.
 #[derive(Clone, Debug)]
 pub struct GroupSummary {
-    /// The group.
     pub group: GroupId,
-    /// The replica's id.
     pub replica: ReplicaId,
-    /// What it is.
     pub role: Role,
     /// The leader's node, if known.
     pub leader: Option<NodeId>,
-    /// Raft's term.
     pub term: Term,
-    /// Known committed index.
     pub commit: LogIndex,
-    /// Applied index.
     pub applied: LogIndex,
-    /// First index of the log.
+    /// The first index in the log.
     pub first: LogIndex,
-    /// Last index of the log.
+    /// The last index in the log.
     pub last: LogIndex,
-    /// The term of the entry there.
+    /// The term of the last entry.
     pub last_term: Term,
-    /// Bytes in the log, roughly.
+    /// The approximate size of the log.
     pub log_bytes: u64,
-    /// The generation of the data that is current.
+    /// The current generation of the data.
     pub generation: Generation,
     /// The applied configuration.
     pub configuration: Configuration,
-    /// The partition's state beside its records.
+    /// The partition's replicated metadata.
     pub state: PartitionState,
-    /// The last comparison of all copies.
+    /// The last comparison of all replicas.
     pub compared: Comparison,
-    /// How they differ, if this replica leads and knows.
+    /// How the replicas differ, if this replica leads and knows of a difference.
     pub difference: Option<Difference>,
-    /// Whether it was set aside, because its log contradicts its leader's.
+    /// Whether the replica was set aside because its log contradicts its leader's.
     pub is_set_aside: bool,
-    /// Whether its log contradicts that of a leader which has no majority, or which is not its own.
+    /// Whether the log contradicts that of a leader that has no majority, or that this replica does not follow.
     pub is_disputed: bool,
 }
 
 impl GroupSummary {
-    /// What a recovery needs to know of the replica.
+    /// Describes this replica for a recovery.
     #[must_use]
     pub fn remnant(&self) -> Remnant {
         Remnant {

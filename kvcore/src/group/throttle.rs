@@ -1,4 +1,4 @@
-//! Flow control within one group: which writes its leader admits, and which followers get no entries.
+//! Flow control within one group: which writes the leader admits, and which followers are sent no entries.
 
 use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
@@ -13,7 +13,7 @@ use crate::level::Level;
 use crate::message::DiskRoom;
 use crate::time::Time;
 
-/// When a command may be proposed; the limit if it is rejected. The node's own commands are never held back.
+/// Returns when a command may be proposed, or the limit that rejects it. Internal commands are never delayed.
 pub(super) fn admit<R>(
     raft: &RaftGroup,
     work: &Work,
@@ -27,7 +27,7 @@ pub(super) fn admit<R>(
     };
     let own = turn.flow.here();
     if turn.level < Level::FLOW_CONTROL {
-        // The others do not report their load.
+        // Below level 7, other nodes do not report their load.
         return turn.flow.admit(own.pressure, bytes, turn.now);
     }
     let voter = |&id: &ReplicaId| {
@@ -46,21 +46,20 @@ pub(super) fn admit<R>(
     turn.flow.admit(flow::pressure_of_group(own, &voters), bytes, turn.now)
 }
 
-/// Whether this replica takes no entries for now, because its node is out of space or behind with its writes.
+/// Returns whether this replica currently rejects entries, because its node is out of disk space or behind on writes.
 pub(super) fn refuses_entries<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
     raft.group != GroupId::CLUSTER
         && (turn.rooms.here == DiskRoom::Full || turn.flow.here().refuses_entries())
 }
 
-/// Hands a message to raft-rs. A follower that refuses entries is sent none: raft-rs would answer each of its
-/// heartbeat responses with a full message of them, read from the disk.
+/// Steps a message into raft-rs, but sends no entries to a follower that rejects them. raft-rs would otherwise follow each of that follower's heartbeat responses with a full append, read from disk.
 pub(super) fn step_sparing<R>(raft: &mut RaftGroup, message: Message, turn: &Turn<'_, R>) {
     let from = message.from;
     let is_spared = turn.flow.is_active()
             && message.get_msg_type() == MessageType::MsgHeartbeatResponse
             && raft.group != GroupId::CLUSTER
             && message.term == raft.raw.raft.term
-            // A new leader's first entry is taken in any case, and reads wait for it.
+            // Followers always accept a new leader's first entry, and reads wait for it.
             && raft.leads_with_authority()
             && raft.node_of(ReplicaId(from)).is_some_and(|node| {
                 turn.flow.of(node, turn.now).is_some_and(flow::Load::refuses_entries)
@@ -69,7 +68,7 @@ pub(super) fn step_sparing<R>(raft: &mut RaftGroup, message: Message, turn: &Tur
     let progress = raft.raw.raft.mut_prs().get_mut(from);
     let spared =
         progress.filter(|it| is_spared && it.state != ProgressState::Snapshot && it.matched < last);
-    // In this state alone a heartbeat response does not resume the follower.
+    // `Snapshot` is the only state in which a heartbeat response does not resume the follower, so use it during this step.
     let is_spared = spared.is_some_and(|progress| {
         if progress.state == ProgressState::Replicate {
             progress.become_probe();
@@ -77,8 +76,7 @@ pub(super) fn step_sparing<R>(raft: &mut RaftGroup, message: Message, turn: &Tur
         progress.state = ProgressState::Snapshot;
         true
     });
-    // A message that raft-rs refuses, for instance from a replica it does not know, changes
-    // nothing; its sender learns from the answers to others.
+    // A message that raft-rs rejects, for example from an unknown replica, changes nothing. The sender learns the current state from other responses.
     let _ = raft.raw.step(message);
     if is_spared && let Some(progress) = raft.raw.raft.mut_prs().get_mut(from) {
         progress.state = ProgressState::Probe;

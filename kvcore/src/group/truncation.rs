@@ -1,7 +1,6 @@
-//! How much of its log a leader keeps for replicas that are behind.
+//! Decides how much log a leader keeps for lagging replicas.
 //!
-//! Two limits apply. One is the partition's own. The other follows the disks of the nodes that store the log
-//! ([`crate::flow::log_space`]).
+//! Two limits apply: the partition's own limit, and a limit that depends on the free space of the nodes that store the log ([`crate::flow::log_space`]).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,19 +15,19 @@ use crate::ids::{LogIndex, ReplicaId};
 use crate::message::DiskRoom;
 use crate::time::Time;
 
-/// How many times more log is kept while a member is in maintenance.
+/// The factor by which the partition's limit grows while a member is in maintenance.
 const MAINTENANCE_LOG_FACTOR: u64 = 8;
 
-/// The log is always kept for this many full messages that are in flight, or that follow a running transfer.
+/// The log is always kept for this many full append messages that are in flight or follow a running transfer.
 const MESSAGES_BEHIND_MIN: u64 = 4;
 
-/// Time for a follower to get a dropped append again, even if the disks have no space for its log. Scaled.
+/// How long a follower has to receive a dropped append again, even if the disks have no space for its log. Scaled with the election timeout.
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// When the grace period began, for each follower that lacks more log than the disks allow.
+/// The start of the grace period of each follower that lags by more log than the disks allow.
 pub(super) type GracePeriods = BTreeMap<ReplicaId, Time>;
 
-/// The last entry that need not be kept.
+/// Returns the highest index through which the log may be truncated.
 pub(super) fn through<R>(
     raft: &RaftGroup,
     transfers: &mut Transfers,
@@ -60,7 +59,7 @@ pub(super) fn through<R>(
     needed.chain(floor).fold(log.progress.applied.index, LogIndex::min)
 }
 
-/// The index after which the log is kept for a follower; none if the follower will need a snapshot.
+/// Returns the index after which the log is kept for a follower, or `None` if the follower will need a snapshot.
 fn kept_after<R>(
     raft: &RaftGroup,
     follower: ReplicaId,
@@ -74,14 +73,13 @@ fn kept_after<R>(
     let lacked = bytes / entries.max(1) * (last - progress.matched.max(truncated));
     let retained = retained_bytes_max(raft, turn);
     let disks_allow = |claim| bytes_allowed_by_disks(raft, follower, claim, turn);
-    // A new leader knows only that the follower has nothing from `next_idx` on.
+    // On a new leader `matched` is still 0, and only `next_idx` bounds the follower's log.
     let is_cut_off = progress.next_idx <= truncated || (1..truncated).contains(&progress.matched);
     if !raft.is_heard(follower, turn.now) {
         let is_kept = !is_cut_off && lacked <= retained.min(disks_allow(Claim::Absent));
         return is_kept.then_some(LogIndex(progress.matched));
     }
-    // The log is kept even for a follower that needs a snapshot. Otherwise the snapshot would be outdated before it
-    // is offered. One entry can exceed the partition's limit, and a follower that drops it must get it again.
+    // Keep some log even for a follower that needs a snapshot, or the snapshot would be outdated before it is offered. A single entry can exceed the partition's limit, and a follower that drops it must be able to receive it again.
     let in_flight = MESSAGES_BEHIND_MIN * log.large_entry_bytes();
     let own_limit = retained.max(in_flight);
     let allowed = own_limit.min(disks_allow(Claim::Lagging));
@@ -95,8 +93,7 @@ fn kept_after<R>(
     Some(LogIndex(last.saturating_sub(kept).max(progress.matched)))
 }
 
-/// The log that the other members' disks have space for on behalf of one replica. That replica's own disk does not
-/// count: it does not store this log, and a snapshot would need more of its space.
+/// Returns how many log bytes the other members' disks allow on behalf of a lagging replica. That replica's own disk is ignored: it does not store this log, and a snapshot would need more of its space.
 fn bytes_allowed_by_disks<R>(
     raft: &RaftGroup,
     behind: ReplicaId,
@@ -110,7 +107,7 @@ fn bytes_allowed_by_disks<R>(
         false => space.of(member.node).filter(|_| raft.is_heard(member.replica, turn.now)),
     });
     let allowed = pressures.map(|it| it.bytes_allowed(claim)).min().unwrap_or(u64::MAX);
-    // A minimum applies to each partition. Only a few transfers run at a time, but a node can lag in all partitions.
+    // Each partition gets a minimum. The minimum for a transfer is larger, because only a few transfers run at a time, while a node can lag in all partitions.
     allowed.max(match claim {
         Claim::Absent | Claim::Lagging => turn.settings.short_log_bytes(),
         Claim::Transfer => in_flight_bytes_max(turn),
@@ -121,8 +118,7 @@ fn in_flight_bytes_max<R>(turn: &Turn<'_, R>) -> u64 {
     MESSAGES_BEHIND_MIN * turn.settings.append_bytes_max
 }
 
-/// The partition's own limit. A node in maintenance is about to return, so it gets more, as long as every member's disk
-/// has free space.
+/// Returns the partition's own limit. A node in maintenance is expected back soon, so the limit is higher, as long as every member's disk has enough free space.
 fn retained_bytes_max<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> u64 {
     let nodes = || raft.configuration().members.iter().map(|member| member.node);
     let in_maintenance = |node| turn.view.as_ref().is_some_and(|it| it.maintenance.contains(&node));

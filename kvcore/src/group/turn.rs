@@ -1,4 +1,4 @@
-//! What one turn of the core gathers from all groups.
+//! The context of one turn, which is one iteration of the core's event loop.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,64 +22,59 @@ use crate::settings::Settings;
 use crate::storage::{WriteBatch, WriteOp};
 use crate::time::Time;
 
-/// The turn that is being made: one batch, one sync, one list of effects for all groups.
+/// The inputs and outputs of the current turn. All groups share one write batch, one sync and one list of effects.
 pub(crate) struct Turn<'a, R> {
     pub now: Time,
     pub settings: &'a Settings,
     pub faults: Faults,
     pub batch: &'a mut WriteBatch,
-    /// The memory of the rows in the batch.
+    /// The memory used by the rows in the batch.
     pub record_bytes: usize,
-    /// Bytes of values that each partition may read ahead.
+    /// The value bytes that each partition may prefetch.
     pub prefetch_bytes: usize,
-    /// Bytes of applied entries that each group may keep in memory.
+    /// The bytes of applied entries that each group may keep in memory.
     pub log_cache_bytes: u64,
-    /// For how many more entries the store's cache is warmed as they are appended.
+    /// The number of further appended entries for which the store's cache is warmed.
     pub warm_entries: &'a mut u32,
     pub effects: &'a mut Vec<Effect<R>>,
-    /// What leaves for learners with the next tick.
+    /// The appends that are held for learners.
     pub learner_mail: &'a mut LearnerMail,
-    /// Heartbeats that leave at the end of the tick.
+    /// The coalesced heartbeats to send at the end of the tick.
     pub heartbeats: Heartbeats,
-    /// The sync that this turn asks for if anything in it must be durable.
+    /// The sync that this turn requests if `sync_needed` is set.
     pub sync: SyncId,
     pub sync_needed: bool,
-    /// The syncs that are complete.
     pub durable: &'a mut Durable,
-    /// The disk has hung for so long that leaders here fall silent, so that others take over even
-    /// where a transfer of leadership did not succeed.
+    /// Whether the disk has hung for so long that local leaders stop sending. Other replicas then take over even if a leadership transfer has failed.
     pub muted: bool,
-    /// During a tick: a sync has taken so long that the node should lead nothing.
+    /// Set during a tick if a sync has taken so long that the node should lead no group.
     pub is_disk_stalled: bool,
-    /// During a tick: the disk stalls, and its last syncs were slow too. Otherwise it hangs all of a sudden.
+    /// Set during a tick if the disk is stalled and its recent syncs were slow too, as opposed to a sudden hang.
     pub is_disk_slow: bool,
-    /// Whether this is the tick with which idle groups send their heartbeats. All that is periodic leaves with it, so
-    /// that an idle node and its peers wake seldom.
+    /// Whether idle groups send their heartbeats on this tick. All periodic messages share this tick, so that an idle node and its peers wake rarely.
     pub is_pulse: bool,
-    /// The feature level in force.
+    /// The current feature level.
     pub level: Level,
-    /// This start of the node.
     pub incarnation: Incarnation,
-    /// The wall clocks of the cluster.
+    /// The wall clocks of the cluster's nodes.
     pub clocks: &'a mut Clocks,
-    /// The view in force when the turn began.
+    /// The view at the start of the turn.
     pub view: Option<Arc<ClusterState>>,
-    /// Room on the disks of the cluster.
     pub rooms: Rooms,
-    /// How well the nodes keep up with writes.
+    /// The flow control state: how well the nodes keep up with writes.
     pub flow: &'a mut Flow,
-    /// What led to the newest cluster state.
+    /// The recent changes that led to the newest cluster state.
     pub view_changes: &'a mut RecentChanges,
-    /// Effects that wait until this turn is durable.
+    /// The effects that wait until this turn is durable.
     pub after_sync: Vec<Effect<R>>,
 }
 
-/// The last syncs that are complete, each with the time at which that was learnt.
+/// The most recent completed syncs, newest first, each with the time at which its completion was reported.
 #[derive(Debug, Default)]
 pub(crate) struct Durable(VecDeque<(SyncId, Time)>);
 
 impl Durable {
-    /// The times only serve to tell clients where a slow write has waited.
+    /// A short history is enough, because the times serve only to show clients where a slow write waited.
     const KEPT: usize = 64;
 
     pub fn note(&mut self, sync: SyncId, now: Time) {
@@ -87,23 +82,23 @@ impl Durable {
         self.0.push_front((sync, now));
     }
 
-    /// When a sync was complete; none while it is under way.
+    /// Returns when a sync completed, or `None` while it is in progress.
     pub fn since(&self, sync: SyncId) -> Option<Time> {
         self.0.iter().take_while(|(complete, _)| *complete >= sync).last().map(|(_, at)| *at)
     }
 }
 
-/// Room on the disks of the cluster, as this node knows it. Cheap to clone.
+/// The free space on each node's disk, as last reported. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rooms {
-    /// On this node.
+    /// The free space on this node.
     pub here: DiskRoom,
-    /// Nodes that lack room; this one among them.
+    /// The nodes that are short of space, which may include this node.
     lacking: Arc<BTreeMap<NodeId, DiskRoom>>,
 }
 
 impl Rooms {
-    /// Notes what a node has.
+    /// Records a node's free space.
     pub fn note(&mut self, node: NodeId, room: DiskRoom) {
         if self.of(node) == room {
             return;
@@ -115,7 +110,7 @@ impl Rooms {
         };
     }
 
-    /// What a node has, by its last word.
+    /// Returns the free space that a node last reported.
     pub fn of(&self, node: NodeId) -> DiskRoom {
         self.lacking.get(&node).copied().unwrap_or_default()
     }

@@ -1,6 +1,6 @@
-//! Comparing the replicas of a partition: a logged command ends its batch, every replica computes
-//! the digest of its state there, and the leader holds them against its own. That is done for a move before it
-//! counts, and from time to time for all copies: the scrub.
+//! Compares the replicas of a partition by digest.
+//!
+//! The leader proposes a command that ends the write batch in which it is applied. Every replica computes the digest of its state at that index, and the leader compares the digests with its own. A comparison runs for the checksum gate of a move, and periodically for all voters as the scrub.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,41 +23,40 @@ use crate::partition::{Command, Digest, EntryPayload, PartitionDigest, WriteOutc
 use crate::storage::Comparison;
 use crate::time::Time;
 
-/// The patience with a comparison is doubled this often at the most: to three days, in which any disk can be read.
+/// The comparison timeout is doubled at most this many times. That gives over three days, which is enough to read any disk.
 const DOUBLINGS_MAX: u32 = 16;
-/// Another replica may take so many times as long for a digest as the leader: a new node computes those of many leaders.
+/// Another replica may take this many times as long as the leader to compute its digest, because a new node computes digests for many leaders.
 const SLOWER_MAX: u32 = 16;
-/// What is named where a replica's data cannot be read at all.
+/// The range that is reported if a replica's data is unreadable.
 const UNREADABLE: &str = "all of its data: it cannot be read";
 
-/// What is named until a new leader has compared the copies itself.
+/// The range that is reported until a new leader has compared the replicas itself.
 const FOUND_BEFORE: &str = "unknown: the replicas are being compared again";
-/// A scrub may take this long at first: the data is read at a limited rate.
+/// The initial timeout of a scrub, which reads the data at a limited rate.
 const SCRUB_PATIENCE: Duration = Duration::from_secs(600);
-/// Copies that differ are compared again after this long: an operator may have replaced some, or all may be old.
+/// Replicas that differ are compared again after this time, because an operator may have replaced some of them, or the result may be outdated.
 const DIFFERENCE_AGE_MAX: Duration = Duration::from_secs(600);
 
-/// Comparisons of one replica.
+/// The comparison state of one replica.
 #[derive(Debug, Default)]
 pub(crate) struct Verifier {
-    /// The digest that is asked for at the end of the turn.
+    /// The digest to request at the end of the turn.
     boundary: Option<Boundary>,
     asked: Option<Asked>,
     last: Option<Verification>,
-    /// Comparisons in a row that did not come to an end.
+    /// The number of consecutive comparisons that timed out.
     overdue: u32,
-    /// The scrub that was due at this time, in unix milliseconds, is done. Whoever ordered it may have had a clock
-    /// that is ahead of the partition's.
+    /// The due time of the last completed scrub, in Unix milliseconds. It is kept because the requester's clock may have been ahead of the partition's.
     scrubbed_ms: u64,
-    /// How the copies differed when this leader compared them last, and from when on that is looked at again.
+    /// The difference that this leader last found, and when to compare again.
     difference: Option<(Difference, Time)>,
     /// The index and the generation of this replica's newest digest.
     digested: Option<(LogIndex, Generation)>,
-    /// What followers have reported to this leader, for a rollback.
+    /// The installations that followers have reported to this leader, for a rollback.
     installations: BTreeMap<ReplicaId, Installation>,
 }
 
-/// A digest of the state at an index.
+/// An index at which applying pauses so that a digest can be computed.
 #[derive(Clone, Copy, Debug)]
 struct Boundary {
     index: LogIndex,
@@ -69,9 +68,9 @@ struct Asked {
     term: Term,
     index: LogIndex,
     since: Time,
-    /// How long this replica took for its own digest.
+    /// How long this replica took to compute its own digest.
     own_took: Option<Duration>,
-    /// For a scrub, which no move waits for: since when it is due, in unix milliseconds.
+    /// For a scrub, the time at which it became due, in Unix milliseconds. `None` for a comparison that a move waits for.
     scrub_due_ms: Option<u64>,
     replicas: Vec<Member>,
     digests: BTreeMap<ReplicaId, Option<PartitionDigest>>,
@@ -84,38 +83,37 @@ impl Asked {
     }
 }
 
-/// How the copies of a partition differ.
+/// How the replicas of a partition differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Difference {
     /// The first part of the data that differs.
     pub range: String,
-    /// The nodes whose copies are alike, the leader's first.
+    /// The nodes, grouped by equal digest. The leader's set comes first.
     pub alike: Vec<Vec<NodeId>>,
 }
 
 impl Verifier {
-    /// Whether nothing more may be applied in this turn.
+    /// Returns whether applying must pause for the rest of this turn.
     pub fn is_at_boundary(&self) -> bool {
         self.boundary.is_some()
     }
 
-    /// What the last comparison found that moves wait for.
+    /// Returns the result of the last comparison for a move.
     pub fn last(&self) -> Option<&Verification> {
         self.last.as_ref()
     }
 
-    /// Whether a move waits for a comparison that is on its way.
+    /// Returns whether a comparison for a move is in progress.
     pub fn is_busy(&self) -> bool {
         self.asked.as_ref().is_some_and(|asked| !asked.is_scrub())
     }
 
-    /// A move that is held up by a difference asks for another comparison after this.
+    /// Clears a mismatch, so that a move that it blocked requests another comparison.
     fn forget_difference(&mut self) {
         self.last.take_if(|last| matches!(last, Verification::Differs { .. }));
     }
 
-    /// A replica gives up its data and asks for a copy of another's: what was found of it is over, and a comparison
-    /// that it is part of gets no answer.
+    /// Handles a replica that discards its data and requests a snapshot. Drops the results about that replica, and any comparison that would wait for its digest.
     pub fn data_given_up(&mut self, replica: ReplicaId) {
         self.last.take_if(|last| last.is_about(replica));
         let is_part = |asked: &mut Asked| asked.replicas.iter().any(|it| it.replica == replica);
@@ -123,12 +121,12 @@ impl Verifier {
         self.installations.remove(&replica);
     }
 
-    /// What followers have reported of their data.
+    /// Returns the installations that followers have reported.
     pub fn installations(&self) -> Vec<Installation> {
         self.installations.values().copied().collect()
     }
 
-    /// Takes a follower's report, if the replica is on the sender's node.
+    /// Records a follower's report, if the replica is on the sender's node.
     pub fn installation_arrived(
         &mut self,
         raft: &RaftGroup,
@@ -154,19 +152,19 @@ impl Verifier {
         }
     }
 
-    /// Whether nothing is being compared, and nothing is known to differ.
+    /// Returns whether no comparison is in progress and no difference is known.
     pub fn is_idle(&self) -> bool {
         self.asked.is_none() && self.boundary.is_none() && self.difference.is_none()
     }
 
-    /// Whether a scrub is on its way.
+    /// Returns whether a scrub is in progress.
     pub fn is_scrubbing(&self) -> bool {
         self.asked.as_ref().is_some_and(Asked::is_scrub)
     }
 }
 
 impl Verifier {
-    /// Notes what applied commands say of comparisons.
+    /// Handles the comparison commands of an applied entry.
     pub fn note_applied(&mut self, raft: &mut RaftGroup, index: LogIndex, outcomes: &Outcomes) {
         let Outcomes::Partition(outcomes) = outcomes else { return };
         for outcome in outcomes {
@@ -181,7 +179,7 @@ impl Verifier {
         }
     }
 
-    /// Asks the shell for the digest of what the turn's batch leaves behind.
+    /// Requests from the driver the digest of the state after the turn's batch.
     pub fn ask_for_digest<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         let Some(Boundary { index, at_leisure }) = self.boundary.take() else { return };
         let log = raft.log();
@@ -195,7 +193,7 @@ impl Verifier {
         });
     }
 
-    /// Starts to compare these replicas with this leader for a move, unless such a comparison is on its way.
+    /// Starts to compare `replicas` with this leader for a move, unless such a comparison is in progress.
     pub fn start<R>(
         &mut self,
         raft: &mut RaftGroup,
@@ -210,7 +208,7 @@ impl Verifier {
         }
     }
 
-    /// Starts to compare all copies, although nothing waits for it, since that was due at this time.
+    /// Starts a scrub that became due at `due_ms`. A scrub compares all voters, and no move waits for it.
     pub fn start_scrub<R>(
         &mut self,
         raft: &mut RaftGroup,
@@ -260,7 +258,7 @@ impl Verifier {
         });
     }
 
-    /// Whether all copies are there to be compared, and were not since `due_ms`, or differed when they last were.
+    /// Returns whether a scrub should start: all voters are available, and they were last compared before `due_ms` or a difference needs to be checked again.
     pub fn is_scrub_due<R>(
         &self,
         raft: &RaftGroup,
@@ -271,11 +269,11 @@ impl Verifier {
         let Comparison { at_ms, differ } = self.compared(raft);
         let is_news = match &self.difference {
             Some((_, again_at)) => turn.now >= *again_at,
-            // Another leader found it.
+            // A previous leader may have found a difference.
             None => differ,
         };
         (at_ms < due_ms || is_news)
-            // Each comparison takes the place of the last one, and a move may wait for that.
+            // A new comparison would replace the pending one, which a move may be waiting for.
             && self.asked.is_none()
             && raft.leads_with_authority()
             && !raft.is_damaged()
@@ -285,13 +283,13 @@ impl Verifier {
                 == raft.configuration().voters.len()
     }
 
-    /// When all copies were last compared, as far as this replica knows.
+    /// Returns the last comparison of all replicas that this replica has a record of.
     pub fn compared(&self, raft: &RaftGroup) -> Comparison {
         let compared = raft.log().record.compared;
         Comparison { at_ms: compared.at_ms.max(self.scrubbed_ms), ..compared }
     }
 
-    /// Gives a comparison up that another leader took the place of, or that takes too long.
+    /// Abandons a comparison after a leader change, the loss of a participant or a timeout.
     pub fn tick<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         if !raft.is_leader() {
             self.asked = None;
@@ -307,7 +305,7 @@ impl Verifier {
         if let Some((_, again_at)) = &mut self.difference
             && is_copied_anew
         {
-            // It may be over with that.
+            // The snapshot may resolve the difference.
             *again_at = turn.now;
         }
         let Some(asked) = &self.asked else { return };
@@ -321,7 +319,7 @@ impl Verifier {
                     && !raft.is_heard(member.replica, turn.now))
         };
         if asked.replicas.iter().any(silent) || (asked.is_scrub() && is_copied_anew) {
-            // It was removed or died meanwhile, and will not answer.
+            // A participant was removed, has failed or is receiving a snapshot, so its digest will not arrive.
             self.asked = None;
         } else if asked.term != raft.term() {
             self.asked = None;
@@ -334,7 +332,7 @@ impl Verifier {
         }
     }
 
-    /// The digest of this replica is computed: the leader holds it, all others send it.
+    /// Handles this replica's own digest. The leader records it, and a follower sends it to the leader.
     pub fn own_digest<R>(
         &mut self,
         raft: &RaftGroup,
@@ -344,7 +342,7 @@ impl Verifier {
         turn: &mut Turn<'_, R>,
     ) {
         if digest.is_none() && raft.is_damaged() {
-            // It takes its data from another, and is compared again after that.
+            // The replica will receive a snapshot, and is compared again after that.
             self.asked = None;
             return;
         }
@@ -367,8 +365,7 @@ impl Verifier {
         }
     }
 
-    /// Takes the digest of a replica, and compares when all are there. A difference is told at once,
-    /// whether or not a move waits for the comparison.
+    /// Records a replica's digest, and compares the digests once all have arrived. A difference raises an alarm immediately, whether or not a move waits for the comparison.
     pub fn digest_arrived<R>(
         &mut self,
         raft: &RaftGroup,
@@ -387,7 +384,7 @@ impl Verifier {
         }
         let has_source = raft.configuration().voters.iter().any(|voter| *voter != replica);
         if digest.is_none() && has_source && !asked.is_scrub() {
-            // That is no difference: the replica takes a snapshot, and the move is compared again.
+            // Unreadable data is not a difference here: the replica receives a snapshot, and the move is compared again.
             self.asked = None;
             return;
         }
@@ -400,7 +397,7 @@ impl Verifier {
         if !complete {
             return;
         }
-        let asked = self.asked.take().expect("it was found above");
+        let asked = self.asked.take().expect("a comparison is pending");
         self.overdue = 0;
         self.scrubbed_ms = self.scrubbed_ms.max(asked.scrub_due_ms.unwrap_or_default());
         let found = compare(raft, &asked);
@@ -417,12 +414,12 @@ impl Verifier {
                 self.difference_over(raft, turn);
                 self.forget_difference();
             }
-            // Others may differ that were not asked.
+            // Voters outside this comparison may still differ.
             Verification::Agreed { .. } => {}
         }
         let compared = raft.log().record.compared;
         let differ = self.difference.is_some() || (compared.differ && !is_complete);
-        // A replica that came by a copy does not know when the others were compared.
+        // A replica that started from a snapshot has no record of earlier comparisons, so `at_ms` is 0.
         let is_news =
             asked.is_scrub() || differ != compared.differ || (is_complete && compared.at_ms == 0);
         if is_news && turn.level >= Level::SCRUBS {
@@ -433,7 +430,7 @@ impl Verifier {
         }
     }
 
-    /// How the copies differ, if this replica leads.
+    /// Returns how the replicas differ, if this replica leads.
     pub fn difference(&self, raft: &RaftGroup) -> Option<Difference> {
         match &self.difference {
             Some((difference, _)) => Some(difference.clone()),
@@ -474,7 +471,7 @@ fn compare(raft: &RaftGroup, asked: &Asked) -> Verification {
     Verification::Agreed { index, digest: own.whole.0, replicas, generations }
 }
 
-/// The nodes whose digests are equal. What cannot be read is like nothing else.
+/// Groups the nodes by equal digest. A replica with unreadable data matches no other replica.
 fn alike(raft: &RaftGroup, asked: &Asked) -> Vec<Vec<NodeId>> {
     let mut alike: Vec<(Option<Digest>, Vec<NodeId>)> = Vec::new();
     let others = asked.replicas.iter().map(|member| member.replica);
@@ -489,7 +486,7 @@ fn alike(raft: &RaftGroup, asked: &Asked) -> Vec<Vec<NodeId>> {
     alike.into_iter().map(|(_, nodes)| nodes).collect()
 }
 
-/// How long to wait for the digests after so many comparisons in a row that came to no end.
+/// Returns how long to wait for the digests after `timeouts` consecutive comparisons have timed out.
 fn patience(first: Duration, overdue: u32) -> Duration {
     first * (1 << overdue.min(DOUBLINGS_MAX))
 }

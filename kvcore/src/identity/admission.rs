@@ -1,7 +1,6 @@
-//! What two processes decide when they meet.
+//! The identity handshake, which decides whether two processes may communicate.
 //!
-//! Each sends an [`Introduction`], says whether its lineage includes the incarnation that the other knows, and sends
-//! its [`Verdict`]. Both then compute the same [`Meeting`], each from its own side.
+//! Each side sends an [`Introduction`], reports whether its lineage includes the incarnation that the other side admitted last, and sends its [`Verdict`]. Both sides then compute the same [`HandshakeOutcome`], each from its own perspective.
 
 use std::cmp::Ordering;
 
@@ -12,38 +11,37 @@ use super::fence::{Decisions, Fence, IdentityConflict};
 use crate::cluster::{ClusterState, Parting, RecoveryName};
 use crate::ids::Incarnation;
 
-/// What a process tells a peer about itself.
+/// A process's description of itself, which opens the handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
-    /// The sender.
+    /// The sender's incarnation.
     pub incarnation: Incarnation,
-    /// The incarnation of the receiver that the sender admitted last.
+    /// The receiver's incarnation that the sender admitted last.
     pub admitted: Option<Incarnation>,
     /// See [`has_majority`].
     pub has_majority: bool,
     /// The recoveries of group 0 in the sender's history, oldest first.
     pub recoveries: Vec<RecoveryName>,
-    /// What the operator has decided on the sender.
+    /// The operator's decisions on the sender.
     pub decisions: Decisions,
 }
 
-/// What a process thinks of the peer that has introduced itself.
+/// How a process classifies its peer's incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// It is the incarnation that was admitted last.
+    /// The peer is the incarnation that was admitted last.
     Known,
-    /// It is the first of its identity, or succeeds the admitted one.
+    /// The peer is the first incarnation of its identity, or a successor of the admitted incarnation.
     New,
-    /// It succeeds the admitted incarnation, which still runs.
+    /// The peer is a successor of the admitted incarnation, but that incarnation is still running.
     Twin,
-    /// It neither is nor succeeds the admitted incarnation.
+    /// The peer is neither the admitted incarnation nor a successor of it.
     Outdated,
 }
 
-/// Judges a peer by its incarnation, and by whether its lineage includes the admitted one.
+/// Classifies the `offered` incarnation of a peer. `includes` is whether the peer's lineage includes `admitted`.
 ///
-/// [`Verdict::New`] with an admitted incarnation is provisional: the caller probes that incarnation, and the verdict
-/// is [`Verdict::Twin`] if it answers.
+/// If an incarnation was admitted before, [`Verdict::New`] is provisional: the caller must probe that incarnation, and the verdict becomes [`Verdict::Duplicate`] if it responds.
 #[must_use]
 pub fn judge(admitted: Option<Incarnation>, offered: Incarnation, includes: bool) -> Verdict {
     match admitted {
@@ -57,8 +55,7 @@ pub fn judge(admitted: Option<Incarnation>, offered: Incarnation, includes: bool
     }
 }
 
-/// Whether a node, with the peers that it is connected to, is a majority of the ring's nodes. A node alone is none:
-/// any copy of a disk can be recovered into a cluster of one.
+/// Whether a node and its connected peers are a majority of the ring's nodes. A single node never counts as a majority, because any copied disk can be recovered into a one-node cluster.
 #[must_use]
 pub fn has_majority(
     view: &ClusterState,
@@ -70,19 +67,18 @@ pub fn has_majority(
     present > 1 && 2 * present > nodes.len()
 }
 
-/// One side of a meeting.
+/// One side of a handshake.
 #[derive(Clone, Copy, Debug)]
 pub struct Party<'a> {
-    /// What it said of itself.
     pub introduction: &'a Introduction,
-    /// What it thinks of the other side.
+    /// This side's verdict on the other side.
     pub verdict: Verdict,
 }
 
-/// The outcome of a meeting, for one side.
+/// The outcome of a handshake, for one side.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Meeting {
-    /// The two may talk. This side records the peer's incarnation, and closes the connections of any other.
+    /// The two sides may communicate. This side records the peer's incarnation, and closes connections to the peer's other incarnations.
     Admit,
     /// The peer must stop, for this reason. This side raises an alarm.
     Reject(Fence),
@@ -91,12 +87,12 @@ pub enum Meeting {
 }
 
 impl Meeting {
-    /// The outcome for `here`. `dialled` tells whether it opened the connection.
+    /// Computes the outcome for the `local` side. `dialled` is whether that side opened the connection.
     #[must_use]
     pub fn of(here: Party<'_>, there: Party<'_>, dialled: bool) -> Self {
         let fence = |one: Party<'_>, other: Party<'_>, dialled| {
             if is_rejection(one.verdict) || is_rejection(other.verdict) {
-                // The recoveries of a rejected incarnation count for nothing.
+                // The recoveries of a rejected incarnation are ignored.
                 let why = rejection(one, other, dialled)?;
                 let admitted = other.introduction.admitted.unwrap_or_default();
                 return Some(Fence::Rejected { why, admitted });
@@ -115,20 +111,20 @@ fn is_rejection(verdict: Verdict) -> bool {
     matches!(verdict, Verdict::Twin | Verdict::Outdated)
 }
 
-/// Why `one` must stop, given that at least one of the two rejects the other.
+/// Returns why `one` must stop, if it must, given that at least one side rejects the other.
 fn rejection(one: Party<'_>, other: Party<'_>, dialled: bool) -> Option<IdentityConflict> {
     let majorities = (one.introduction.has_majority, other.introduction.has_majority);
     let loses = match (one.verdict, other.verdict) {
-        // A running predecessor is proof, and so is the word of an admitted peer.
+        // A running predecessor is conclusive, and so is a rejection by an already admitted peer.
         (_, Verdict::Twin) => return Some(IdentityConflict::Twin),
         (Verdict::Twin, _) | (_, Verdict::Known) => false,
         (Verdict::Known, _) => true,
-        // They may belong to two copies of the cluster, in each of which the other is the impostor.
+        // The two sides may belong to two clones of the cluster, each of which sees the other as the impostor.
         (Verdict::New | Verdict::Outdated, Verdict::New | Verdict::Outdated) => match majorities {
             (true, false) => false,
             (false, true) => true,
             (false, false) if one.verdict != other.verdict => other.verdict == Verdict::Outdated,
-            // A copy knows the addresses of the original, but not the other way round.
+            // A clone knows the addresses of the original, but not the other way around.
             (true, true) | (false, false) => dialled,
         },
     };
@@ -138,13 +134,13 @@ fn rejection(one: Party<'_>, other: Party<'_>, dialled: bool) -> Option<Identity
     })
 }
 
-/// Why `one` must stop for its history, if it must.
+/// Returns the fence for `one` if it must stop because the two histories diverge.
 fn rivalry(one: &Introduction, other: &Introduction) -> Option<Fence> {
     let parting = Parting::of(&one.recoveries, &other.recoveries)?;
     let (ours, theirs) = (one.decisions.chosen_ms(&parting), other.decisions.chosen_ms(&parting));
     match ours.cmp(&theirs) {
         Ordering::Greater => None,
-        // The side that lacks the recovery judges it by its view.
+        // A side that only lacks the recovery decides later, when it receives the view.
         Ordering::Less if parting.ours.is_none() && ours == 0 => None,
         Ordering::Equal if !parting.is_rivalry() && ours == 0 => None,
         Ordering::Equal | Ordering::Less => Some(Fence::Rival { parting, overruled_ms: theirs }),

@@ -1,4 +1,4 @@
-//! Why a node has stopped with its data intact, and how an operator overrules that.
+//! Fences, which stop a node with its data intact, and the operator decisions that lift them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,65 +10,60 @@ use crate::cluster::{Parting, Recovery, RecoveryId, RecoveryName};
 use crate::codec::Since;
 use crate::ids::{Incarnation, ReplicaId};
 
-/// Why a node must not run until an operator decides. Stored by position.
+/// Why a node must not run until an operator intervenes. Variants are encoded by position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fence {
-    /// Another process has this node's identity, or that of one of its peers.
+    /// Another process has the identity of this node, or of one of its peers.
     Rejected {
-        /// Why.
         why: IdentityConflict,
         /// The incarnation of this node that the peer has admitted.
         admitted: Incarnation,
     },
     /// A recovery of group 0 evicted this node.
-    Barred {
-        /// The recovery.
-        recovery: RecoveryName,
-    },
+    Barred { recovery: RecoveryName },
     /// This node has replicas with writes that a recovery may lack.
     LeftOut {
-        /// The recovery.
         recovery: RecoveryName,
         /// The partitions of those replicas.
         partitions: Vec<PartitionId>,
-        /// Their IDs, in the same order. Empty below feature level 14.
+        /// The IDs of those replicas, in the same order. Empty below feature level 14.
         #[serde(with = "Since::<14>")]
         replicas: Vec<ReplicaId>,
     },
-    /// Another history of the cluster runs.
+    /// Another part of the cluster is running with a rival history.
     Rival {
-        /// Where the two histories part.
+        /// Where the two histories diverge.
         parting: Parting,
-        /// When an operator chose the other history, in unix milliseconds; 0 if nobody did.
+        /// When an operator chose the other history, in unix milliseconds; 0 if never.
         overruled_ms: u64,
     },
 }
 
-/// Why a process is not the node. Stored by position.
+/// Why a process was rejected in the handshake. Variants are encoded by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IdentityConflict {
-    /// The process that this directory was copied from still runs.
+    /// The process whose data directory was cloned is still running.
     Twin,
-    /// A peer has admitted a start that this directory does not know.
+    /// A peer has admitted an incarnation that is not in this directory's lineage.
     Outdated,
-    /// This node has admitted another copy of a peer than the one that a majority works with.
+    /// This node has admitted a different clone of a peer than the majority has.
     Outvoted,
 }
 
-/// What an operator has decided on one node.
+/// The decisions that an operator made to unfence this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Decisions {
-    /// When this node's history was chosen, by the recoveries at which it parted from the other.
+    /// When the operator chose this node's history, keyed by the recoveries at which it diverged from its rival.
     chosen_ms: BTreeMap<RecoveryId, u64>,
     /// Recoveries that may destroy this node's replicas.
     accepted: BTreeSet<RecoveryId>,
-    /// The replicas that each of those discards. A recovery accepted below feature level 14 has no entry.
+    /// The replicas that each accepted recovery may discard. A recovery accepted below feature level 14 has no entry.
     #[serde(with = "Since::<14>")]
     given_up: BTreeMap<RecoveryId, BTreeSet<(PartitionId, ReplicaId)>>,
 }
 
 impl Decisions {
-    /// When this node's side of a parting was chosen, in unix milliseconds; 0 if never.
+    /// Returns when the operator chose this node's side of a divergence, in unix milliseconds; 0 if never.
     #[must_use]
     pub fn chosen_ms(&self, parting: &Parting) -> u64 {
         parting.ids().filter_map(|id| self.chosen_ms.get(&id)).copied().max().unwrap_or(0)
@@ -86,8 +81,7 @@ impl Decisions {
             && self.given_up.get(&recovery).is_none_or(|it| it.contains(&(partition, replica)))
     }
 
-    /// Whether a node that follows a recovery may delete this replica without comparing logs. If the replicas were not
-    /// recorded, that holds for those that the accepted recovery itself has dropped.
+    /// Whether a node that adopts a recovery may delete this replica without comparing logs. If no list of replicas was recorded, this applies only to the replicas that the accepted recovery itself dropped.
     #[must_use]
     pub fn gives_up(
         &self,
@@ -100,15 +94,14 @@ impl Decisions {
             && (self.given_up.contains_key(&id) || recovery.drops(partition, replica))
     }
 
-    /// The decisions without the list of replicas, which peers do not need and which may not fit a handshake.
+    /// Returns the decisions without the list of replicas, which peers do not need and which may not fit in a handshake.
     #[must_use]
     pub fn for_peers(&self) -> Self {
         let (chosen_ms, accepted) = (self.chosen_ms.clone(), self.accepted.clone());
         Self { chosen_ms, accepted, given_up: BTreeMap::new() }
     }
 
-    /// Declares that the fenced directory is right. Returns `false` if that cannot be: the node's own group 0 has
-    /// decided the recovery.
+    /// Records the decision to keep the fenced directory as the authoritative one. Returns `false` if that is impossible because this node's own group 0 committed the recovery.
     #[must_use]
     pub fn keep(&mut self, fence: &Fence, lineage: &mut Lineage, now_ms: u64) -> bool {
         match fence {
@@ -125,7 +118,7 @@ impl Decisions {
         true
     }
 
-    /// Gives up the replicas that the fence names. Returns `false` for any other fence.
+    /// Records the decision to discard the replicas that a `LeftOut` fence lists. Returns `false` for any other fence.
     #[must_use]
     pub fn discard(&mut self, fence: &Fence) -> bool {
         let Fence::LeftOut { recovery, partitions, replicas } = fence else { return false };
@@ -141,7 +134,7 @@ impl Decisions {
         true
     }
 
-    /// Whether a node with these recoveries must stop because a peer has: the whole of a rival history stops.
+    /// Whether a peer's fence also applies to this node, whose history is `recoveries`. All nodes of a rival history must stop.
     #[must_use]
     pub fn shares(&self, fence: &Fence, recoveries: &[RecoveryName]) -> bool {
         let Fence::Rival { parting, overruled_ms } = fence else { return false };

@@ -1,10 +1,10 @@
-//! The starts of one data directory. A copy of the directory shares the starts before it was made, and none after.
+//! The lineage of a data directory: the list of its starts. A clone shares the starts from before the cloning, and no later ones.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::Incarnation;
 
-/// All starts of a data directory since it was made or declared.
+/// All starts of a data directory since it was created, or since an operator declared it authoritative.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Lineage {
     declared_ms: u64,
@@ -12,7 +12,7 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    /// Adds a start. The lineage must be durable before a peer hears of the result.
+    /// Adds a start and returns its incarnation. The lineage must be durable before the incarnation is sent to a peer.
     pub fn start(&mut self, random: u64) -> Incarnation {
         self.ids.push(random);
         Incarnation { declared_ms: self.declared_ms, start: self.ids.len() as u64, id: random }
@@ -26,7 +26,7 @@ impl Lineage {
             && index.and_then(|index| self.ids.get(index)) == Some(&incarnation.id)
     }
 
-    /// Makes later starts outrank `rival` and every copy of this directory, whatever the clock says.
+    /// Starts a new lineage that outranks `rival` and every clone of this directory, even if the wall clock is behind.
     pub fn declare(&mut self, now_ms: u64, rival: Incarnation) {
         let outranked = self.declared_ms.max(rival.declared_ms);
         *self = Self { declared_ms: now_ms.max(outranked.saturating_add(1)), ids: Vec::new() };

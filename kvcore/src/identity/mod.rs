@@ -1,6 +1,6 @@
-//! One identity, one process: which process is a node, and why a node must stop.
+//! Node identity: ensures that only one process runs as each node, and decides when a node must be fenced.
 //!
-//! The server and the simulator both decide with these functions. ADR 24 explains the rules.
+//! Cloned machines and restored disk snapshots can produce two processes with one identity. The server and the simulator both use these functions to detect that. ADR 24 explains the rules.
 
 mod admission;
 mod fence;
@@ -18,13 +18,12 @@ pub use lineage::Lineage;
 
 pub use crate::ids::Incarnation;
 
-/// What a core knows at its start about itself and its peers, beside the store.
+/// The identity state that a core starts with. The driver keeps it outside the store.
 #[derive(Clone, Debug, Default)]
 pub struct Provenance {
-    /// This start of the node.
+    /// The incarnation of this process.
     pub incarnation: Incarnation,
-    /// The last incarnation of each peer that was admitted.
+    /// The last admitted incarnation of each peer.
     pub admitted: BTreeMap<NodeId, Incarnation>,
-    /// What the operator has decided on this node.
     pub decisions: Decisions,
 }

@@ -1,4 +1,4 @@
-//! The turn: events in, one batch, effects out.
+//! `Core` and its turn: handle events, drive the affected groups, write one batch, and return effects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,35 +29,33 @@ use crate::shards::{ShardId, Shards};
 use crate::storage::{Boot, Store, StoreError, WriteBatch};
 use crate::time::Time;
 
-/// Turns in which a group may be driven again before its rest waits for the next event.
+/// How many times a group may be driven in one turn. Remaining work is left to the next turn.
 const DRIVE_ROUNDS_MAX: usize = 4;
-/// Room for the changes that an event leads to in most turns.
+/// The typical number of write operations per event, used to size the batch.
 const OPS_PER_EVENT: usize = 2;
-/// The part of the memory for log entries that caches applied entries.
+/// The memory for log entries, divided by this, caches applied entries.
 const LOG_CACHE_ONE_IN: u64 = 4;
 
-/// What a core is made with.
+/// The configuration that a core starts with.
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
-    /// The node's identity.
     pub node: NodeId,
-    /// Its incarnation, and what it knows of those of its peers.
+    /// The incarnations of this node and its peers, and the operator's decisions.
     pub provenance: Provenance,
-    /// Times and limits.
     pub settings: Settings,
-    /// Deliberate faults; [`Faults::NONE`] but in tests.
+    /// Injected faults; [`Faults::NONE`] outside tests.
     pub faults: Faults,
-    /// The time of the start.
+    /// The start time, on the monotonic clock.
     pub now: Time,
-    /// The same time by the wall clock, in unix milliseconds.
+    /// The start time, on the wall clock.
     pub unix_ms: u64,
-    /// Told what time it is for the cluster.
+    /// Where the core publishes the cluster time.
     pub clock: Arc<ClusterClock>,
-    /// Takes what the Raft library has to say, with the partition as a value; none for nobody.
+    /// The logger for raft-rs, whose records carry the partition as a value. `None` discards them.
     pub logger: Option<slog::Logger>,
 }
 
-/// The core of one node, or of one of its shards. `R` is the shell's handle for an answer.
+/// The core of a node, or of one of its shards. `R` is the driver's reply handle.
 pub struct Core<R> {
     parts: Parts<R>,
     settings: Settings,
@@ -65,12 +63,12 @@ pub struct Core<R> {
     incarnation: Incarnation,
     last_turn: Time,
     next_tick: Time,
-    /// How much of the next Raft tick has passed.
+    /// The time elapsed toward the next Raft tick.
     raft_tick_passed: Duration,
-    /// Raft ticks since the last pulse.
+    /// Raft ticks since the last pulse, the tick on which idle groups send their heartbeats.
     pulse_ticks: usize,
     election_timeout: ElectionTimeout,
-    /// What each turn borrows for the replicas of both parts.
+    /// This and the following fields are lent to each `Turn`, and shared by the control's and the shard's replicas.
     clocks: Clocks,
     flow: Flow,
     durable: Durable,
@@ -81,14 +79,12 @@ pub struct Core<R> {
 }
 
 impl<R> Core<R> {
-    /// The core of a node with one shard, from what is on disk. The effects tell the shell of the replicas and the view
-    /// found.
+    /// Starts the core of a single-shard node from the state on disk. The effects report the loaded replicas and view to the driver.
     pub fn boot(config: CoreConfig, boot: Boot, effects: &mut Vec<Effect<R>>) -> Self {
         Self::boot_shards(&config, Shards::ONE, boot, effects).remove(0)
     }
 
-    /// A core for each shard of a node. They make their turns independently, on the events that [`Shards::route`] gives
-    /// them, and write to one store with one log.
+    /// Starts one core per shard. The cores run their turns independently, on the events that [`Shards::route`] assigns to them. They share one store and its write-ahead log.
     pub fn boot_shards(
         config: &CoreConfig,
         shards: Shards,
@@ -156,7 +152,7 @@ impl<R> Core<R> {
         }
     }
 
-    /// When [`Core::turn`] wants to be called even if nothing happens.
+    /// Returns when [`Core::turn`] must be called next, even if no event arrives.
     #[must_use]
     pub fn next_wake(&self) -> Time {
         if self.parts.shard.is_paused() {
@@ -166,50 +162,50 @@ impl<R> Core<R> {
             return self.last_turn;
         }
         if self.parts.hosts().any(Host::is_transferring) {
-            // A transfer is given up after less than a tick.
+            // A leadership transfer times out in less than a tick.
             return self.next_tick.min(self.last_turn + self.settings.transfer_patience);
         }
         self.next_tick
     }
 
-    /// The replicas here at a glance.
+    /// Returns a summary of each replica in this core.
     #[must_use]
     pub fn summaries(&self) -> Vec<GroupSummary> {
         self.replicas().map(Replica::summary).collect()
     }
 
-    /// How many turns have driven a group. While it stays the same, only timers change the summaries.
+    /// Returns the number of turns that have driven a group. While it is unchanged, only timers change the summaries.
     #[must_use]
     pub fn busy_turns(&self) -> u64 {
         self.busy_turns
     }
 
-    /// Bytes of this shard's log entries in memory, as of the last tick.
+    /// Returns the bytes of this shard's log entries in memory, as of the last tick.
     #[must_use]
     pub fn log_memory_bytes(&self) -> u64 {
         self.parts.hosts().map(|host| host.log_usage.memory_bytes).sum()
     }
 
-    /// Bytes of log that this shard keeps on disk for replicas that are behind, as of the last tick.
+    /// Returns the bytes of log that this shard retains on disk for lagging replicas, as of the last tick.
     #[must_use]
     pub fn retained_log_bytes(&self) -> u64 {
         self.parts.shard.host.log_usage.retained.bytes
     }
 
-    /// How many replicas here are awake, group 0's among them.
+    /// Returns the number of replicas that are awake, including group 0's.
     #[must_use]
     pub fn awake(&self) -> usize {
         self.parts.hosts().map(|host| host.replicas.awake().count()).sum()
     }
 
-    /// How the copy to a replica stands; none if it needs none, or if its group is not led here.
+    /// Returns the state of the snapshot transfer to a replica. `None` if the replica needs no snapshot, or if this core does not lead its group.
     #[must_use]
     pub fn copy_of(&self, group: GroupId, replica: ReplicaId) -> Option<CopyState> {
         let leader = self.parts.hosts().find_map(|host| host.replicas.get(group))?;
         leader.transfers.to(&leader.raft, replica)
     }
 
-    /// The copies to replicas of groups that are led here, under way or failed.
+    /// Returns the running and failed snapshot transfers of all groups that this core leads.
     #[must_use]
     pub fn copies(&self) -> Vec<(GroupId, ReplicaId, CopyState)> {
         let of = |replica: &Replica<R>| {
@@ -223,7 +219,7 @@ impl<R> Core<R> {
         self.replicas().flat_map(of).collect()
     }
 
-    /// What this node has measured of its disk, its links and its clock. Only this shard's replicas are counted.
+    /// Returns this node's measurements of its disk, links and clock. Only this shard's replicas are counted.
     #[must_use]
     pub fn vitals(&self, now: Time) -> Vitals {
         let host = &self.parts.shard.host;
@@ -237,13 +233,13 @@ impl<R> Core<R> {
         }
     }
 
-    /// The view in force.
+    /// Returns the current view.
     #[must_use]
     pub fn view(&self) -> Option<&Arc<ClusterState>> {
         self.parts.shard.host.view.as_ref()
     }
 
-    /// What time it is for group 0, in unix milliseconds.
+    /// Returns the cluster time, in unix milliseconds.
     #[cfg(test)]
     pub(super) fn cluster_ms(&self, now: Time) -> u64 {
         self.parts.control().unwrap().cluster_ms(&self.clocks, now)
@@ -253,14 +249,15 @@ impl<R> Core<R> {
         self.parts.hosts().flat_map(|host| host.replicas.iter())
     }
 
-    /// Makes one turn, in this order: handle the events, drive the groups they touched, write one
-    /// batch, and leave effects that are to be carried out in order. Only a sync that the effects
-    /// ask for makes the batch durable, and what depends on it is held until then.
+    /// Runs one turn: handles the events, drives the groups that they touched, writes one batch, and appends the effects that the driver must execute in order.
     ///
-    /// A shard that is paused leaves the events where they are. They belong at the start of those of its next turn.
+    /// The batch becomes durable only through an `Effect::Sync`. Messages that depend on the batch are held until that sync completes.
+    ///
+    /// A paused shard leaves `events` unconsumed. The driver must pass them again, ahead of any new events, in the next turn.
     ///
     /// # Errors
-    /// The store's error: the node must stop.
+    ///
+    /// Fails if the store fails or has lost log entries. The node must then stop.
     pub fn turn<S: Store>(
         &mut self,
         now: Time,
@@ -273,7 +270,7 @@ impl<R> Core<R> {
             if !events.iter().any(ends_pause) {
                 return Ok(());
             }
-            // The control's decision comes before all that has waited for it.
+            // Handle the control's decision before the events that waited for it.
             events.sort_by_key(|event| !matches!(event, Event::Fence | Event::ShardMessage { .. }));
         }
         if self.parts.is_fenced() {
@@ -330,14 +327,14 @@ impl<R> Core<R> {
             is_pulse: false,
         };
 
-        // 1. Handle what happened.
+        // 1. Handle the events.
         for event in events.drain(..) {
             if !parts.is_fenced() {
                 parts.handle(event, &mut turn);
             }
         }
         if !parts.is_fenced() {
-            // Ticks come once each, at least a tick apart: after a stall the missed ones are not made up.
+            // Ticks are at least one interval apart. Ticks missed during a stall are skipped.
             if now >= self.next_tick {
                 let missed = now.since(self.next_tick).as_nanos() / settings.tick.as_nanos();
                 self.next_tick = now + settings.tick;
@@ -368,7 +365,7 @@ impl<R> Core<R> {
         }
         self.busy_turns += u64::from(parts.after_drive(&mut turn));
 
-        // 3. Write the batch; ask for the sync that makes it durable if something rests on it.
+        // 3. Write the batch, and request a sync if anything depends on its durability.
         parts.hosts_mut().for_each(|host| host.end_turn(&mut turn));
         let timeout = follow_timeout(parts, &mut self.election_timeout, elapsed, &mut turn);
         let Turn { sync, sync_needed, after_sync, .. } = turn;
@@ -383,7 +380,7 @@ impl<R> Core<R> {
     }
 }
 
-/// Returns the election timeout of the next turn. The control decides it, and sends it with its news.
+/// Returns the election timeout for the next turn. The control decides the timeout, and sends it to the other shards.
 fn follow_timeout<R>(
     parts: &mut Parts<R>,
     recorded: &mut ElectionTimeout,
@@ -396,7 +393,7 @@ fn follow_timeout<R>(
             let view = control.host.view.as_ref();
             let wanted = view.map_or(ELECTION_TIMEOUT, |view| view.settings.election_timeout());
             let timeout = recorded.follow(wanted, elapsed, (&parts.disk, &parts.gauges), turn);
-            // Shards that are paused stay so if the node is fenced.
+            // If the node is fenced, paused shards must stay paused.
             if !control.is_fenced() {
                 remote_shards.flush(timeout, turn);
             }

@@ -1,4 +1,4 @@
-//! Watching the disk: syncs under way, what waits for them, and whether one hangs.
+//! Tracks pending syncs and the work that waits for them, and measures sync latency to detect a stalled disk.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,18 +9,18 @@ use crate::ids::{GroupId, SyncId};
 use crate::shards::{ShardId, Shards};
 use crate::time::Time;
 
-/// The typical sync is the median of so many,
+/// The typical sync latency is the median of this many samples.
 const SAMPLES: usize = 5;
-/// as far as they ended within this time.
+/// Older samples are ignored.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(300);
 
-/// Syncs that were asked for and are not complete.
+/// A shard's pending syncs and recent sync latencies.
 pub(super) struct DiskWatch<R> {
     last: SyncId,
     shards: Shards,
     gauges: Gauges,
     pending: VecDeque<Pending<R>>,
-    /// When the last syncs ended and how long they took, newest first.
+    /// The end time and duration of recent syncs, newest first.
     recent: VecDeque<(Time, Duration)>,
 }
 
@@ -31,11 +31,10 @@ struct Pending<R> {
     effects: Vec<Effect<R>>,
 }
 
-/// What a completed sync sets free.
+/// The work that a completed sync releases.
 pub(super) struct Completed<R> {
-    /// Groups with messages that waited for it.
+    /// Groups with messages that waited for the sync.
     pub groups: Vec<GroupId>,
-    /// Effects that waited for it.
     pub effects: Vec<Effect<R>>,
 }
 
@@ -50,7 +49,7 @@ impl<R> DiskWatch<R> {
         }
     }
 
-    /// The sync that the turn being made would ask for. Its number names the shard, by [`Shards::of_sync`].
+    /// Returns the ID of the sync that the current turn would request. The ID encodes the shard; see [`Shards::of_sync`].
     pub fn next_sync(&self) -> SyncId {
         SyncId(self.last.get() + self.shards.get() as u64)
     }
@@ -61,23 +60,23 @@ impl<R> DiskWatch<R> {
         self.show_oldest();
     }
 
-    /// Has a group driven once a sync that is under way is complete.
+    /// Schedules a group to be woken when a pending sync completes.
     pub fn wake_after(&mut self, sync: SyncId, group: GroupId) {
         let pending = self.pending.iter_mut().rev().find(|pending| pending.sync == sync);
-        pending.expect("a group waits only for a sync that is under way").groups.push(group);
+        pending.expect("a group waits only for a pending sync").groups.push(group);
     }
 
-    /// Notes a completed sync and returns what waited for it.
+    /// Records a completed sync, and returns the work that waited for it.
     pub fn completed(&mut self, sync: SyncId, now: Time) -> Completed<R> {
         if let Some(oldest) = self.pending.front() {
-            // It began when the one before had ended.
+            // A sync starts only after the previous sync has ended.
             let began = self.recent.front().map_or(oldest.since, |(end, _)| oldest.since.max(*end));
             self.recent.truncate(SAMPLES - 1);
             self.recent.push_front((now, now.since(began)));
         }
         let mut completed = Completed { groups: Vec::new(), effects: Vec::new() };
         while self.pending.front().is_some_and(|pending| pending.sync <= sync) {
-            let pending = self.pending.pop_front().expect("it has a front");
+            let pending = self.pending.pop_front().expect("the queue is not empty");
             completed.groups.extend(pending.groups);
             completed.effects.extend(pending.effects);
         }
@@ -89,7 +88,7 @@ impl<R> DiskWatch<R> {
         self.gauges.show_syncing_since(self.pending.front().map(|pending| pending.since));
     }
 
-    /// Shows the other shards how long syncs have taken here.
+    /// Shares this shard's typical sync latency with the other shards.
     pub fn show_typical(&self, now: Time) {
         self.gauges.show_typical_sync(self.typical_here(now), self.last_end());
     }
@@ -98,12 +97,12 @@ impl<R> DiskWatch<R> {
         self.recent.front().map_or(Time::ZERO, |(end, _)| *end)
     }
 
-    /// Whether a sync that was asked for is complete.
+    /// Whether a requested sync has completed.
     pub fn is_complete(&self, sync: SyncId) -> bool {
         self.pending.front().is_none_or(|pending| pending.sync > sync)
     }
 
-    /// How long syncs have taken lately; zero if there were none.
+    /// Returns the typical recent sync latency, from the shard that synced last. Zero if there were no recent syncs.
     pub fn typical(&self, now: Time) -> Duration {
         self.gauges.typical_sync_after(self.last_end()).unwrap_or_else(|| self.typical_here(now))
     }
@@ -115,7 +114,7 @@ impl<R> DiskWatch<R> {
         times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 
-    /// For how long the oldest sync of any shard has been under way.
+    /// Returns how long the oldest pending sync of any shard has been waiting.
     pub fn waiting(&self, now: Time) -> Duration {
         self.gauges.syncing_since().map_or(Duration::ZERO, |since| now.since(since))
     }

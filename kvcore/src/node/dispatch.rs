@@ -1,4 +1,4 @@
-//! Routes each event and each peer's message to the control or the shard.
+//! Dispatches each event and peer message to the control or the shard.
 
 use placement::NodeId;
 
@@ -75,7 +75,7 @@ impl<R> Parts<R> {
                 }
             }
             Event::SnapshotReceived { group, generation, outcome } => {
-                // The view was adopted because the replica had nothing that the recovery lacks. That must stay true.
+                // The view was adopted because this replica had nothing that the recovery lacks. A snapshot from before the recovery could change that.
                 let host = self.host(group);
                 let is_old = host.replicas.get(group).is_some_and(|it| host.is_superseded(it));
                 let outcome = if is_old { Err(CopyFailure::SourceGone) } else { outcome };
@@ -274,7 +274,7 @@ impl<R> Parts<R> {
         }
     }
 
-    /// Heartbeats of groups at rest that another node leads.
+    /// Handles the coalesced heartbeats of idle groups that a peer leads.
     fn group_heartbeats(
         &mut self,
         from: NodeId,
@@ -299,7 +299,7 @@ impl<R> Parts<R> {
         let may_wait = answers.iter().all(|answer| answer.group == GroupId::CLUSTER);
         let message = PeerMessage::GroupHeartbeatAnswers { sent: turn.now, answers };
         let answer = Effect::Send { to: from, message };
-        // The leader's pulse may be faster than this node's: then one response waits for the next heartbeat.
+        // A response for group 0 alone waits for this node's next pulse. If the leader's pulse is faster, its next heartbeat releases the waiting response.
         turn.effects.extend(if may_wait {
             self.group0_answer.replace(answer)
         } else {

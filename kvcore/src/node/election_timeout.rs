@@ -1,11 +1,8 @@
-//! How a node follows the cluster's election timeout.
+//! Changes a node's election timeout safely when the cluster setting changes.
 //!
-//! Leases rest on promises not to vote, whose length follows the timeout. A restarted node does not remember its
-//! promises, so its disk has the longest timeout under which one may still hold. A longer timeout is used only once it
-//! is durable, and a shorter one is written only once the earlier promises end no later than a new one would.
+//! Leases rely on the followers' promises not to vote, and the length of a promise depends on the timeout. A restarted node does not remember its promises, so it persists the longest timeout under which a promise may still hold. A longer timeout is used only once it is durable. A shorter timeout is persisted only once the earlier promises end no later than a new promise would.
 //!
-//! Disks can be so slow that no leader is elected, and then nobody can change the setting. So a node whose disk stalls
-//! along with another's uses a longer timeout for a while.
+//! Disks can be so slow that no leader is elected, and then the setting cannot be changed. So if a node's disk and a peer's disk both stall, the node temporarily raises its timeout.
 
 use std::time::Duration;
 
@@ -18,26 +15,26 @@ use crate::settings::ELECTION_TIMEOUT_MAX;
 use crate::storage::WriteOp;
 use crate::time::Time;
 
-/// For so long a node uses a longer timeout than is set,
+/// How long a raised timeout stays in effect.
 const RAISED_FOR: Duration = Duration::from_secs(60);
-/// of so many times its typical sync.
+/// A raised timeout is this multiple of the typical sync latency.
 const RAISED_SYNCS: u32 = 8;
 
-/// What the node's disk says of the timeout, and why it may be more than the current one.
+/// The persisted election timeout, and the state that determines when it may change.
 #[derive(Debug)]
 pub(super) struct ElectionTimeout {
     recorded: Duration,
-    /// The sync that makes a longer timeout durable.
+    /// The pending sync that makes a longer timeout durable.
     sync: Option<SyncId>,
-    /// When the promises end that were made before the timeout was last lowered.
+    /// The end of the promises made before the timeout was last lowered.
     promised_until: Time,
     lowered_at: Time,
-    /// The timeout that slow disks need, and until when it is used.
+    /// The timeout that slow disks need, and until when it applies.
     raised: (Duration, Time),
 }
 
 impl ElectionTimeout {
-    /// Starts from what is on disk, which is the current timeout too.
+    /// Starts from the persisted timeout, which is also the current timeout.
     pub fn new(recorded: Duration) -> Self {
         Self {
             recorded,
@@ -48,7 +45,7 @@ impl ElectionTimeout {
         }
     }
 
-    /// Another node's disk stalls, and this one's syncs take so long.
+    /// Called while a peer's disk stalls. Raises the timeout if `sync`, the local sync latency, counts as a stall too.
     pub fn note_stalls<R>(&mut self, sync: Duration, turn: &Turn<'_, R>) {
         if turn.level >= Level::CONFIGURABLE_ELECTION_TIMEOUT
             && sync >= turn.settings.scaled(turn.settings.disk_stall)
@@ -58,10 +55,9 @@ impl ElectionTimeout {
         }
     }
 
-    /// Returns the timeout for the next turn. This turn came so long after the last one.
+    /// Moves toward the `wanted` timeout, and returns the timeout for the next turn. `elapsed` is the time since the last turn.
     ///
-    /// The timeout rises no faster than time passes. Followers that learn of it a moment later than their leader then
-    /// still hear its heartbeats in time.
+    /// The timeout rises no faster than time passes. Followers that learn of the change slightly later than their leader then still receive its heartbeats in time.
     pub fn follow<R>(
         &mut self,
         wanted: Duration,

@@ -1,4 +1,4 @@
-//! What each shard shows of itself to the others, without waking them.
+//! Atomic counters through which the shards of a node share state without waking each other.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
@@ -10,7 +10,7 @@ use crate::message::LedPartitions;
 use crate::shards::{ShardId, Shards};
 use crate::time::Time;
 
-/// One shard's access to the gauges of its node. It writes its own and reads all.
+/// One shard's handle to the gauges of its node. A shard writes its own gauge and reads all gauges.
 #[derive(Clone, Debug)]
 pub(super) struct Gauges {
     own: usize,
@@ -23,11 +23,11 @@ struct Shared {
     is_scrubbing: AtomicBool,
 }
 
-/// Aligned, so that no two shards write to one cache line. Times are in nanoseconds.
+/// One shard's counters, aligned so that no two shards write to the same cache line. Times are in nanoseconds.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Gauge {
-    /// When the oldest sync that is under way was requested; 0 without one.
+    /// When the oldest pending sync was requested; 0 if no sync is pending.
     syncing_since: AtomicU64,
     synced_at: AtomicU64,
     typical_sync: AtomicU64,
@@ -37,14 +37,14 @@ struct Gauge {
     led: AtomicU32,
     under_replicated: AtomicU32,
     backlog: AtomicU64,
-    /// When the news were sent whose election timeout the shard uses.
+    /// The send time of the control update whose election timeout the shard uses.
     timeout_as_of: AtomicU64,
-    /// When the promises end that it made under longer timeouts.
+    /// The end of the promises not to vote that the shard made under longer timeouts.
     promised_until: AtomicU64,
 }
 
 impl Gauges {
-    /// The gauges of a node, for each of its shards.
+    /// Creates a node's gauges, and returns a handle for each shard.
     pub fn of_all(shards: Shards) -> impl Iterator<Item = (ShardId, Self)> {
         let gauges = shards.all().map(|_| Gauge::default()).collect();
         let shared = Arc::new(Shared { shards: gauges, is_scrubbing: AtomicBool::new(false) });
@@ -55,7 +55,7 @@ impl Gauges {
         &self.shared.shards[self.own]
     }
 
-    /// The gauges of the shards that run apart from the control.
+    /// Returns the gauges of all shards except the first, which runs the control.
     fn apart(&self) -> &[Gauge] {
         &self.shared.shards[1..]
     }
@@ -64,7 +64,7 @@ impl Gauges {
         self.own().syncing_since.store(since.map_or(0, |it| it.as_nanos().max(1)), Relaxed);
     }
 
-    /// When the node's oldest sync that is under way was requested.
+    /// Returns when the node's oldest pending sync was requested.
     pub fn syncing_since(&self) -> Option<Time> {
         let all = self.shared.shards.iter().map(|it| it.syncing_since.load(Relaxed));
         all.filter(|since| *since > 0).min().map(Time::from_nanos)
@@ -75,7 +75,7 @@ impl Gauges {
         self.own().synced_at.store(last.as_nanos(), Relaxed);
     }
 
-    /// The typical sync of another shard, if that has synced after `last`.
+    /// Returns the typical sync latency of the shard that synced last, if that shard synced after `last`.
     pub fn typical_sync_after(&self, last: Time) -> Option<Duration> {
         let newest = self.shared.shards.iter().max_by_key(|it| it.synced_at.load(Relaxed))?;
         let is_newer = newest.synced_at.load(Relaxed) > last.as_nanos();
@@ -86,7 +86,7 @@ impl Gauges {
         self.own().unapplied_bytes.store(bytes, Relaxed);
     }
 
-    /// Bytes of committed entries that wait on the shards apart from the control.
+    /// Returns the bytes of committed but unapplied entries on all shards except the first.
     pub fn unapplied_bytes_apart(&self) -> u64 {
         self.apart().iter().map(|it| it.unapplied_bytes.load(Relaxed)).sum()
     }
@@ -96,7 +96,7 @@ impl Gauges {
         self.own().longest_log_bytes.store(logs.longest_bytes, Relaxed);
     }
 
-    /// The long logs of all shards.
+    /// Returns the retained logs of all shards.
     pub fn retained(&self) -> RetainedLogs {
         let logs = self.shared.shards.iter().map(|it| RetainedLogs {
             bytes: it.retained_bytes.load(Relaxed),
@@ -111,7 +111,7 @@ impl Gauges {
         self.own().backlog.store(led.backlog, Relaxed);
     }
 
-    /// Adds the partitions that the shards apart from the control lead.
+    /// Adds the partitions led by all shards except the first to `led`.
     pub fn add_led_apart(&self, led: LedPartitions) -> LedPartitions {
         self.apart().iter().fold(led, |sum, it| LedPartitions {
             count: sum.count + it.led.load(Relaxed),
@@ -120,13 +120,13 @@ impl Gauges {
         })
     }
 
-    /// The shard uses the election timeout of the news that were sent `as_of`.
+    /// Records that this shard uses the election timeout from the control update sent at `as_of`.
     pub fn show_timeout(&self, as_of: Time, promised_until: Time) {
         self.own().promised_until.fetch_max(promised_until.as_nanos(), Relaxed);
         self.own().timeout_as_of.store(as_of.as_nanos(), Release);
     }
 
-    /// When the promises end that the shards apart from the control made under the timeouts from before `lowered`.
+    /// Returns when the promises end that the other shards made before the timeout was `lowered`. Returns `Time::NEVER` while a shard still uses the old timeout.
     pub fn promised_apart_until(&self, lowered: Time) -> Time {
         let until = |it: &Gauge| match it.timeout_as_of.load(Acquire) > lowered.as_nanos() {
             true => Time::from_nanos(it.promised_until.load(Relaxed)),
@@ -135,7 +135,7 @@ impl Gauges {
         self.apart().iter().map(until).max().unwrap_or(Time::ZERO)
     }
 
-    /// Takes the node's one permit to scrub, if it is free.
+    /// Tries to acquire the node's single scrub permit.
     pub fn begin_scrub(&self) -> bool {
         !self.shared.is_scrubbing.swap(true, Relaxed)
     }

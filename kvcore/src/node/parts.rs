@@ -1,4 +1,4 @@
-//! The parts of a core, and what they tell each other.
+//! The parts of a core, and the delivery of messages between them.
 
 use placement::NodeId;
 
@@ -15,13 +15,13 @@ use crate::ids::GroupId;
 use crate::message::PeerMessage;
 use crate::shard_message::{ControlMessage, Payload, ShardMessage, ShardReport};
 
-/// The parts of a core.
+/// One shard, its disk monitor and, in the first core, the control.
 pub(super) struct Parts<R> {
     pub link: ControlLink<R>,
     pub shard: Shard<R>,
     pub disk: DiskWatch<R>,
     pub gauges: Gauges,
-    /// The response to group 0's heartbeat, until the next pulse.
+    /// The response to group 0's heartbeat, held until the next pulse.
     pub group0_answer: Option<Effect<R>>,
 }
 
@@ -34,7 +34,7 @@ pub(super) enum ControlLink<R> {
 }
 
 impl<R> Parts<R> {
-    /// The control, if it is in this core.
+    /// Returns the control, if this core has it.
     pub fn control(&self) -> Option<&Control<R>> {
         match &self.link {
             ControlLink::Local(control, _) => Some(control),
@@ -42,7 +42,7 @@ impl<R> Parts<R> {
         }
     }
 
-    /// The hosts, in the order of their groups.
+    /// Iterates over the hosts, starting with group 0's.
     pub fn hosts(&self) -> impl Iterator<Item = &Host<R>> {
         self.control().map(|control| &control.host).into_iter().chain([&self.shard.host])
     }
@@ -55,7 +55,7 @@ impl<R> Parts<R> {
         group0.into_iter().chain([&mut self.shard.host])
     }
 
-    /// The turn's batch is written.
+    /// Notifies the hosts that the turn's batch is written.
     pub fn written(&mut self, effects: &mut Vec<Effect<R>>) {
         if let ControlLink::Local(control, _) = &mut self.link {
             control.host.written(&mut self.disk, effects);
@@ -70,7 +70,6 @@ impl<R> Parts<R> {
         }
     }
 
-    /// Whether the node has stopped taking part in anything.
     pub fn is_fenced(&self) -> bool {
         match &self.link {
             ControlLink::Local(control, _) => control.is_fenced(),
@@ -78,7 +77,7 @@ impl<R> Parts<R> {
         }
     }
 
-    /// The shell has fenced the node.
+    /// Records that the driver has fenced the node.
     pub fn fence(&mut self) {
         match &mut self.link {
             ControlLink::Local(control, _) => control.fenced_by_shell(),
@@ -86,7 +85,7 @@ impl<R> Parts<R> {
         }
     }
 
-    /// The shell has admitted a process of another node.
+    /// Records that the driver has admitted an incarnation of a peer.
     pub fn peer_admitted(
         &mut self,
         node: NodeId,
@@ -214,8 +213,7 @@ impl<R> Parts<R> {
         has_moved
     }
 
-    /// A node that was given up and runs all the same has no part in any group, and so never applies its own
-    /// removal: its data stays as it was.
+    /// Drops Raft traffic to evicted nodes. An evicted node that is still running then never applies its own removal, so its data stays intact.
     fn leave_out_barred(&self, effects: &mut Vec<Effect<R>>) {
         let host = &self.shard.host;
         if host.view.as_ref().is_some_and(|view| view.departed.values().any(|it| it.is_lost)) {

@@ -1,4 +1,4 @@
-//! Which shard an event is for. The shell asks before it queues the event, so no core thread sorts for another.
+//! Maps each event to its shard. The driver routes an event before queuing it, so no core thread has to forward events to another.
 
 use crate::event::Event;
 use crate::ids::GroupId;
@@ -6,7 +6,7 @@ use crate::message::{GroupHeartbeat, PeerMessage};
 use crate::shards::{ShardId, Shards};
 
 impl Shards {
-    /// Hands an event, or the parts of it, to the shards that it concerns. Each has to get them in this order.
+    /// Delivers an event to the shards that it concerns, splitting it if necessary. Each shard must receive its events in the order of the `deliver` calls.
     pub fn route<R>(self, event: Event<R>, mut deliver: impl FnMut(ShardId, Event<R>)) {
         if self == Self::ONE {
             return deliver(0, event);
@@ -93,7 +93,7 @@ impl Shards {
             | PeerMessage::ViewRequest { .. }
             | PeerMessage::Report(_) => 0,
         };
-        // A peer may name a shard that this node had before its restart.
+        // A peer may address a shard that this node only had before its restart.
         if let Some(messages) = sorted.get_mut(usize::from(shard)) {
             messages.push(message);
         }

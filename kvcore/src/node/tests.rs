@@ -71,8 +71,8 @@ fn short_commands_that_write_long_values_anew_are_spread_over_turns() {
         let command = Command::Write(Write { key, action, condition, once: None });
         last = trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
     }
-    trio.run_until("the last answer", |trio| trio.answer(last));
-    trio.run_until("the same everywhere", |trio| {
+    trio.run_until("the last reply", |trio| trio.answer(last));
+    trio.run_until("the same value on all nodes", |trio| {
         let length =
             |number| trio.value(number, PARTITION, b"long").expect("it is there").value.len();
         (0..3).all(|number| length(number) == LONG + 100).then_some(())
@@ -83,7 +83,7 @@ fn short_commands_that_write_long_values_anew_are_spread_over_turns() {
     }
 }
 
-/// As after its data directory was replaced by an older copy.
+/// Simulates a node whose data directory was replaced by an older copy.
 #[test]
 fn a_node_that_has_forgotten_what_it_confirmed_does_not_go_on() {
     let (mut trio, leader) = with_leader(0);
@@ -140,8 +140,9 @@ fn groups_at_rest_keep_their_leaders_without_a_message_of_their_own() {
     (0..500).for_each(|_| trio.step());
     assert_eq!((trio.raft_messages, term(&trio)), before);
     for number in 0..3 {
-        let complete = trio.gate(number, group()).complete_at().expect("it is known how new it is");
-        assert!(trio.now.since(complete) < Duration::from_secs(1), "n{number} calls itself old");
+        let complete =
+            trio.gate(number, group()).complete_at().expect("the replica's freshness is proven");
+        assert!(trio.now.since(complete) < Duration::from_secs(1), "n{number} is stale");
     }
 
     trio.stop(leader);
@@ -182,10 +183,10 @@ fn a_restarted_replica_keeps_what_it_had_and_catches_up() {
     trio.stop(follower);
     assert_eq!(write(&mut trio, leader, "k", "2"), Reply::Written(WriteOutcome::Put(Version(2))));
     trio.start(follower);
-    trio.run_until("the follower to call its state complete", |trio| {
+    trio.run_until("the follower to be up to date", |trio| {
         let is_new = trio.value(follower, PARTITION, b"k").map(|it| it.version) == Some(Version(2));
         let is_complete = trio.gate(follower, group()).complete_at().is_some();
-        assert!(is_new || !is_complete, "it calls complete what lacks a write");
+        assert!(is_new || !is_complete, "the follower claims to be up to date but lacks a write");
         is_complete.then_some(())
     });
     assert_eq!(trio.applied(follower, group()), trio.applied(leader, group()));
@@ -201,7 +202,7 @@ fn a_replica_on_a_node_that_was_given_up_gets_nothing_any_more() {
     let name = view.nodes[&node_id(lost)].registration.name.clone();
     let departure = Departure { name, is_lost: true, epoch: view.epoch() };
     view.departed.insert(node_id(lost), departure);
-    // Far ahead: what group 0 itself decides meanwhile is older.
+    // Far ahead, so that the revisions that group 0 commits in the meantime are older.
     view.revision = crate::Revision(view.revision.get() + 1000);
     for number in [leader, other] {
         trio.deliver(number, leader, PeerMessage::View(Arc::new(view.clone())));
@@ -276,7 +277,7 @@ fn a_heartbeat_of_an_unknown_node_changes_nothing() {
     assert_eq!(trio.view(0).revision, known);
 }
 
-/// The state after a plan that takes a node out of every group, published, with the node alive.
+/// Returns the state after publishing a plan that drains a live node from every group.
 fn without(state: &ClusterState, node: NodeId) -> ClusterState {
     let mut state = state.clone();
     let mut give = |command| {
@@ -294,10 +295,10 @@ fn without(state: &ClusterState, node: NodeId) -> ClusterState {
     let skip = |(id, _)| (id, Some(Step::Pending), Advance::to(Transition::Skip));
     give(ClusterCommand::Advance { epoch, moves: plan.numbered().map(skip).collect(), at_ms: 2 });
     give(ClusterCommand::Publish { plan: plan.id, base_epoch: epoch, at_ms: 3 });
-    // It was not lost after all.
+    // Turn the eviction into a drain.
     state.departed.remove(&node);
     state.plans[0].changes = vec![Change::Drain(node)];
-    // Ahead of what group 0 goes on to say.
+    // Ahead of any revision that group 0 will reach.
     state.revision = Revision(1_000_000);
     state
 }
@@ -313,7 +314,7 @@ fn a_group_gives_a_voter_up_only_once_all_that_stay_have_answered() {
         trio.deliver(number, leader, PeerMessage::View(Arc::clone(&view)));
     }
     (0..300).for_each(|_| trio.step());
-    // With a voter less, the one that died would stop the group.
+    // If the voter had been removed, the stopped node would have cost the group its majority.
     let leader = trio.run_until("a leader", |trio| trio.leader(group()));
     let reply = write(&mut trio, leader, "k", "2");
     assert_eq!(reply, Reply::Written(WriteOutcome::Put(Version(2))));
@@ -336,7 +337,7 @@ fn has_room(trio: &mut Trio, number: usize, room: DiskRoom) {
     trio.tell(number, Event::DiskRoom(room));
 }
 
-/// The leader, once it is not this node.
+/// Waits for a leader other than `not`.
 fn other_leader(trio: &mut Trio, not: usize) -> usize {
     trio.run_until("another leader", |trio| trio.leader(group()).filter(|leader| *leader != not))
 }
@@ -348,7 +349,7 @@ fn a_leader_gives_way_when_its_disk_runs_low_and_writes_go_on_while_a_majority_h
     let second = other_leader(&mut trio, first);
     assert_eq!(write(&mut trio, second, "k", "1"), Reply::Written(WriteOutcome::Put(Version(1))));
 
-    // With two of three below their reserve nothing new is taken; what makes room is.
+    // With two of three disks below their reserve, puts are rejected but deletes are accepted.
     let third = 3 - first - second;
     has_room(&mut trio, third, DiskRoom::Low);
     (0..100).for_each(|_| trio.step());
@@ -370,8 +371,8 @@ fn a_follower_whose_disk_is_full_takes_no_entries_and_catches_up_when_there_is_r
     trio.step();
     assert_eq!(write(&mut trio, leader, "k", "1"), Reply::Written(WriteOutcome::Put(Version(1))));
     (0..300).for_each(|_| trio.step());
-    assert!(trio.value(follower, PARTITION, b"k").is_none(), "it took an entry");
-    assert_eq!(trio.leader(group()), Some(leader), "it still hears its leader");
+    assert!(trio.value(follower, PARTITION, b"k").is_none(), "the follower accepted an entry");
+    assert_eq!(trio.leader(group()), Some(leader), "the follower still accepts heartbeats");
     has_room(&mut trio, follower, DiskRoom::Enough);
     trio.run_until("the value", |trio| trio.value(follower, PARTITION, b"k"));
 }
@@ -403,7 +404,7 @@ fn a_node_in_maintenance_leads_nothing_until_it_is_over() {
     set(&mut trio, manager, true);
     trio.run_until("others to lead", |trio| (leads(trio) == 0).then_some(()));
     (0..500).for_each(|_| trio.step());
-    assert_eq!(leads(&trio), 0, "its leaderships came back");
+    assert_eq!(leads(&trio), 0, "the node regained leaderships");
     let manager = trio.run_until("a leader of group 0", |trio| trio.leader(GroupId::CLUSTER));
     set(&mut trio, manager, false);
     trio.run_until("it to lead again", |trio| (leads(trio) > 0).then_some(()));
@@ -513,7 +514,7 @@ fn copies_are_compared_once_for_each_order_though_the_clocks_were_ahead_when_it_
         (0..300).for_each(|_| trio.step());
     };
     set_clocks(&mut trio, NOON + HOUR);
-    // No copy can be compared until all are there.
+    // A scrub cannot run until all replicas are up.
     let away = (leader + 1) % 3;
     trio.stop(away);
     order_scrub(&mut trio);
@@ -531,7 +532,7 @@ fn copies_are_compared_once_for_each_order_though_the_clocks_were_ahead_when_it_
         let entries = trio.applied(leader, group()).get() - applied.get();
         assert!(entries < 10, "{entries} entries while nothing happens");
         order_scrub(&mut trio);
-        trio.run_until("the next order", |trio| {
+        trio.run_until("the next scrub request", |trio| {
             (trio.view(leader).scrub_ordered_ms > ordered_ms).then_some(())
         });
     }
@@ -561,10 +562,12 @@ fn a_record_that_one_disk_has_lost_is_found_and_the_next_leader_knows_of_it() {
     trio.stop(leader);
     let next = trio.run_until("another leader", |trio| trio.leader(group()));
     assert_ne!(next, leader);
-    let known = trio.run_until("its knowledge", |trio| trio.summary(next, group())?.difference);
-    assert!(known.alike.is_empty(), "it cannot compare before all are there: {known:?}");
+    let known = trio.run_until("the new leader to report the difference", |trio| {
+        trio.summary(next, group())?.difference
+    });
+    assert!(known.alike.is_empty(), "a comparison needs all replicas: {known:?}");
     trio.start(leader);
-    trio.run_until("the comparison by whoever leads", |trio| {
+    trio.run_until("the current leader's comparison", |trio| {
         (0..3).find_map(|number| found(trio, number))
     });
 }

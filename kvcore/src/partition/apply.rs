@@ -1,4 +1,4 @@
-//! Applying commands, in log order, the same on every replica.
+//! Applies commands. The result is deterministic, so replicas that apply the same log have the same state.
 
 use bytes::Bytes;
 use placement::key_tag;
@@ -15,23 +15,23 @@ use super::write::{Action, Lifetime, OnceRefusal, Settled, Write, WriteResult};
 use crate::codec::Since;
 use crate::ids::{COUNTER_MAX, LogIndex, Version};
 
-/// The partition's replicated state beside its records.
+/// A partition's replicated metadata: all of its state other than rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionState {
-    /// The last version given out. It counts writes that took effect.
+    /// The last version issued. Each write that takes effect increments it.
     pub version: Version,
-    /// The partition's time in unix milliseconds, as carried by entries; expiry rests on it.
+    /// The partition's time in Unix milliseconds, as carried by log entries. Expiry is based on this time.
     pub clock_ms: u64,
-    /// Records that expire.
+    /// The number of records with an expiry time.
     #[serde(with = "Since::<3>")]
     pub expiring: u64,
-    /// Writes that are remembered.
+    /// The number of writes that have an idempotency record. A successful batch counts once per write.
     #[serde(with = "Since::<3>")]
     pub remembered: u64,
-    /// Which events are kept.
+    /// Which events are retained for watches.
     #[serde(with = "Since::<4>")]
     pub events: Events,
-    /// Until when clients cannot write, in unix milliseconds of the partition's clock; 0 if they can.
+    /// Until when client writes are rejected, in Unix milliseconds of partition time, or 0 if the partition is writable.
     #[serde(with = "Since::<5>")]
     pub read_only_until_ms: u64,
     /// How far the partition's time is ahead of the wall clock.
@@ -40,7 +40,7 @@ pub struct PartitionState {
 }
 
 impl PartitionState {
-    /// Takes the time that an entry carries. A stamp that is behind the log says nothing of the offset.
+    /// Applies the time that an entry carries. An entry time that is behind the partition's clock does not change the offset.
     pub fn take_stamp(&mut self, Stamp { clock_ms, ahead_ms }: Stamp) {
         if clock_ms > 0 && clock_ms.saturating_add(JITTER_MS) >= self.clock_ms {
             let since_ms = match ahead_ms {
@@ -53,30 +53,30 @@ impl PartitionState {
         self.advance_clock(clock_ms);
     }
 
-    /// The partition's time as wall time, in unix milliseconds.
+    /// Returns the partition's time as wall time, in Unix milliseconds.
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
         self.offset.to_wall(self.clock_ms)
     }
 
-    /// Advances the partition's time: it never goes back, whoever leads.
+    /// Advances the partition's time. The time never goes back, even across leader changes.
     pub fn advance_clock(&mut self, clock_ms: u64) {
         self.clock_ms = self.clock_ms.max(clock_ms);
     }
 
-    /// Whether anything expires.
+    /// Returns whether any record or idempotency record has an expiry time.
     #[must_use]
     pub fn has_endings(&self) -> bool {
         self.expiring > 0 || self.remembered > 0
     }
 
-    /// Until which wall time clients cannot write; none if they can at this time of the partition.
+    /// Returns the wall time until which the partition is read-only, or `None` if it is writable at partition time `clock_ms`.
     #[must_use]
     pub fn read_only_until(&self, clock_ms: u64) -> Option<u64> {
         (self.read_only_until_ms > clock_ms).then(|| self.offset.to_wall(self.read_only_until_ms))
     }
 
-    /// Whether its counters are far from their end. Copies come from other nodes.
+    /// Returns whether all counters are far from overflowing. Used to validate snapshots from other nodes.
     #[must_use]
     pub fn can_count_on(&self) -> bool {
         let [_, after, removed] = self.events.numbers();
@@ -90,113 +90,98 @@ impl PartitionState {
     }
 }
 
-/// The records that a command sees: those of the store under those of the batch being built. Beside them are the
-/// rows that no client sees.
+/// The rows that a command reads and writes: client records and system rows. Reads see the changes of the current batch.
+///
+/// If a read fails, the command must not be applied at all.
 pub trait Records {
-    /// Why the store could not answer.
+    /// The reason that a read failed.
     type Error;
 
-    /// Version and expiry of a key's current record, expired or not.
-    ///
-    /// # Errors
-    /// The store's own error; the command is then not applied at all. So with all others.
+    /// Returns the version and expiry time of a key's record, even if it has expired.
     fn head(&self, key: &[u8]) -> Result<Option<RecordHead>, Self::Error>;
 
-    /// A key's current record, expired or not.
-    ///
-    /// # Errors
-    /// The store's own error.
+    /// Returns a key's record, even if it has expired.
     fn record(&self, key: &[u8]) -> Result<Option<Record>, Self::Error>;
 
-    /// As [`Records::record`], but the value may be any that is the same number, or no number either.
-    ///
-    /// # Errors
-    /// The store's own error.
+    /// Like [`Records::record`], but the value only has to parse to the same number as the stored value, or fail to parse if that does.
     fn counter(&self, key: &[u8]) -> Result<Option<Record>, Self::Error> {
         self.record(key)
     }
 
-    /// Stores a record.
     fn put(&mut self, key: Bytes, record: Record);
 
-    /// Removes a record.
     fn delete(&mut self, key: Bytes);
 
-    /// The memory of a write.
-    ///
-    /// # Errors
-    /// The store's own error.
+    /// Returns the idempotency record in a system row.
     fn memory(&self, row: &[u8]) -> Result<Option<Memory>, Self::Error>;
 
-    /// Stores a row that no client sees.
+    /// Stores a system row.
     fn put_system(&mut self, row: Bytes, value: Bytes);
 
-    /// Removes a row that no client sees.
+    /// Deletes a system row.
     fn delete_system(&mut self, row: Bytes);
 }
 
-/// What a command did, for whoever proposed it.
+/// The result of applying a command, which is returned to its proposer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteOutcome {
-    /// The value is stored under this version.
+    /// The value was stored with this version.
     Put(Version),
-    /// The key is absent now; the version is that of the deletion.
+    /// The key is absent. The version is that of the deletion.
     Deleted(Version),
-    /// The condition was false; the key's version at that place of the log is given.
+    /// The condition failed. Holds the key's version at that point in the log, if the key was present.
     ConditionFailed(Option<Version>),
-    /// The log may be dropped through this index.
+    /// The log may be truncated through this index.
     Truncate(LogIndex),
-    /// The digest is to be computed now.
+    /// The replica must compute its digest at this index.
     Verify,
-    /// The digest is to be computed, and nothing waits for it.
+    /// The replica must compute its digest at this index, in the background.
     Scrub,
-    /// It is on record that all copies were compared.
+    /// A comparison of all replicas was recorded.
     Compared {
-        /// Whether they differ.
+        /// Whether the replicas differ.
         differ: bool,
     },
-    /// What became of a [`Command::Write`] or [`Command::Batch`]. Since feature level 3.
+    /// The result of a [`Command::Write`] or [`Command::Batch`]. Since feature level 3.
     Settled {
-        /// What became of it.
         settled: Settled,
-        /// Whether it was a repetition: then this is what became of it the first time.
+        /// Whether the write was a retry, in which case `stored_result` is the result of the first attempt.
         is_repeat: bool,
     },
-    /// A write that should take effect once was not taken. Since feature level 3.
+    /// A write with an idempotency key was rejected without being executed. Since feature level 3.
     NotTaken(OnceRefusal),
-    /// What had expired is removed. Since feature level 3.
+    /// Expired rows were removed. Since feature level 3.
     Expired,
-    /// The partition's clock was brought forward. Since feature level 3.
+    /// The partition's clock was advanced. Since feature level 3.
     Ticked,
-    /// Events are kept. Since feature level 4.
+    /// Events are being retained. Since feature level 4.
     EventsKept {
-        /// All that changed after this version is there.
+        /// All events after this version are available.
         after: Version,
-        /// A replica that has this version keeps them, too.
+        /// A replica that has reached this version also retains events.
         version: Version,
     },
-    /// Events that nobody wants any more are removed. Since feature level 4.
+    /// Events that no watch needs were removed. Since feature level 4.
     EventsForgotten,
-    /// What became of each write of a [`Command::Series`]. Since feature level 4.
+    /// The outcome of each write of a [`Command::Series`]. Since feature level 4.
     Series(Vec<WriteOutcome>),
-    /// Records of a backup are stored; no version up to this one is given out again. Since feature level 5.
+    /// Records from a backup were stored. No version up to this one is issued again. Since feature level 5.
     Restored(Version),
-    /// Nothing was changed, since the partition is read-only. Since feature level 5.
+    /// Nothing changed, because the partition is read-only. Since feature level 5.
     ReadOnly {
-        /// Until when, in unix milliseconds; [`u64::MAX`] if an operator has to end it.
+        /// When read-only mode ends, in Unix milliseconds, or [`u64::MAX`] if an operator must end it.
         until_ms: u64,
     },
-    /// The partition is read-only, or no longer. All writes that took effect have lower versions. Since feature level 5.
+    /// Read-only mode was enabled or disabled. All earlier writes have lower versions. Since feature level 5.
     ReadOnlySet(Version),
 }
 
 /// Applies one command.
 ///
-/// An unconditional write reads nothing while no record of its partition expires: its version comes from the
-/// partition's counter.
+/// An unconditional put reads nothing unless the partition has expiring records, because its version comes from the partition's counter.
 ///
 /// # Errors
-/// Passes on the store's error; `state` and `records` may then be changed in part, and must not be used.
+/// If a read fails, `state` and `records` may be partly changed and must not be used.
 pub fn apply<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -225,7 +210,7 @@ pub fn apply<R: Records>(
         Command::Batch(writes) => {
             let row = match writes.first() {
                 Some(Write { key, once: Some(once), .. }) => {
-                    // Whatever the order of its writes, it is known by what its keys have in common.
+                    // A batch is identified by the tag of its keys, so the order of its writes does not affect the row.
                     Some(once::row_of_batch(state, records, key_tag(key).unwrap_or(key), once)?)
                 }
                 _ => None,
@@ -233,13 +218,13 @@ pub fn apply<R: Records>(
             once::apply(state, records, (row, writes), perform_all)
         }
         Command::Series(writes) => {
-            // Each may write all of a long value: what counts is the last one.
+            // Each write may rewrite a large value, so stage the writes and store only the final value.
             let mut staged = Staged::new(records);
             let full = WriteOutcome::NotTaken(OnceRefusal::Full);
             let mut outcomes: Vec<WriteOutcome> = Vec::with_capacity(writes.len());
             for write in writes {
                 outcomes.push(match outcomes.last() {
-                    // That one may be sent again, and nothing that follows it may come first.
+                    // The rejected write may be retried, and later writes must not overtake it.
                     Some(last) if *last == full => full.clone(),
                     _ => apply_write(state, &mut staged, write)?,
                 });
@@ -277,14 +262,14 @@ pub fn apply<R: Records>(
     }
 }
 
-/// Stores records of a backup as they were, but under new versions. Those that have expired since are left out.
+/// Stores records from a backup under new versions. Skips the records that have expired since.
 fn restore<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     above: Version,
     restored: Vec<Restored>,
 ) -> Result<WriteOutcome, R::Error> {
-    // A counter that came to its end would end the partition.
+    // Ignore a version that would overflow the counter and so disable the partition.
     if above > state.version && above.get() < COUNTER_MAX {
         events::leap(state, records, above);
     }
@@ -315,7 +300,7 @@ fn apply_plain<R: Records>(
     })
 }
 
-/// Does one write, unless it is a repetition.
+/// Applies one write, unless its idempotency key shows that it is a retry.
 fn apply_write<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -323,12 +308,12 @@ fn apply_write<R: Records>(
 ) -> Result<WriteOutcome, R::Error> {
     let row = write.once.as_ref().map(|once| once::row(state, records, &write.key, once));
     once::apply(state, records, (row.transpose()?, vec![write]), |state, records, writes| {
-        let write = writes.into_iter().next().expect("there is one");
+        let write = writes.into_iter().next().expect("there is exactly one write");
         perform(state, records, write).map(Settled::One)
     })
 }
 
-/// Does one write.
+/// Executes one write, ignoring its idempotency key.
 fn perform<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -369,7 +354,7 @@ fn perform<R: Records>(
             let version = state.next_version();
             events::note(state, records, Change::Put, &key);
             let record = match current {
-                // A change of expiry renews the version in this way, and must not copy a long value.
+                // An expiry change uses an empty append to bump the version, so avoid copying a large value.
                 Some(record) if value.is_empty() => Record { version, ..record },
                 Some(record) => {
                     let value = [&record.value[..], &value[..]].concat().into();
@@ -440,12 +425,12 @@ fn increment<R: Records>(
     Ok(WriteResult::Counted { version, number })
 }
 
-/// The number that a value is for a counter.
+/// Parses a value as a counter.
 pub(super) fn parse_number(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-/// Does all writes, or none if one of them cannot take effect.
+/// Executes a batch atomically. If any write fails, none takes effect.
 fn perform_all<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -467,7 +452,7 @@ fn perform_all<R: Records>(
     Ok(Settled::All(results))
 }
 
-/// Does one write of a batch whose answer has room for so many more bytes of values.
+/// Executes one write of a batch. `read_budget` is the number of record bytes that the batch may still return.
 pub(super) fn perform_within<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -484,7 +469,7 @@ pub(super) fn perform_within<R: Records>(
     Ok(if fits { result } else { WriteResult::Unread })
 }
 
-/// Stores a record, and keeps the index of what expires.
+/// Stores a record and updates the expiry index.
 fn store<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -501,7 +486,7 @@ fn store<R: Records>(
     Ok(())
 }
 
-/// Removes a record. The deletion has a version even if there was none, but then it leaves no event.
+/// Deletes a record. Deleting an absent key still issues a version, but emits no event.
 fn delete<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -519,7 +504,7 @@ fn delete<R: Records>(
     Ok(version)
 }
 
-/// Takes a key out of the index before its record changes. Looks only where something expires.
+/// Removes a key from the expiry index before its record changes. Reads the record only if the partition has expiring records.
 fn forget_expiry<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -535,7 +520,7 @@ fn forget_expiry<R: Records>(
     Ok(())
 }
 
-/// Removes what a row says has ended, if it still is as the row says and its time has come.
+/// Removes the target of an expiry index row, if the target still has that expiry time and the time has passed.
 fn expire<R: Records>(
     state: &mut PartitionState,
     records: &mut R,

@@ -1,52 +1,49 @@
 //! A partition's time: the wall clock plus a replicated offset.
 //!
-//! The time never goes back, or expired keys would return. When the wall clock steps back, the offset grows by as much,
-//! so the time runs on at the monotonic rate. Stored expiry times are in the partition's time. Times that clients send
-//! or receive are in wall time, and are translated by the offset.
+//! Partition time never goes back, because expired keys would reappear. When the wall clock steps back, the offset grows by the same amount, so the time keeps advancing at the monotonic rate. Stored expiry times are in partition time. Clients send and receive wall time, which is translated with the offset.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::record::{Record, RecordHead};
 
-/// Leaders disagree about the wall clock by less than this. The offset ignores such differences.
+/// The assumed bound on wall clock differences between leaders. The offset ignores smaller differences.
 pub const JITTER_MS: u64 = 1000;
 
 /// How far a partition's time is ahead of the wall clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockOffset {
-    /// By how many milliseconds.
     pub ahead_ms: u64,
-    /// When it last grew, in unix milliseconds of wall time; 0 if there is no offset.
+    /// When the offset last grew, in Unix milliseconds of wall time, or 0 if there is no offset.
     pub since_ms: u64,
 }
 
 impl ClockOffset {
-    /// A time of the partition as wall time. "Never" stays what it is.
+    /// Converts partition time to wall time. `u64::MAX` means never and is unchanged.
     #[must_use]
     pub fn to_wall(self, at_ms: u64) -> u64 {
         if at_ms == u64::MAX { at_ms } else { at_ms.saturating_sub(self.ahead_ms) }
     }
 
-    /// A wall time as a time of the partition.
+    /// Converts wall time to partition time.
     #[must_use]
     pub fn to_partition(self, at_ms: u64) -> u64 {
         at_ms.saturating_add(self.ahead_ms)
     }
 
-    /// A stored record as clients see it.
+    /// Converts a stored record's expiry time to wall time, as clients see it.
     #[must_use]
     pub fn show(self, record: Record) -> Record {
         Record { expires_at_ms: record.expires_at_ms.map(|at_ms| self.to_wall(at_ms)), ..record }
     }
 
-    /// The same for a record's version and expiry.
+    /// Converts a record head's expiry time to wall time.
     #[must_use]
     pub fn show_head(self, head: RecordHead) -> RecordHead {
         RecordHead { expires_at_ms: head.expires_at_ms.map(|at_ms| self.to_wall(at_ms)), ..head }
     }
 
-    /// The same for a record's bytes. Bytes that are no record are returned as they are.
+    /// Converts an encoded record's expiry time to wall time. Bytes that cannot be decoded are returned unchanged.
     #[must_use]
     pub fn show_encoded(self, stored: Bytes) -> Bytes {
         if self.ahead_ms == 0 {
@@ -59,25 +56,23 @@ impl ClockOffset {
     }
 }
 
-/// The time that an entry carries.
+/// The time that a log entry carries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamp {
-    /// The partition's time, in unix milliseconds; 0 if the leader did not know it.
+    /// The partition's time in Unix milliseconds, or 0 if the leader did not know it.
     pub clock_ms: u64,
-    /// How far that is ahead of the wall clock, in milliseconds.
+    /// How far `clock_ms` is ahead of the wall clock.
     pub ahead_ms: u64,
 }
 
 impl Stamp {
-    /// The stamp after this one, when the wall clock shows `wall_ms`. `elapsed_ms` is the monotonic time between the
-    /// two, which only the leader that made this one knows.
+    /// Returns the next entry time, given the current wall time. `elapsed_ms` is the monotonic time since `self`, which only the leader that produced `self` knows.
     #[must_use]
     pub fn next(self, wall_ms: u64, elapsed_ms: Option<u64>) -> Self {
         let by_wall = wall_ms.saturating_add(self.ahead_ms);
         let by_monotonic = self.clock_ms.saturating_add(elapsed_ms.unwrap_or(0));
         let stepped_back = by_wall.saturating_add(JITTER_MS) < self.clock_ms;
-        // To a new leader, a step forward looks like idle time. It assumes a step only where that ends the offset, so
-        // that a clock which is set right makes nothing expire.
+        // A new leader cannot distinguish a forward step from idle time. It assumes a step only if that cancels the offset, so that correcting a clock expires no keys.
         let stepped_forward = by_wall > by_monotonic.saturating_add(JITTER_MS)
             && (elapsed_ms.is_some() || wall_ms.saturating_add(JITTER_MS) >= self.clock_ms);
         let ahead_ms = match stepped_back || stepped_forward {
@@ -103,7 +98,7 @@ mod tests {
         let ahead = Stamp { clock_ms: NOON + DAY, ahead_ms: DAY };
         let cases = [
             ("jitter", right, NOON - 900, Some(5), 0),
-            ("a leap that counts", right, NOON + DAY, Some(5), 0),
+            ("a step forward without an offset", right, NOON + DAY, Some(5), 0),
             ("a step back", right, NOON - DAY + 50, Some(50), DAY),
             ("a step back, seen by a new leader", right, NOON - DAY, None, DAY),
             ("jitter while ahead", ahead, NOON + 900, Some(5), DAY),

@@ -1,4 +1,4 @@
-//! Commands: what clients and the node itself ask a partition's log to do.
+//! The commands in a partition's log: client writes and internal commands.
 
 use std::collections::BTreeSet;
 
@@ -12,29 +12,28 @@ use crate::codec::{self, DecodeError, Since};
 use crate::ids::{LogIndex, Version};
 use crate::level::Level;
 
-/// Limits on the parts of a command. They are checked where a request is parsed and again where a
-/// forwarded command arrives.
+/// Size limits for commands. They are checked when a request is parsed, and again when a forwarded command arrives.
 pub struct Limits;
 
 impl Limits {
-    /// Longest key, in bytes.
+    /// The maximum key length.
     pub const KEY_BYTES_MAX: usize = 4096;
-    /// The most writes that take effect together.
+    /// The maximum number of writes in an atomic batch.
     pub const BATCH_MAX: usize = 1000;
-    /// Bytes of records that are read by writes that take effect together.
+    /// The maximum total size of the records that an atomic batch reads.
     pub const BATCH_READ_BYTES_MAX: usize = 16 << 20;
-    /// Bytes of values that writes which take effect together may extend or touch.
+    /// The maximum total size of the values that an atomic batch appends to or touches.
     pub const BATCH_REWRITTEN_BYTES_MAX: usize = 16 << 20;
-    /// Longest content type, in bytes.
+    /// The maximum content type length.
     pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
-    /// The most that the value limit may be configured to, in bytes.
+    /// The upper bound for the configurable value size limit.
     pub const VALUE_BYTES_CEILING: usize = 16 << 20;
 }
 
-/// What must hold of a key, at the command's place in the log, for a write to happen.
+/// A write's precondition on its key. It is evaluated when the command is applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
-    /// Nothing.
+    /// No precondition.
     #[default]
     Always,
     /// The key is absent (`If-None-Match: *`).
@@ -43,19 +42,18 @@ pub enum Condition {
     Present,
     /// The key is present with this version (`If-Match: "V"`).
     Version(Version),
-    /// The key is present with this version and this expiry, in wall time. A touch changes only the expiry. Since
-    /// feature level 11.
+    /// The key is present with this version and this expiry time, in wall time. The version alone is not enough, because a touch changes only the expiry time. Since feature level 11.
     Unchanged(RecordHead),
 }
 
 impl Condition {
-    /// The condition that a key is still as a client has read it.
+    /// Returns the condition that a key is unchanged since a client read it.
     #[must_use]
     pub fn still(read: Option<RecordHead>) -> Self {
         read.map_or(Self::Absent, Self::Unchanged)
     }
 
-    /// Whether the condition holds of a key, whose expiry is given in wall time.
+    /// Evaluates the condition. The expiry time in `current` must be in wall time.
     #[must_use]
     pub fn holds(self, current: Option<RecordHead>) -> bool {
         match self {
@@ -68,109 +66,93 @@ impl Condition {
     }
 }
 
-/// Why a command needs room on a disk.
+/// Why a command needs disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Room {
-    /// It makes room, and needs a little for that.
+    /// The command frees space, and needs only a little to do so.
     ToMakeRoom,
-    /// It stores values.
+    /// The command stores values.
     ForValues,
 }
 
-/// One command of a partition's log. New kinds are added at the end: the position is stored.
+/// A command in a partition's log. Add new variants only at the end, because the variant index is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Store a value.
+    /// Stores a value.
     Put {
-        /// The key.
         #[serde(deserialize_with = "codec::shared")]
         key: Bytes,
-        /// The value.
         #[serde(deserialize_with = "codec::shared")]
         value: Bytes,
-        /// Media type to store with the value.
         #[serde(deserialize_with = "short_content_type")]
         content_type: Option<String>,
-        /// When to store it.
         condition: Condition,
     },
-    /// Remove a key; removing an absent key succeeds.
+    /// Deletes a key. Deleting an absent key succeeds.
     Delete {
-        /// The key.
         #[serde(deserialize_with = "codec::shared")]
         key: Bytes,
-        /// When to remove it.
         condition: Condition,
     },
-    /// Drop the log up to and including an index.
-    Truncate {
-        /// The last index to drop.
-        through: LogIndex,
-    },
-    /// Compute the digest of the state after this command; nothing else is applied in its batch.
+    /// Truncates the log up to and including an index.
+    Truncate { through: LogIndex },
+    /// Computes the digest of the state after this command's entry. No later entry is applied in the same write batch.
     Verify,
-    /// As [`Command::Verify`], but nothing waits for it: the data is read at a limited rate. Since feature level 3.
+    /// Like [`Command::Verify`], but no move waits for it, so the data is read at a limited rate. Since feature level 3.
     Scrub,
-    /// All copies were compared. Since feature level 3.
+    /// Records that all replicas were compared. Since feature level 3.
     NoteCompared {
-        /// Whether they differ.
+        /// Whether the replicas differ.
         differ: bool,
     },
-    /// A write that the kinds before cannot express. Since feature level 3.
+    /// A write that `Put` and `Delete` cannot express. Since feature level 3.
     Write(Write),
-    /// Writes to keys of this partition that take effect together or not at all. Since feature level 3.
+    /// Applies writes to keys of this partition atomically. Since feature level 3.
     Batch(Vec<Write>),
-    /// Remove what these rows say has expired, if it has by now. Since feature level 3.
+    /// Removes expired rows. Each is checked again when the command is applied. Since feature level 3.
     Expire {
-        /// Rows of the index of what expires.
+        /// Rows of the expiry index.
         due: Vec<Bytes>,
     },
-    /// Nothing: the entry brings the partition's clock forward. Since feature level 3.
+    /// A no-op whose entry advances the partition's clock. Since feature level 3.
     Tick,
-    /// Keep events for so many milliseconds from now on. Since feature level 4.
+    /// Retains events for the next `millis` milliseconds. Since feature level 4.
     KeepEvents {
-        /// For how long.
         millis: u64,
-        /// Whether a value that is kept for another time leaves an event, too.
+        /// Whether a touch also emits an event.
         #[serde(with = "Since::<5>")]
         with_touches: bool,
     },
-    /// Remove some of the events that are not wanted any more. Since feature level 4.
+    /// Removes a bounded number of events that no watch needs. Since feature level 4.
     ForgetEvents,
-    /// Writes to one key, one after another, whatever becomes of each. Since feature level 4.
+    /// Applies writes to one key in order. Each write succeeds or fails on its own. Since feature level 4.
     Series(Vec<Write>),
-    /// Store records of a backup under new versions. Since feature level 5.
+    /// Stores records from a backup under new versions. Since feature level 5.
     Restore {
-        /// Versions that are given out from now on are higher than this.
+        /// All versions issued from now on are higher than this version.
         above: Version,
-        /// The records. Without any, only the versions are raised.
+        /// If empty, the command only raises the version counter.
         records: Vec<Restored>,
     },
-    /// Take no writes of clients for so many milliseconds from now on; 0 ends that. Since feature level 5.
-    SetReadOnly {
-        /// For how long.
-        millis: u64,
-    },
+    /// Rejects client writes for the next `millis` milliseconds. Zero makes the partition writable again. Since feature level 5.
+    SetReadOnly { millis: u64 },
 }
 
-/// A record of a backup.
+/// A record from a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restored {
-    /// The key.
     #[serde(deserialize_with = "codec::shared")]
     pub key: Bytes,
-    /// The value.
     #[serde(deserialize_with = "codec::shared")]
     pub value: Bytes,
-    /// Media type to store with the value.
     #[serde(deserialize_with = "short_content_type")]
     pub content_type: Option<String>,
-    /// When it expires, in unix milliseconds.
+    /// The expiry time, in Unix milliseconds of wall time.
     pub expires_at_ms: Option<u64>,
 }
 
 impl Command {
-    /// The key that the command is about, the first one of a batch; none for those of the node itself.
+    /// Returns the command's key, or its first key if it has several. Internal commands have no key.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         match self {
@@ -190,7 +172,7 @@ impl Command {
         }
     }
 
-    /// Bytes that the command takes in an entry, roughly; used for limits only.
+    /// Returns the approximate encoded size in bytes. Used only for limits.
     #[must_use]
     pub fn size(&self) -> usize {
         const OVERHEAD: usize = 32;
@@ -218,7 +200,7 @@ impl Command {
         }
     }
 
-    /// What it consists of, if that came with feature level 3 or later.
+    /// Returns the writes of a `Write`, `Batch` or `Series` command, and an empty slice for other commands.
     fn writes(&self) -> &[Write] {
         match self {
             Self::Write(write) => std::slice::from_ref(write),
@@ -238,7 +220,7 @@ impl Command {
         }
     }
 
-    /// Whether it makes no difference how often it is sent.
+    /// Returns whether the command is safe to retry.
     #[must_use]
     pub fn is_once(&self) -> bool {
         let writes = self.writes();
@@ -246,7 +228,7 @@ impl Command {
         are_once || matches!(self, Self::Restore { .. } | Self::SetReadOnly { .. })
     }
 
-    /// Whether it is a client's and may change a key.
+    /// Returns whether this is a client command that may change a key.
     #[must_use]
     pub fn changes_keys(&self) -> bool {
         match self {
@@ -266,7 +248,7 @@ impl Command {
         }
     }
 
-    /// Keys whose values are written anew whatever little the command says of them.
+    /// Returns the keys whose whole values are rewritten, however small the command is.
     #[must_use]
     pub fn rewritten_keys(&self) -> BTreeSet<&Bytes> {
         let rewrites =
@@ -274,7 +256,7 @@ impl Command {
         self.writes().iter().filter(rewrites).map(|write| &write.key).collect()
     }
 
-    /// Lets the command lead to no longer value than this.
+    /// Caps the size of the resulting values.
     pub fn limit_values(&mut self, bytes_max: usize) {
         match self {
             Self::Write(write) => write.limit_value(bytes_max),
@@ -296,7 +278,7 @@ impl Command {
         }
     }
 
-    /// Says of writes that take effect once that a node took them later than it did.
+    /// Adds `by_ms` to the receive time of each idempotency key, to convert it from wall time to partition time.
     pub fn taken_later(&mut self, by_ms: u64) {
         let writes = match self {
             Self::Write(write) => std::slice::from_mut(write),
@@ -319,7 +301,7 @@ impl Command {
         }
     }
 
-    /// What room the command needs on the disks of its partition; none if it is always taken.
+    /// Returns why the command needs disk space, or `None` if it is admitted even when the disks are full.
     #[must_use]
     pub fn room(&self) -> Option<Room> {
         match self {
@@ -364,7 +346,7 @@ impl Command {
         }
     }
 
-    /// The feature level from which on there is such a command.
+    /// Returns the lowest feature level that supports this command.
     #[must_use]
     pub fn since(&self) -> Level {
         let has_two_spellings = |once: &Once| once.spelled() != once.name;
@@ -403,7 +385,7 @@ impl Command {
 }
 
 impl Restored {
-    /// Bytes that the record takes in an entry, roughly.
+    /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         const OVERHEAD: usize = 48;
@@ -412,51 +394,42 @@ impl Restored {
     }
 }
 
-/// Payload of a normal entry: the commands that waited for the group together.
+/// The payload of a normal log entry: the commands that were proposed together.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryPayload {
     /// The commands, in the order in which they are applied.
     pub commands: Vec<Command>,
-    /// What time it was for the group's leader, in unix milliseconds.
+    /// The partition's time on the leader, in Unix milliseconds.
     #[serde(with = "Since::<2>")]
     pub clock_ms: u64,
-    /// How far that time was ahead of the wall clock, in milliseconds.
+    /// How far `clock_ms` was ahead of the wall clock.
     #[serde(with = "Since::<9>")]
     pub ahead_ms: u64,
 }
 
-/// Bytes of a payload beside its commands.
+/// The encoded size of a payload without its commands.
 const ENVELOPE_BYTES: usize = 32;
 
 impl EntryPayload {
-    /// The time that it carries.
     #[must_use]
     pub fn stamp(&self) -> Stamp {
         Stamp { clock_ms: self.clock_ms, ahead_ms: self.ahead_ms }
     }
 
-    /// The payload's bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        // Most entries are many times longer than a second attempt may cost.
+        // Compute the level and size first, because most entries are too large to encode twice.
         let timed = if self.clock_ms > 0 { Level::CLUSTER_CLOCK } else { Level::INITIAL };
         let level = self.commands.iter().map(Command::since).fold(timed, Level::max);
         let bytes = self.commands.iter().map(Command::size).sum::<usize>() + ENVELOPE_BYTES;
         codec::encode_from(level, self, bytes)
     }
 
-    /// Reads a payload.
-    ///
-    /// # Errors
-    /// [`DecodeError`] when the bytes are no payload.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         codec::decode(bytes)
     }
 
-    /// Reads the payload of an entry. Its keys and values share the entry's memory.
-    ///
-    /// # Errors
-    /// As for [`EntryPayload::decode`].
+    /// Like [`EntryPayload::decode`], but keys and values share the memory of `bytes`.
     pub fn decode_shared(bytes: &Bytes) -> Result<Self, DecodeError> {
         codec::decode_shared(bytes)
     }

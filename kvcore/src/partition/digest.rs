@@ -1,12 +1,8 @@
-//! The digest: a checksum of a partition's whole replicated state at one applied index.
+//! The digest: a checksum of a partition's entire replicated state at one applied index.
 //!
-//! Records are fed in key order as `key length (4) | key | record length (4) | record bytes`, then
-//! the state beside them; the sum is xxh3-128. Equal state gives equal bytes, since records and
-//! state have one encoding each.
+//! Records are hashed in key order as `key length (4) | key | record length (4) | record bytes`, followed by the `PartitionState`. The hash is xxh3-128. Equal states have equal digests, because records and metadata each have exactly one encoding.
 //!
-//! A [`PartitionDigest`] says in addition where two replicas differ: the partition's slice of the
-//! hash space is cut into [`SUB_RANGES`] equal parts, each with a sum of its own, by the bits of the
-//! key's hash that follow those of the partition.
+//! A [`PartitionDigest`] also locates a difference between two replicas. It splits the partition's slice of the hash space into [`SUB_RANGES`] equal parts, each with its own checksum. The bits of a key's hash that follow the partition bits select the part.
 
 use std::fmt;
 
@@ -41,12 +37,12 @@ pub struct DigestBuilder {
 }
 
 impl DigestBuilder {
-    /// Adds the next record, as it is stored.
+    /// Adds the next record in its stored encoding.
     pub fn add(&mut self, key: &[u8], record: &[u8]) {
         feed(&mut self.hasher, key, record);
     }
 
-    /// Adds the state beside the records and returns the sum.
+    /// Adds the partition's metadata and returns the digest.
     #[must_use]
     pub fn finish(mut self, state: &PartitionState) -> Digest {
         feed_state(&mut self.hasher, state);
@@ -65,7 +61,7 @@ fn feed(hasher: &mut Xxh3, key: &[u8], record: &[u8]) {
 fn feed_state(hasher: &mut Xxh3, state: &PartitionState) {
     hasher.update(&state.version.get().to_le_bytes());
     hasher.update(&state.clock_ms.to_le_bytes());
-    // So that the digest stays what it was where nothing expires.
+    // Fields are hashed only when set, so that a partition that does not use them has the same digest in all versions.
     if (state.expiring, state.remembered) != (0, 0) {
         hasher.update(&state.expiring.to_le_bytes());
         hasher.update(&state.remembered.to_le_bytes());
@@ -83,31 +79,29 @@ fn feed_state(hasher: &mut Xxh3, state: &PartitionState) {
     }
 }
 
-/// Parts of a partition's hash slice that have sums of their own: enough to name where a replica
-/// differs, few enough to send with every verification.
+/// The number of sub-ranges with their own checksums: enough to locate a difference, and few enough to send with every verification.
 pub const SUB_RANGES: usize = 64;
 const SUB_RANGE_BITS: u8 = 6;
 
-/// A partition's digest with the sums of its sub-ranges.
+/// A partition's digest with the checksums of its sub-ranges.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionDigest {
-    /// The partition.
     pub partition: PartitionId,
-    /// How many bits of a hash name a partition.
+    /// The number of hash bits that select a partition.
     pub bits: PartitionBits,
-    /// xxh3-128 over the sums of the sub-ranges and the state beside the records.
+    /// xxh3-128 over the sub-range checksums, the system rows and the partition's metadata.
     pub whole: Digest,
-    /// xxh3-64 over the records of each sub-range, in order of their hashes.
+    /// xxh3-64 over the records of each sub-range, in ascending order of the ranges.
     pub ranges: RangeSums,
 }
 
-/// The sums of a partition's sub-ranges.
+/// The checksums of a partition's sub-ranges.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<u64>", into = "Vec<u64>")]
 pub struct RangeSums(Box<[u64; SUB_RANGES]>);
 
 impl RangeSums {
-    /// The sums, in order of the hashes they are of.
+    /// Returns the checksums in ascending order of their ranges.
     #[must_use]
     pub fn as_array(&self) -> &[u64; SUB_RANGES] {
         &self.0
@@ -134,14 +128,9 @@ impl From<RangeSums> for Vec<u64> {
 /// Where two replicas of a partition differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SubRange {
-    /// In records whose keys hash into this range, both ends included.
-    Hashes {
-        /// The smallest hash.
-        first: u64,
-        /// The largest hash.
-        last: u64,
-    },
-    /// In the state beside the records.
+    /// In the records whose keys hash into this inclusive range.
+    Hashes { first: u64, last: u64 },
+    /// In the system rows or the partition's metadata.
     State,
 }
 
@@ -157,7 +146,7 @@ impl fmt::Display for SubRange {
 }
 
 impl PartitionDigest {
-    /// The first place in which two digests of one partition differ; none if they are equal.
+    /// Returns the first sub-range in which two digests of one partition differ, or `None` if they are equal.
     #[must_use]
     pub fn first_difference(&self, other: &Self) -> Option<SubRange> {
         let mut pairs = self.ranges.0.iter().zip(other.ranges.0.iter());
@@ -175,7 +164,7 @@ impl PartitionDigest {
         SubRange::Hashes { first, last: first + part }
     }
 
-    /// The digest of a replica that differs in one sub-range: what a fault of tests reports.
+    /// Returns this digest with one sub-range corrupted, for fault injection in tests.
     #[must_use]
     pub fn with_a_difference_in(mut self, sub_range: usize) -> Self {
         self.ranges.0[sub_range % SUB_RANGES] ^= 1;
@@ -199,25 +188,24 @@ pub struct PartitionDigestBuilder {
 }
 
 impl PartitionDigestBuilder {
-    /// A builder for one partition of a ring with so many partition bits.
     #[must_use]
     pub fn new(partition: PartitionId, bits: PartitionBits) -> Self {
         Self { partition, bits, ranges: vec![Xxh3::new(); SUB_RANGES], system: None }
     }
 
-    /// Adds the next record, as it is stored.
+    /// Adds the next record in its stored encoding.
     pub fn add(&mut self, key: &[u8], record: &[u8]) {
         let within = key_hash(key) << self.bits.get();
         let number = usize::from((within >> (64 - SUB_RANGE_BITS)) as u8);
         feed(&mut self.ranges[number], key, record);
     }
 
-    /// Adds the next row that no client sees; after all records, in order.
+    /// Adds the next system row. System rows follow all records, in key order.
     pub fn add_system(&mut self, row: &[u8], value: &[u8]) {
         feed(self.system.get_or_insert_with(Xxh3::new), row, value);
     }
 
-    /// Adds the state beside the records and returns the digest.
+    /// Adds the partition's metadata and returns the digest.
     #[must_use]
     pub fn finish(self, state: &PartitionState) -> PartitionDigest {
         let mut whole = Xxh3::new();

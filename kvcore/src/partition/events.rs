@@ -1,7 +1,6 @@
-//! What changed in a partition, kept for those who watch it.
+//! A partition's change events, retained for watches.
 //!
-//! While events are kept, every change leaves a row under its version. They are replicated state, so each replica can
-//! tell what happened after a version, also one that was moved or restarted since. At most [`EVENTS_MAX`] are kept.
+//! While events are retained, every change writes a system row under its version. The rows are replicated state, so any replica can list the changes after a version, even after a move or a restart. At most [`EVENTS_MAX`] events are retained.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -12,67 +11,62 @@ use super::system::EVENT;
 use crate::codec::Since;
 use crate::ids::Version;
 
-/// Events that a partition keeps. A reader that is further behind has to list the keys again.
+/// The maximum number of events that a partition retains. A watcher that falls further behind must list the keys again.
 pub const EVENTS_MAX: u64 = 1 << 16;
-/// Old rows that go with each new one: more than one, so that what is too much goes in the end.
+/// The number of old rows removed with each new event. It exceeds one so that any excess eventually drains.
 const REMOVED_PER_EVENT: u64 = 2;
-/// Old rows that go with one command: some milliseconds' work.
+/// The number of old rows that one `TrimEvents` command removes, which is a few milliseconds of work.
 const REMOVED_AT_ONCE: u64 = 512;
 
-/// Which events a partition keeps.
+/// A partition's event retention state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Events {
-    /// Until when they are kept, in unix milliseconds of the partition's clock; 0 if they are not.
+    /// Until when events are retained, in Unix milliseconds of partition time, or 0 if retention is off.
     until_ms: u64,
-    /// All that changed after this version is there, while events are kept.
+    /// While retention is on, all events after this version are available.
     after: Version,
-    /// The rows up to this version are removed.
+    /// The event rows up to this version have been removed.
     removed: Version,
-    /// A value that is kept for another time leaves an event, too.
+    /// Whether a touch also emits an event.
     #[serde(with = "Since::<5>")]
     with_touches: bool,
 }
 
-/// What happened to a key.
+/// The kind of change that an event reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// It has another value.
+    /// The key has a new value.
     Put,
-    /// It was deleted.
     Deleted,
-    /// Its value expired.
     Expired,
-    /// Its value is kept for another time. Since feature level 5, as all that follow.
+    /// The key's expiry time changed. This and all later variants exist since feature level 5.
     Touched,
-    /// The partition takes no more writes for some time; the key is empty. Everything before it has been told before.
+    /// The partition became read-only. The event has an empty key, and follows the events of all earlier writes.
     ReadOnly,
 }
 
-/// One change of a key.
+/// One change to a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyEvent {
-    /// The version that it gave the key.
+    /// The version of the change.
     pub version: Version,
-    /// What happened.
     pub change: Change,
-    /// The key.
     pub key: Bytes,
 }
 
-/// What a replica can tell of what happened after a version.
+/// Whether a replica can list the events after a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outlook {
-    /// Nothing, as far as it knows.
+    /// This replica has applied no later change, or has not started to retain events yet.
     Nothing,
-    /// All of it.
+    /// All later events are available.
     Events,
-    /// Some of it is not kept any more.
+    /// Some later events are not retained.
     Gone,
 }
 
 impl PartitionState {
-    /// What can be told here of what happened after a version. Those who ask know that events were kept when the
-    /// partition had the version `kept_since`.
+    /// Returns whether this replica can list the events after version `after`. The caller knows that events were being retained at version `kept_since`.
     #[must_use]
     pub fn outlook(&self, after: Version, kept_since: Version) -> Outlook {
         if self.version < kept_since || self.version <= after {
@@ -86,31 +80,31 @@ impl PartitionState {
 }
 
 impl Events {
-    /// Whether changes leave events.
+    /// Returns whether changes emit events.
     #[must_use]
     pub fn are_kept(&self) -> bool {
         self.until_ms > 0
     }
 
-    /// The version after which all events are there; none if they are not kept.
+    /// Returns the version after which all events are available, or `None` if retention is off.
     #[must_use]
     pub fn kept_after(&self) -> Option<Version> {
         self.are_kept().then_some(self.after)
     }
 
-    /// Whether a value that is kept for another time leaves an event.
+    /// Returns whether a touch emits an event.
     #[must_use]
     pub fn have_touches(&self) -> bool {
         self.are_kept() && self.with_touches
     }
 
-    /// Whether a command has to remove some.
+    /// Returns whether a `TrimEvents` command is due at `clock_ms`.
     #[must_use]
     pub fn are_over(&self, clock_ms: u64) -> bool {
         self.end_ms() <= clock_ms
     }
 
-    /// From when on there are events to remove, in unix milliseconds; `u64::MAX` if never.
+    /// Returns when events must next be removed, in Unix milliseconds, or `u64::MAX` for never.
     #[must_use]
     pub fn end_ms(&self) -> u64 {
         match self.are_kept() {
@@ -120,7 +114,7 @@ impl Events {
         }
     }
 
-    /// What they consist of, for the digest.
+    /// Returns the numeric fields, for the digest and for validation.
     pub(super) fn numbers(&self) -> [u64; 3] {
         [self.until_ms, self.after.get(), self.removed.get()]
     }
@@ -135,14 +129,14 @@ impl Events {
 }
 
 impl KeyEvent {
-    /// The rows of all events after a version: from the first row to before the second.
+    /// Returns the half-open range of row keys that holds all events after a version.
     #[must_use]
     pub fn rows_after(version: Version) -> (Bytes, Bytes) {
         let first = event_row(Version(version.get().saturating_add(1)));
         (first, Bytes::from_static(&[EVENT + 1]))
     }
 
-    /// Reads a row; none if it is no event.
+    /// Decodes a system row. Returns `None` if the row is not an event.
     #[must_use]
     pub fn parse(row: &[u8], value: &Bytes) -> Option<Self> {
         let (&EVENT, version) = row.split_first()? else { return None };
@@ -159,7 +153,7 @@ impl KeyEvent {
     }
 }
 
-/// The row of the event with this version.
+/// Returns the row key of the event with this version.
 #[must_use]
 pub(super) fn event_row(version: Version) -> Bytes {
     let mut row = BytesMut::with_capacity(9);
@@ -168,7 +162,7 @@ pub(super) fn event_row(version: Version) -> Bytes {
     row.freeze()
 }
 
-/// Notes what became of a key with the version that was just given out.
+/// Emits an event under the version that was just issued, if events are retained.
 pub(super) fn note<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -187,8 +181,9 @@ pub(super) fn note<R: Records>(
     state.events.remove(records, REMOVED_PER_EVENT);
 }
 
-/// Keeps events for so long from now on. Returns the version after which all are there. The version that is given out
-/// for it tells a replica that keeps them from one that does not know yet.
+/// Retains events for at least the next `millis` milliseconds. Returns the version after which all events are available.
+///
+/// The caller issues a version for this command, which distinguishes replicas that retain events from those that have not applied the command yet.
 pub(super) fn keep(state: &mut PartitionState, millis: u64, with_touches: bool) -> Version {
     let PartitionState { version, clock_ms, events, .. } = state;
     events.with_touches |= with_touches;
@@ -202,7 +197,7 @@ pub(super) fn keep(state: &mut PartitionState, millis: u64, with_touches: bool) 
     events.after
 }
 
-/// Removes some that are not wanted any more.
+/// Ends retention if its time has passed, and removes a bounded number of old events.
 pub(super) fn forget<R: Records>(state: &mut PartitionState, records: &mut R) {
     let PartitionState { version, clock_ms, events, .. } = state;
     if events.are_kept() && events.until_ms <= *clock_ms {
@@ -213,7 +208,7 @@ pub(super) fn forget<R: Records>(state: &mut PartitionState, records: &mut R) {
     events.remove(records, REMOVED_AT_ONCE);
 }
 
-/// Goes on with the versions after this one. Nobody can be told what happened before.
+/// Advances the version counter to `to`. All earlier events become unavailable.
 pub(super) fn leap<R: Records>(state: &mut PartitionState, records: &mut R, to: Version) {
     let PartitionState { version, events, .. } = state;
     if events.are_kept() {

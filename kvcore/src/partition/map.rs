@@ -1,4 +1,4 @@
-//! A partition's rows in memory.
+//! An in-memory implementation of a partition's rows.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -11,17 +11,14 @@ use super::record::{Record, RecordHead};
 use super::system::{Due, Memory};
 use super::{PartitionState, apply};
 
-/// Rows in order of their keys, as they are stored. What a store keeps on disk, simulations keep here.
+/// Encoded rows in key order. Simulations and tests use this map instead of a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordMap {
-    /// The records.
     pub records: BTreeMap<Bytes, Bytes>,
-    /// The rows that no client sees.
     pub system: BTreeMap<Bytes, Bytes>,
 }
 
 impl RecordMap {
-    /// Applies a command.
     pub fn apply(
         &mut self,
         state: &mut PartitionState,
@@ -31,7 +28,7 @@ impl RecordMap {
         outcome
     }
 
-    /// The digest of these rows and the state beside them.
+    /// Returns the digest of these rows and the partition's metadata.
     #[must_use]
     pub fn digest(&self, state: &PartitionState) -> Digest {
         let mut digest = DigestBuilder::default();
@@ -39,7 +36,7 @@ impl RecordMap {
         digest.finish(state)
     }
 
-    /// The first rows that say what ends between two times, and without any when the next thing ends.
+    /// Returns up to `rows_max` expiry index rows between two inclusive times, and the first expiry time after `through_ms`.
     #[must_use]
     pub fn expired(&self, from_ms: u64, through_ms: u64, rows_max: usize) -> (Vec<Bytes>, u64) {
         let (from, to) = Due::range(from_ms, through_ms);
@@ -49,13 +46,12 @@ impl RecordMap {
         (due, next.map_or(u64::MAX, |next| next.at_ms))
     }
 
-    /// How many rows there are.
+    /// Returns the number of records and system rows.
     #[must_use]
     pub fn len(&self) -> usize {
         self.records.len() + self.system.len()
     }
 
-    /// Whether there is no row.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -71,7 +67,7 @@ impl Records for RecordMap {
 
     fn record(&self, key: &[u8]) -> Result<Option<Record>, Infallible> {
         let record = self.records.get(key).cloned().map(Record::decode);
-        Ok(record.map(|record| record.expect("it was encoded when it was put here")))
+        Ok(record.map(|record| record.expect("the map holds only valid encodings")))
     }
 
     fn put(&mut self, key: Bytes, record: Record) {
@@ -84,7 +80,7 @@ impl Records for RecordMap {
 
     fn memory(&self, row: &[u8]) -> Result<Option<Memory>, Infallible> {
         let memory = self.system.get(row).map(|row| Memory::decode(row));
-        Ok(memory.map(|memory| memory.expect("it was encoded when it was put here")))
+        Ok(memory.map(|memory| memory.expect("the map holds only valid encodings")))
     }
 
     fn put_system(&mut self, row: Bytes, value: Bytes) {

@@ -1,4 +1,6 @@
-//! A partition's state machine: commands, records, how a command is applied, and the digest.
+//! A partition's state machine: its commands, its records, how commands are applied, and its digest.
+//!
+//! The replicated state has three parts: a record for each client key, system rows that clients never see, and the metadata in `PartitionState`.
 
 mod apply;
 mod clock;

@@ -1,7 +1,6 @@
-//! Writes that take effect once, however often they are sent.
+//! Idempotent writes: a write with an idempotency key takes effect at most once, however often it is sent.
 //!
-//! The partition remembers what became of each for as long as it may be repeated. A repetition changes nothing and
-//! gets the first answer, from whichever replica leads by then.
+//! The partition stores the write's result in an idempotency record for the duration of the retry window. A retry changes nothing and returns the stored result, even after a leader change.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -12,10 +11,10 @@ use super::system::{Due, Ending, Memory, memory_row};
 use super::write::{Action, Once, OnceRefusal, Settled, Write, WriteResult};
 use crate::codec;
 
-/// Writes that a partition remembers. About 100 bytes each on disk; none is forgotten early.
+/// The maximum number of writes with an idempotency record per partition. Each takes about 100 bytes on disk. Records are never evicted early.
 pub(super) const REMEMBERED_MAX: u64 = 1_000_000;
 
-/// Does what writes ask for, unless they are a repetition. The row is where that would be remembered.
+/// Executes the writes with `perform`, unless they are a retry. `row` is the key of their idempotency record.
 pub(super) fn apply<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -54,7 +53,7 @@ pub(super) fn apply<R: Records>(
     Ok(WriteOutcome::Settled { settled, is_repeat: false })
 }
 
-/// Where a write is remembered, or would be.
+/// Returns the row key of a write's idempotency record, whether or not the record exists.
 pub(super) fn row<R: Records>(
     state: &PartitionState,
     records: &R,
@@ -66,16 +65,15 @@ pub(super) fn row<R: Records>(
     };
     let own = memory_row(key, once);
     match once.respelled().map(|other| memory_row(key, &other)) {
-        // Earlier levels may have remembered two different writes.
+        // Prefer the key as it was sent, because below level 12 the two spellings may have recorded different writes.
         Some(other) if is_remembered(&other)? && !is_remembered(&own)? => Ok(other),
         Some(_) | None => Ok(own),
     }
 }
 
-/// Where a batch that takes effect as a whole is remembered, or would be.
+/// Returns the row key of an atomic batch's idempotency record, whether or not the record exists.
 ///
-/// Nodes before feature level 4 give it the place of its first operation, and with it the row of a write to the key that
-/// is called like the tag. It may be sent again through a node of the other kind.
+/// Nodes below feature level 4 use position 0 for a batch, so it shares a row with a single write to the key that equals its tag. A retry may arrive through a node that uses the other position, so both rows are checked.
 pub(super) fn row_of_batch<R: Records>(
     state: &PartitionState,
     records: &R,
@@ -89,13 +87,13 @@ pub(super) fn row_of_batch<R: Records>(
     if is_there { Ok(elsewhere) } else { row(state, records, tag, once) }
 }
 
-/// Where a node of the other kind would have a batch remembered.
+/// Returns the batch's row key under the other position: 0 instead of `WHOLE_BATCH`, or the reverse.
 pub(super) fn other_row_of_batch(tag: &[u8], once: &Once) -> Bytes {
     let place = if once.place == Once::WHOLE_BATCH { 0 } else { Once::WHOLE_BATCH };
     memory_row(tag, &Once { place, ..once.clone() })
 }
 
-/// Forgets a write.
+/// Removes an idempotency record and its expiry index row.
 pub(super) fn forget<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
@@ -108,13 +106,13 @@ pub(super) fn forget<R: Records>(
     records.delete_system(row);
 }
 
-/// Tells one write from another: what it does, and when.
+/// Hashes the keys, actions and conditions of the writes, to detect an idempotency key that is reused for a different request.
 fn fingerprint(writes: &[Write]) -> u64 {
     let parts: Vec<_> = writes.iter().map(|it| (&it.key, &it.action, &it.condition)).collect();
     xxh3_64(&codec::encode(&parts))
 }
 
-/// Values are not remembered.
+/// Strips the values that were read, which idempotency records do not store.
 fn without_values(settled: &Settled) -> Settled {
     let without = |result: &WriteResult| match result {
         WriteResult::Read(_) => WriteResult::Read(None),
@@ -127,7 +125,7 @@ fn without_values(settled: &Settled) -> Settled {
     }
 }
 
-/// The reads of a batch that is repeated see what there is now.
+/// Executes the reads of a retried batch again, so they return the current values.
 fn read_again<R: Records>(
     state: &mut PartitionState,
     records: &mut R,

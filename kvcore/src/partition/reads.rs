@@ -1,7 +1,6 @@
-//! Which rows a command will read, so that they can be fetched before it is applied.
+//! Predicts which rows a command will read, so that they can be prefetched before it is applied.
 //!
-//! This is a forecast for speed alone. It may name rows that are not read, and what it misses is fetched when
-//! [`super::apply`] asks for it.
+//! The forecast affects only performance. It may include rows that are never read, and a row that it misses is fetched when [`super::apply`] needs it.
 
 use bytes::Bytes;
 use placement::key_tag;
@@ -13,22 +12,22 @@ use super::record::{Record, RecordHead};
 use super::system::{Due, Ending, memory_row};
 use super::write::{Action, Lifetime, Once, Write};
 
-/// A record of this length is kept whole for a counter.
+/// A record up to this size is kept whole for an increment.
 const SHORT_RECORD_BYTES: usize = 128;
 
-/// How much of a row is needed. Each includes what those before it need.
+/// The part of a row that a command needs. Each variant includes the variants before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Need {
-    /// Version and expiry of a record.
+    /// The record's version and expiry time.
     Head,
-    /// A record, but of its value only which number it is, if any.
+    /// The record, with its value reduced to the number that it parses to, if any.
     Number,
-    /// All of it.
+    /// The whole row.
     Whole,
 }
 
 impl Need {
-    /// Copies what is needed of a stored row. Only [`Need::Whole`] yields more than a few hundred bytes.
+    /// Copies the needed part of a stored row. Only [`Need::Whole`] yields more than a few hundred bytes.
     #[must_use]
     pub fn of(self, row: &[u8]) -> Bytes {
         match self {
@@ -44,39 +43,36 @@ impl Need {
     }
 }
 
-/// The two kinds of rows of a partition.
+/// The kinds of rows in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RowKind {
     /// The record of a client's key.
     Record,
-    /// A row that no client sees.
+    /// An internal row that clients never see.
     System,
 }
 
-/// A row that is to be read.
+/// A request to read a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowRead {
-    /// Its kind.
     pub kind: RowKind,
-    /// Its key.
     pub key: Bytes,
-    /// How much of it is needed.
     pub need: Need,
 }
 
 /// The rows that a sequence of commands will read, in order.
 #[derive(Debug)]
 pub struct Forecast {
-    /// The rows so far. One may be named several times.
+    /// The predicted rows, possibly with duplicates.
     pub rows: Vec<RowRead>,
-    /// Some record may expire, so that every write looks at the one that it replaces.
+    /// Whether any record may have an expiry time. If so, every write reads the record that it replaces.
     has_expiring: bool,
-    /// Events may be kept, so that every deletion looks whether there is something to delete.
+    /// Whether events may be retained. If so, every delete checks whether the key exists.
     keeps_events: bool,
 }
 
 impl Forecast {
-    /// For commands that are applied to this state.
+    /// Starts a forecast for commands that will be applied to `state`.
     #[must_use]
     pub fn new(state: &PartitionState) -> Self {
         Self {
@@ -86,7 +82,7 @@ impl Forecast {
         }
     }
 
-    /// Adds what the next command reads.
+    /// Adds the rows that the next command reads.
     pub fn add(&mut self, command: &Command) {
         match command {
             Command::Put { key, condition, .. } => {
@@ -165,7 +161,7 @@ impl Forecast {
         }
     }
 
-    /// A write of a key that looks at its record for a reason of its own, or because something expires.
+    /// Adds a record's head if the write itself needs it, or if the partition may have expiring records.
     fn head_if(&mut self, has_reason: bool, key: &Bytes) {
         if has_reason || self.has_expiring {
             self.record(key, Need::Head);

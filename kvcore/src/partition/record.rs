@@ -1,8 +1,6 @@
-//! What is stored under a key, and its bytes.
+//! The record that is stored under a key, and its encoding.
 //!
-//! Layout, little-endian: format (1 byte), flags (1), version (8), `[expiry, unix ms (8)]` when
-//! flag bit 0 is set, `[content type length (2), content type]` when bit 1 is set, value (rest).
-//! It is written by hand because the value is served out of the stored bytes without a copy.
+//! Layout, little-endian: format (1 byte), flags (1), version (8), `[expiry, Unix ms (8)]` if flag bit 0 is set, `[content type length (2), content type]` if bit 1 is set, value (rest). The codec is custom so that a value can be served from the stored bytes without copying.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -14,36 +12,32 @@ const FORMAT: u8 = 1;
 const FLAG_EXPIRY: u8 = 1;
 const FLAG_CONTENT_TYPE: u8 = 2;
 
-/// A key's current value with what belongs to it.
+/// A key's current value and its metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Version that the write of this value was given.
+    /// The version of the write that stored the value.
     pub version: Version,
-    /// Partition time, in unix milliseconds, from which the key counts as absent.
+    /// The partition time, in Unix milliseconds, from which the key counts as absent.
     pub expires_at_ms: Option<u64>,
-    /// Media type stored with the value; absent means `application/octet-stream`.
+    /// The value's media type. `None` means `application/octet-stream`.
     pub content_type: Option<String>,
-    /// The value.
     pub value: Bytes,
 }
 
-/// What a condition asks of a record.
+/// The fields of a record that conditions check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordHead {
-    /// Version that the write of the value was given.
+    /// The version of the write that stored the value.
     pub version: Version,
-    /// Partition time, in unix milliseconds, from which the key counts as absent.
+    /// The partition time, in Unix milliseconds, from which the key counts as absent.
     pub expires_at_ms: Option<u64>,
 }
 
 impl RecordHead {
-    /// Bytes at the beginning of a record that hold it, at the most.
+    /// The maximum length of the prefix of an encoded record that holds the head.
     pub const BYTES_MAX: usize = 18;
 
-    /// Reads it from the beginning of a record's stored bytes.
-    ///
-    /// # Errors
-    /// [`RecordError`] when the bytes do not begin like a record.
+    /// Decodes the head from a prefix of an encoded record.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let (&[format, flags], rest) = bytes.split_first_chunk().ok_or(RecordError::Malformed)?;
         if format != FORMAT {
@@ -60,32 +54,30 @@ impl RecordHead {
         Ok(Self { version: Version(u64::from_le_bytes(*version)), expires_at_ms })
     }
 
-    /// Whether the key is present at a time of its partition.
+    /// Returns whether the record has not expired at partition time `now_ms`.
     #[must_use]
     pub fn is_live(&self, now_ms: u64) -> bool {
         self.expires_at_ms.is_none_or(|at| at > now_ms)
     }
 }
 
-/// Why stored bytes are no record.
+/// An error in decoding a record.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RecordError {
-    /// Written by a newer program.
+    /// A newer binary wrote the record.
     #[error("record format {0} is newer than {FORMAT}, the newest this binary reads")]
     NewerFormat(u8),
-    /// The bytes end early or carry unknown flags.
+    /// The bytes are truncated, have unknown flags, or have a content type that is not UTF-8.
     #[error("malformed record")]
     Malformed,
 }
 
 impl Record {
-    /// What a condition asks of it.
     #[must_use]
     pub fn head(&self) -> RecordHead {
         RecordHead { version: self.version, expires_at_ms: self.expires_at_ms }
     }
 
-    /// The record's stored bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let content_type = self.content_type.as_deref();
@@ -114,10 +106,7 @@ impl Record {
         bytes.freeze()
     }
 
-    /// Reads a record from its stored bytes; the value shares their memory.
-    ///
-    /// # Errors
-    /// [`RecordError`] when the bytes are no record that this binary knows.
+    /// Decodes a record. The value shares the memory of `bytes`.
     pub fn decode(mut bytes: Bytes) -> Result<Self, RecordError> {
         let mut take = |count: usize| {
             if bytes.len() < count {

@@ -1,4 +1,4 @@
-//! Changes that take effect together or not at all.
+//! Stages changes so that they take effect atomically.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::apply::Records;
 use super::record::{Record, RecordHead};
 use super::system::Memory;
 
-/// Records with changes over them that are not made yet.
+/// Uncommitted changes on top of other `Records`. Dropping the value discards the changes.
 pub(super) struct Staged<'a, R> {
     below: &'a mut R,
     records: BTreeMap<Bytes, Option<Record>>,
@@ -20,7 +20,7 @@ impl<'a, R: Records> Staged<'a, R> {
         Self { below, records: BTreeMap::new(), system: BTreeMap::new() }
     }
 
-    /// Makes the changes.
+    /// Writes the changes to the underlying records.
     pub fn commit(self) {
         for (key, record) in self.records {
             match record {
@@ -73,7 +73,7 @@ impl<R: Records> Records for Staged<'_, R> {
         match self.system.get(row) {
             Some(value) => Ok(value
                 .as_ref()
-                .map(|value| Memory::decode(value).expect("it was encoded a moment ago"))),
+                .map(|value| Memory::decode(value).expect("staged rows are valid encodings"))),
             None => self.below.memory(row),
         }
     }

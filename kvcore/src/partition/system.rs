@@ -1,12 +1,11 @@
-//! Rows of a partition that no client sees: the index of what expires, and the writes that are remembered.
+//! A partition's system rows, which clients never see: the expiry index, idempotency records and events.
 //!
-//! They are part of the replicated state as records are: in copies, and in the digest. Layouts, integers big-endian:
+//! Like records, system rows are replicated state, so snapshots and digests include them. Their keys have these layouts, with big-endian integers:
 //!
-//! * `1 | when, unix ms (8) | 0 | key`: the record of this key expires then. There is one for each record that does.
-//! * `1 | when, unix ms (8) | memory`: the memory of a write ends then.
-//! * `2 | length of the name (1) | name | place in the batch (4) | key`: the memory of a write; of writes that take
-//!   effect together with the tag that they share.
-//! * `3 | version (8)`: an event. The value is what happened (1), and the key.
+//! * `1 | expiry, Unix ms (8) | 0 | key`: the expiry of a record. Each expiring record has exactly one such row.
+//! * `1 | expiry, Unix ms (8) | idempotency row`: the expiry of an idempotency record.
+//! * `2 | idempotency key length (1) | idempotency key | position in the batch (4) | key`: an idempotency record. An atomic batch uses the shared tag of its keys as the key.
+//! * `3 | version (8)`: an event. The value is the kind of change (1), followed by the key.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -19,19 +18,18 @@ const MEMORY: u8 = 2;
 pub(super) const EVENT: u8 = 3;
 const OF_RECORD: u8 = 0;
 
-/// What happened to a write that may be sent again.
+/// The stored result of a write with an idempotency key, which is returned to retries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Memory {
-    /// xxh3-64 over what was to be done.
+    /// xxh3-64 over the request's keys, actions and conditions.
     pub write: u64,
-    /// Until when it is remembered, in unix milliseconds.
+    /// When the record expires, in Unix milliseconds of partition time.
     pub until_ms: u64,
-    /// What became of it.
     pub settled: Settled,
 }
 
 impl Memory {
-    /// How many writes it stands for.
+    /// Returns how many writes the record counts as toward the partition's limit.
     #[must_use]
     pub fn weight(&self) -> u64 {
         match &self.settled {
@@ -40,41 +38,35 @@ impl Memory {
         }
     }
 
-    /// Its bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::encode(self).into()
     }
 
-    /// Reads it back.
-    ///
-    /// # Errors
-    /// [`DecodeError`] when the bytes are none.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         codec::decode(bytes)
     }
 }
 
-/// Something that ends at a time.
+/// A decoded row of the expiry index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Due {
-    /// When, in unix milliseconds of the partition's clock.
+    /// The expiry time, in Unix milliseconds of partition time.
     pub at_ms: u64,
-    /// What.
     pub what: Ending,
 }
 
-/// What ends.
+/// The row that expires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
     /// The record of this key.
     Record(Bytes),
-    /// The memory in this row.
+    /// The idempotency record with this row key.
     Memory(Bytes),
 }
 
 impl Due {
-    /// The row that says so.
+    /// Encodes the row key.
     #[must_use]
     pub fn row(&self) -> Bytes {
         let (tag, rest): (&[u8], _) = match &self.what {
@@ -89,7 +81,7 @@ impl Due {
         row.freeze()
     }
 
-    /// Reads a row; none if it says something else.
+    /// Decodes a row key. Returns `None` if the row is not part of the expiry index.
     #[must_use]
     pub fn parse(row: &Bytes) -> Option<Self> {
         let (&DUE, rest) = row.split_first()? else { return None };
@@ -102,7 +94,7 @@ impl Due {
         Some(Self { at_ms: u64::from_be_bytes(*at_ms), what })
     }
 
-    /// The rows of everything that ends between two times, both included: from the first row to before the second.
+    /// Returns the half-open range of row keys for all expiry times from `from_ms` to `through_ms`, inclusive.
     #[must_use]
     pub fn range(from_ms: u64, through_ms: u64) -> (Bytes, Bytes) {
         let end = |at_ms: u64| {
@@ -115,10 +107,10 @@ impl Due {
     }
 }
 
-/// The row that remembers a write.
+/// Returns the row key of a write's idempotency record.
 ///
 /// # Panics
-/// When the name is longer than 255 bytes; it was limited when the request was parsed.
+/// Panics if the idempotency key is longer than 255 bytes. Its length is checked when the request is parsed.
 #[must_use]
 pub fn memory_row(key: &[u8], once: &Once) -> Bytes {
     let name = once.spelled().as_bytes();

@@ -178,7 +178,7 @@ fn digest_of(records: &[(&str, &str)], state: PartitionState) -> PartitionDigest
     digest.finish(&state)
 }
 
-/// A key of partition 9 of 16, and its hash.
+/// Returns a key in partition 9 of 16, and its hash.
 fn key_in_partition(number: usize) -> (String, u64) {
     let keys = (0..).map(|number| format!("key-{number}"));
     let hashed = keys.map(|key| (placement::key_hash(key.as_bytes()), key));
@@ -199,7 +199,7 @@ fn a_difference_is_named_by_the_range_of_hashes_that_it_is_in() {
         let Some(SubRange::Hashes { first, last }) =
             whole.first_difference(&digest_of(&without, state))
         else {
-            panic!("{key} was not missed");
+            panic!("{key} is missing, but the digests show no such difference");
         };
         assert!((first..=last).contains(hash), "{key}: {hash:x} is not in {first:x}..={last:x}");
         assert_eq!(last - first, (u64::MAX >> 4) / 64);

@@ -1,5 +1,4 @@
-//! Writes that do more than store or remove a value: they expire, count, append, or take effect once however often
-//! they are sent. Since feature level 3.
+//! Writes beyond a plain put or delete: expiry, increments, appends and idempotency keys. Since feature level 3.
 
 use bytes::Bytes;
 use serde::de::Error as _;
@@ -12,143 +11,124 @@ use crate::ids::Version;
 /// One write to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Write {
-    /// The key.
     #[serde(deserialize_with = "codec::shared")]
     pub key: Bytes,
-    /// What to do.
     pub action: Action,
-    /// When to do it.
     pub condition: Condition,
-    /// How a repetition is recognised; none if every one counts.
+    /// Identifies retries of this write. If `None`, every attempt is executed.
     pub once: Option<Once>,
 }
 
-/// What a write does to its key.
+/// The operation that a write performs on its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// Store a value.
+    /// Stores a value.
     Put {
-        /// The value.
         #[serde(deserialize_with = "codec::shared")]
         value: Bytes,
-        /// Media type to store with the value.
         #[serde(deserialize_with = "short_content_type")]
         content_type: Option<String>,
-        /// How long it is kept.
         lifetime: Lifetime,
     },
-    /// Remove the key; removing an absent one succeeds.
+    /// Deletes the key. Deleting an absent key succeeds.
     Delete,
-    /// Add to the number that is stored as decimal text. An absent key counts as 0.
+    /// Adds to a number that is stored as decimal text. An absent key counts as 0.
     Increment {
-        /// What to add.
         by: i64,
-        /// How long the number is kept if this creates it.
+        /// Applies only if the increment creates the key.
         lifetime: Lifetime,
     },
-    /// Add to the end of the value. An absent key counts as empty.
+    /// Appends to the value. An absent key counts as empty.
     Append {
-        /// What to add.
         #[serde(deserialize_with = "codec::shared")]
         value: Bytes,
-        /// Media type to store if this creates the key.
+        /// Applies only if the append creates the key.
         #[serde(deserialize_with = "short_content_type")]
         content_type: Option<String>,
-        /// The longest value that may result.
+        /// The maximum size of the resulting value.
         value_bytes_max: u32,
     },
-    /// Change how long the value is kept, and nothing else.
-    Touch {
-        /// How long from now on.
-        lifetime: Lifetime,
-    },
-    /// Read the value as the writes before in the same batch leave it.
+    /// Changes only the key's expiry time.
+    Touch { lifetime: Lifetime },
+    /// Reads the value, including the effects of earlier writes in the same batch.
     Read,
-    /// Nothing: only the condition counts. Since feature level 11.
+    /// Only evaluates the condition. Since feature level 11.
     Check,
-    /// Remove the key if it is present. Otherwise nothing changes, and the result is [`WriteResult::Checked`], which
-    /// does not fail a batch. Since feature level 14.
+    /// Deletes the key if it is present. Otherwise nothing changes, and the result is [`WriteResult::Checked`], which does not fail a batch. Since feature level 14.
     DeleteIfPresent,
 }
 
 impl Action {
-    /// Whether it may change its key.
+    /// Returns whether the action may change its key.
     #[must_use]
     pub fn changes_key(&self) -> bool {
         !matches!(self, Self::Read | Self::Check)
     }
 }
 
-/// How long a value is kept.
+/// A value's time to live.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lifetime {
-    /// Until it is overwritten or deleted.
+    /// The value never expires.
     #[default]
     Unlimited,
-    /// As long as the value before it would have been.
+    /// The value keeps the expiry time of the previous value.
     Kept,
-    /// So many milliseconds.
+    /// The value expires after this many milliseconds.
     Millis(u64),
-    /// Until this time, in unix milliseconds. Since feature level 5.
+    /// The value expires at this wall time, in Unix milliseconds. Since feature level 5.
     Until(u64),
 }
 
-/// What makes a write recognisable when it is sent again.
+/// Identifies a write across retries, so that it takes effect at most once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Once {
-    /// The client's name for the write.
+    /// The key that the client chose.
     #[serde(deserialize_with = "short_name")]
     pub name: String,
-    /// Its place in a batch; [`Once::WHOLE_BATCH`] for one that takes effect as a whole.
+    /// The write's position in its batch, or [`IdempotencyKey::WHOLE_BATCH`] for an atomic batch.
     pub place: u32,
-    /// When a node first took it, in unix milliseconds.
+    /// When a node first received the write, in Unix milliseconds.
     pub taken_ms: u64,
-    /// For how long it is remembered.
+    /// How long the write's idempotency record is kept.
     pub window_ms: u64,
 }
 
-/// What a [`Write`] did.
+/// The result of a [`Write`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteResult {
-    /// The value is stored under this version.
+    /// The value was stored with this version.
     Put(Version),
-    /// The key is absent now; the version is that of the deletion.
+    /// The key is absent. The version is that of the deletion.
     Deleted(Version),
-    /// The number is stored.
-    Counted {
-        /// Its version.
-        version: Version,
-        /// The number.
-        number: i64,
-    },
-    /// The value with this version is kept for another time.
+    /// The counter's new value and version.
+    Counted { version: Version, number: i64 },
+    /// The expiry time of the value with this version was changed.
     Touched(Version),
-    /// The record as it is stored; none if the key is absent.
+    /// The encoded record, or `None` if the key is absent.
     Read(Option<Bytes>),
-    /// The value was not read: those before it in the batch have taken all the room for answers.
+    /// The value was not returned, because the batch's reads exceeded their byte limit.
     Unread,
-    /// The condition was false; the key's version at that place of the log is given.
+    /// The condition failed. Holds the key's version at that point in the log, if the key was present.
     ConditionFailed(Option<Version>),
-    /// There is nothing to touch.
+    /// The key to touch is absent.
     Absent,
-    /// The value with this version is no number.
+    /// The value with this version is not a number.
     NotANumber(Version),
-    /// The number would leave the range of 64 bits.
+    /// The increment would overflow an `i64`.
     Overflow(Version),
-    /// The value would become too long.
+    /// The append would exceed the value size limit.
     TooLong {
-        /// How long it would be.
+        /// The size that the value would have.
         bytes: u64,
-        /// How long it may be.
         bytes_max: u32,
     },
-    /// Nothing has changed: the condition of an [`Action::Check`] holds, or [`Action::DeleteIfPresent`] found no key.
-    /// Since feature level 11.
+    /// Nothing changed: the condition of an [`Action::Check`] holds, or [`Action::DeleteIfPresent`] found no key. Since feature level 11.
     Checked,
 }
 
 impl WriteResult {
-    /// Whether the write took effect.
+    /// Returns whether the write succeeded. A failed write aborts an atomic batch.
     #[must_use]
     pub fn is_success(&self) -> bool {
         match self {
@@ -168,59 +148,57 @@ impl WriteResult {
     }
 }
 
-/// What became of one write, or of several that take effect together.
+/// The result of a single write or an atomic batch, as an idempotency record stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Settled {
-    /// One write.
     One(WriteResult),
-    /// All of a batch took effect.
+    /// All writes of the batch took effect.
     All(Vec<WriteResult>),
-    /// Nothing of a batch took effect.
+    /// No write of the batch took effect.
     None {
-        /// The place in the batch of the write that could not.
+        /// The position of the write that failed.
         place: u32,
-        /// Why.
+        /// The result of the write that failed.
         result: WriteResult,
     },
 }
 
-/// Why a write that should take effect once was not taken.
+/// Why a write with an idempotency key was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnceRefusal {
-    /// Another write had the same name.
+    /// The idempotency key was already used for a different write.
     OtherWrite,
-    /// Its window is over: nobody remembers whether it took effect before.
+    /// The retry window has passed, so it is unknown whether the write already took effect.
     TooLate,
-    /// The partition remembers as many writes as it may.
+    /// The partition has reached its limit of idempotency records.
     Full,
 }
 
 impl Once {
-    /// The place that the first operation has in a batch that takes effect as a whole, since feature level 4.
+    /// The position of the first write of an atomic batch. Since feature level 4.
     pub const WHOLE_BATCH: u32 = u32::MAX;
-    /// Longest name, in bytes.
+    /// The maximum length of an idempotency key.
     pub const NAME_BYTES_MAX: usize = 64;
-    /// The longest time for which a write is remembered, in milliseconds: a day.
+    /// The maximum retry window: one day.
     pub const WINDOW_MS_MAX: u64 = 24 * 3600 * 1000;
 
-    /// Ends a name that also matches its other spelling, since feature level 12. Clients cannot send it.
+    /// A suffix that makes a key match with or without quotes. Clients cannot send it. Since feature level 12.
     const ANY_SPELLING: char = ' ';
 
-    /// The same write, which also counts as a repetition if it was remembered with quotes around its name instead of
-    /// none, or the reverse. It is still remembered as it was spelled, where nodes below feature level 12 look.
+    /// Makes the key match an idempotency record with or without surrounding quotes. A new record is still stored under the client's spelling, where nodes below feature level 12 look for it.
     #[must_use]
     pub fn in_any_spelling(mut self) -> Self {
         self.name.push(Self::ANY_SPELLING);
         self
     }
 
-    /// The name as its client spelled it.
+    /// Returns the key as the client sent it.
     #[must_use]
     pub fn spelled(&self) -> &str {
         self.name.strip_suffix(Self::ANY_SPELLING).unwrap_or(&self.name)
     }
 
-    /// The write with the other spelling of its name, if that matches too.
+    /// Returns the key with its quotes added or removed, if it matches both spellings.
     #[must_use]
     pub fn respelled(&self) -> Option<Self> {
         let name = self.name.strip_suffix(Self::ANY_SPELLING)?;
@@ -228,7 +206,7 @@ impl Once {
         Some(Self { name: unquoted.map_or_else(|| format!("\"{name}\""), str::to_owned), ..*self })
     }
 
-    /// Whether it keeps to the limits.
+    /// Returns whether the key and its window are within the limits.
     #[must_use]
     pub fn is_legal(&self) -> bool {
         let is_visible = |byte: u8| byte.is_ascii_graphic();
@@ -239,7 +217,7 @@ impl Once {
 }
 
 impl Write {
-    /// Lets the write lead to no longer value than this.
+    /// Caps the size of the resulting value.
     pub fn limit_value(&mut self, bytes_max: usize) {
         if let Action::Append { value_bytes_max, .. } = &mut self.action {
             let limit = u32::try_from(bytes_max).unwrap_or(u32::MAX);
@@ -247,7 +225,7 @@ impl Write {
         }
     }
 
-    /// Whether it says at which time a value expires.
+    /// Returns whether the write sets an absolute expiry time.
     #[must_use]
     pub fn ends_at_a_time(&self) -> bool {
         match self.action {
@@ -262,13 +240,13 @@ impl Write {
         }
     }
 
-    /// Whether it uses the action or the condition with which transactions validate their reads.
+    /// Returns whether the write uses the action or the condition with which transactions validate their reads.
     #[must_use]
     pub fn validates(&self) -> bool {
         self.action == Action::Check || matches!(self.condition, Condition::Unchanged(_))
     }
 
-    /// What room the write needs.
+    /// Returns why the write needs disk space.
     #[must_use]
     pub fn room(&self) -> Room {
         match self.action {
@@ -283,7 +261,7 @@ impl Write {
         }
     }
 
-    /// Bytes that the write takes in an entry, roughly.
+    /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         const OVERHEAD: usize = 48;
@@ -303,7 +281,7 @@ impl Write {
     }
 }
 
-/// Reads a content type that fits into a record. Clients' are shorter, but entries come from other nodes, too.
+/// Deserializes a content type, and rejects it if it does not fit in a record. Clients have a lower limit, but entries also come from other nodes.
 pub(super) fn short_content_type<'de, D: Deserializer<'de>>(
     text: D,
 ) -> Result<Option<String>, D::Error> {
@@ -314,7 +292,7 @@ pub(super) fn short_content_type<'de, D: Deserializer<'de>>(
     }
 }
 
-/// Reads a name that fits into the row by which the write is remembered.
+/// Deserializes an idempotency key, and rejects it if it does not fit in the row key of an idempotency record.
 fn short_name<'de, D: Deserializer<'de>>(name: D) -> Result<String, D::Error> {
     let name = String::deserialize(name)?;
     match u8::try_from(name.len()) {

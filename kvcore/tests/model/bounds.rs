@@ -1,28 +1,28 @@
-//! How much may happen, which keeps the number of states finite, and which rule is left out.
+//! The bounds that keep the state space finite, and the safety rules that a run can disable.
 
-/// How often things may happen that are not answers to something else.
+/// How often each spontaneous event may occur. Reactions to these events are not limited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Bounds {
-    /// Plans, of operators or of the cluster itself.
+    /// Plans, whether started by an operator or automatically.
     pub plans: u8,
-    /// Writes of clients.
+    /// Client writes.
     pub writes: u8,
-    /// Nodes that stop, and may start again.
+    /// Node stops. A stopped node may restart.
     pub stops: u8,
-    /// Nodes that are lost for good.
+    /// Permanent node losses.
     pub losses: u8,
-    /// Copies that differ from what they were made of.
+    /// Snapshot transfers that corrupt the new replica.
     pub wrong_copies: u8,
-    /// Nodes that do not hear of group 0 for a while.
+    /// Nodes whose view is stale for a while.
     pub old_views: u8,
-    /// Leaders that do not hear of their successor for a while.
+    /// Leaders that are deposed without noticing for a while.
     pub depositions: u8,
-    /// Commands of group 0, and orders to destroy, that others overtake, or that are lost.
+    /// Group 0 commands and destroy requests that are delayed or lost.
     pub delays: u8,
 }
 
 impl Bounds {
-    /// Nothing happens.
+    /// Allows no events.
     pub const NOTHING: Self = Self {
         plans: 0,
         writes: 0,
@@ -35,63 +35,63 @@ impl Bounds {
     };
 }
 
-/// A rule of the protocol. Without any one of them but [`Rule::CopiesComeBack`] something goes wrong that the model finds.
+/// A safety rule of the protocol. Disabling any one rule except [`Rule::CopiesComeBack`] makes the model find a violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// A new replica joins its group without a vote.
+    /// A new replica joins its group as a learner.
     TargetsAreLearners,
-    /// A copy counts only if its digest agrees with those of the voters that stay.
+    /// A new replica is verified only if its digest matches those of the remaining voters.
     CopiesAreCompared,
     /// A rollback reuses a gate only if the old replica still has the generation that was compared.
     GenerationsAreChecked,
-    /// A copy that differs aborts its move.
+    /// A digest mismatch aborts the move.
     MismatchAborts,
-    /// A move waits for the voters that stay.
+    /// A move waits until the remaining voters are live and caught up.
     StayingVotersAreHealthy,
-    /// A verified copy that has fallen behind keeps the epoch from being published.
+    /// A verified replica that has fallen behind blocks publication.
     LagIsCheckedAgain,
     /// An epoch is published only when every move of its plan is verified.
     CopiesComeFirst,
-    /// Group 0 publishes an epoch only if its plan is still as its leader saw it.
+    /// Group 0 publishes an epoch only if the plan is still publishable when the command is applied.
     PublicationIsConditional,
-    /// A partition that has lost its majority for good goes on from one replica.
+    /// A partition that has permanently lost its majority is recovered from one replica.
     MajoritiesAreRecovered,
-    /// Voters change by way of a joint configuration.
+    /// Voters change through a joint configuration.
     SwapsAreJoint,
-    /// Voters are swapped only if the new ones live and are caught up.
+    /// Voters are swapped only if the new voters are live and caught up.
     NewVotersAreCaughtUp,
-    /// Old owners go on as learners.
+    /// Old owners continue as learners.
     OldOwnersFollow,
-    /// A leader on its way out hands over before the joint configuration is left.
+    /// A leader that is being demoted transfers leadership before the group leaves the joint configuration.
     LeadersHandOver,
     /// A leader whose view is older than its group's configuration takes no step.
     OldViewsKeepStill,
-    /// Old copies stay until the grace ends.
+    /// Old replicas are kept until the grace period ends.
     GraceIsKept,
-    /// Old copies go only after the new owners were compared.
+    /// Old replicas are retired only after the new owners have been compared.
     OwnersAreComparedAgain,
-    /// Old copies go only while all owners live and are caught up.
+    /// Old replicas are retired only while all owners are live and caught up.
     OwnersAreHealthy,
-    /// A copy that a rollback needs is not retired any more. This keeps the records truthful, and the data is safe
-    /// without it: every view in which the copy is retired also has the rollback, which keeps it a learner and gives it a
-    /// place, and publishing the rollback takes it out of the earlier move.
+    /// A replica that a rollback reuses is not retired.
+    ///
+    /// This rule keeps the records accurate, but the data is safe without it. Every view in which the replica is retired also contains the rollback, which keeps the replica in the group as a learner. Publishing the rollback then removes the replica from the earlier move.
     CopiesComeBack,
-    /// A move is taken on only from the step that was judged, under the epoch that it was judged under.
+    /// An update applies to a move only in the step and epoch that it was computed for.
     StepsAreExpected,
-    /// Group 0 decides that a copy goes before its group lets it go.
+    /// Group 0 retires a replica before its group removes it.
     Group0GoesFirst,
-    /// Data is destroyed only on the proof of a committed configuration.
+    /// Data is destroyed only if a committed configuration proves that the replica was removed.
     RemovalIsProven,
-    /// An order to destroy names the replica, and not only its partition.
+    /// A destroy request names the replica, not only its partition.
     OrdersNameTheReplica,
-    /// An order to destroy is repeated until it was carried out.
+    /// A destroy request is retried until it succeeds.
     OrdersAreRepeated,
-    /// Nobody waits for a node that is lost.
+    /// Moves do not wait for a lost node.
     TheLostAreNotWaitedFor,
-    /// A plan that is published cannot be cancelled.
+    /// A published plan cannot be canceled.
     CancelComesBeforePublication,
-    /// A plan that is cancelled takes its learners out of the group.
+    /// Canceling a plan removes its learners from the group.
     CancelDropsLearners,
-    /// A repair does not wait until the plan before it serves.
+    /// A repair does not wait until the previous plan is serving.
     RepairsGoFirst,
 }

@@ -1,4 +1,4 @@
-//! What leaders decide: the real functions, asked as the core asks them, and where a rule can be left out.
+//! The leaders' decisions. These call the real functions in the same way as the core, with hooks to disable one rule.
 
 use std::collections::BTreeSet;
 
@@ -17,11 +17,11 @@ use super::known::Known;
 use super::state::{PARTITION, partition_group};
 use super::{Moves, Rule};
 
-/// Later than the end of any grace.
+/// A time after the end of any grace period.
 const LATER_MS: u64 = 1 << 50;
 
 impl Moves {
-    /// What group 0's leader proposes, given its state and the last report of the partition's leader.
+    /// Returns the commands that group 0's leader proposes, given its state and the partition leader's last report.
     #[must_use]
     pub fn commands(
         &self,
@@ -61,7 +61,7 @@ impl Moves {
         [advances].into_iter().filter(is_news).chain(publications).collect()
     }
 
-    /// The report in which all is well with the replicas that nobody looks at, where such a rule is left out.
+    /// Returns a falsified report that passes the check of the disabled rule, or `None` if that rule does not check reports.
     fn flattering(
         &self,
         cluster: &ClusterState,
@@ -90,7 +90,7 @@ impl Moves {
         Some(report)
     }
 
-    /// What is logged about a move where a rule is left out.
+    /// Returns the update that is logged for a move without the disabled rule.
     fn careless_advance(&self, plan: &Plan, moved: &Move, advance: Advance) -> Advance {
         if self.lacks(Rule::MismatchAborts)
             && matches!(advance.transition, Some(Transition::Abort(_)))
@@ -113,7 +113,7 @@ impl Moves {
         Advance { transition: careless.or(advance.transition), ..advance }
     }
 
-    /// The change that a partition's leader makes under a view, if any.
+    /// Returns the step that a partition's leader takes under a view, if any.
     #[must_use]
     pub fn group_step(
         &self,
@@ -150,7 +150,7 @@ impl Moves {
         }
     }
 
-    /// Whether a leader may order to destroy a replica.
+    /// Returns whether a leader may request the destruction of a replica.
     #[must_use]
     pub fn may_order(
         &self,
@@ -160,14 +160,14 @@ impl Moves {
     ) -> bool {
         let condemned = || view.open_moves().filter_map(Move::condemned);
         let is_condemned = || condemned().any(|member| member.replica == replica);
-        // `has_removed` asks this too, but of the revision that all shared states have.
+        // `has_removed` checks this too, but against the fixed revision that all interned states share.
         let is_current = view.revision >= configuration.revision;
         (is_current && view.has_removed(partition_group(), configuration, replica))
             || (self.lacks(Rule::RemovalIsProven) && is_condemned())
     }
 }
 
-/// Whether the partition's leader compares its replicas.
+/// Returns whether the partition's leader starts a digest comparison.
 #[must_use]
 pub fn compares(view: &ClusterState, observed: &Observed) -> bool {
     let lost: Vec<(&Plan, Vec<NodeId>)> =
@@ -179,7 +179,7 @@ pub fn compares(view: &ClusterState, observed: &Observed) -> bool {
     is_comparison_wanted(view.replicas_of(PARTITION), open, observed)
 }
 
-/// The swap that a careful leader would not make yet.
+/// Returns the swap, without checking that the new voters are caught up.
 fn careless_swap(desired: &Desired, observed: &Observed) -> Option<GroupStep> {
     let promote = desired.voters.iter().map(|it| it.replica);
     let promote = promote.filter(|it| observed.learners.contains(it)).collect();

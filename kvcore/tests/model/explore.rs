@@ -1,4 +1,4 @@
-//! Looking at every state, and what that finds.
+//! Runs the model checker and formats its results.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -11,36 +11,32 @@ use super::invariants::Invariant;
 use super::known::name;
 use super::state::{Action, State};
 
-/// What an exploration found.
+/// The result of an exploration.
 #[derive(Debug)]
 pub struct Explored {
-    /// States that differ.
+    /// The number of distinct states.
     pub states: usize,
-    /// Steps to the farthest.
+    /// The maximum search depth.
     pub depth: usize,
-    /// Time that it took.
     pub took: Duration,
-    /// The first invariant that does not hold, and a short way there.
+    /// The first violated invariant, and a short path to the violation.
     pub broken: Option<(&'static str, Path<State, Action>)>,
-    /// If that is I12: what happens from there on, and where it stops.
+    /// If I12 is violated: the fault-free steps from the violating state, and the state where they stop.
     pub healing: Option<(Vec<Action>, State)>,
-    /// The rarer steps that were taken.
     pub taken: Taken,
 }
 
-/// How often group 0 accepted what bounds that are too tight would never reach. Steps of healing do not count.
+/// Counts the rare operations that group 0 accepted, to show that the bounds are wide enough to reach them. Healing steps do not count.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Taken {
-    /// Plans that give up a node.
+    /// Plans that evict a node.
     pub repairs: usize,
-    /// Plans back to the ring before.
     pub rollbacks: usize,
-    /// Recoveries from one replica.
     pub recoveries: usize,
 }
 
 impl Taken {
-    /// Counts a step.
+    /// Counts the operations in one step.
     pub fn note(&mut self, before: &State, after: &State) {
         self.recoveries += after.cluster.recoveries.len() - before.cluster.recoveries.len();
         if let Some(plan) = after.cluster.plan(before.cluster.next_plan) {
@@ -51,12 +47,12 @@ impl Taken {
 }
 
 impl Moves {
-    /// Looks at all states, the nearest first, until one breaks an invariant.
+    /// Explores all states breadth-first, and stops at the first violation.
     #[must_use]
     pub fn explore(self) -> Explored {
         let started = Instant::now();
         let checker = self.checker().finish_when(HasDiscoveries::Any).spawn_bfs().join();
-        let taken = *checker.model().taken.lock().expect("nobody panics with it");
+        let taken = *checker.model().taken.lock().expect("the lock is not poisoned");
         let found = checker.discoveries().into_iter();
         let broken = found.min_by_key(|(name, way)| (way.clone().into_actions().len(), *name));
         let endless = broken.as_ref().filter(|(name, _)| *name == Invariant::I12.name());
@@ -72,7 +68,7 @@ impl Moves {
 }
 
 impl Explored {
-    /// The steps that lead to a broken invariant.
+    /// Returns the steps that lead to the violation.
     #[must_use]
     pub fn way(&self) -> Vec<Action> {
         self.broken.as_ref().map(|(_, way)| way.clone().into_actions()).unwrap_or_default()

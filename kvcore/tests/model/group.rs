@@ -1,6 +1,6 @@
-//! The partition's Raft group, as far as moves depend on it. That Raft itself is right is taken for granted: there is one
-//! log, of which each replica holds a beginning; an entry is committed by a majority, and whoever is elected is at least
-//! as far as a majority.
+//! An abstraction of the partition's Raft group, limited to what moves depend on.
+//!
+//! Raft itself is assumed to be correct. There is one log, and each replica holds a prefix of it. A majority commits an entry, and an elected leader is at least as up to date as a majority.
 
 use std::collections::BTreeSet;
 use std::hash::{Hash, Hasher};
@@ -13,52 +13,48 @@ use migration::{
 
 use super::known::{NODES, place_of};
 
-/// Log entries of one write of the model: who lacks one is close enough to take over, who lacks two is not.
+/// The number of log entries per modeled write. A replica that lacks one write counts as caught up, and a replica that lacks two does not.
 pub const WRITE_ENTRIES: u64 = migration::LAG_MAX * 3 / 4;
 
-/// A replica as its node's disk has it.
+/// A replica's on-disk state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Replica {
-    /// Its id.
     pub id: ReplicaId,
-    /// The last entry of the log that it has.
+    /// The replica's last log index.
     pub has: LogIndex,
-    /// Its copy differs from what it was made of.
+    /// Whether the replica's data differs from its source.
     pub is_wrong: bool,
-    /// It votes, or did.
+    /// Whether the replica is or was a voter.
     pub has_voted: bool,
-    /// How often its data was replaced.
+    /// How often the replica's data was replaced.
     pub generation: u64,
 }
 
-/// What the leader keeps in memory.
+/// The leader's in-memory state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
-    /// Which replica leads.
     pub replica: ReplicaId,
-    /// The last comparison.
+    /// The result of the last digest comparison.
     pub verification: Option<Verification>,
-    /// Replicas whose nodes have said that their data is destroyed.
+    /// Replicas whose nodes have confirmed that their data is destroyed.
     pub gone: BTreeSet<ReplicaId>,
 }
 
-/// The group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     /// The committed configuration.
     pub configuration: Configuration,
     /// The last committed entry.
     pub last: LogIndex,
-    /// The last write that a client was told of.
+    /// The last write that was acknowledged to a client.
     pub acknowledged: LogIndex,
-    /// What is on the nodes' disks.
+    /// The replica on each node's disk, indexed by slot.
     pub replicas: [Option<Replica>; NODES],
-    /// Who leads, if somebody does.
     pub leader: Option<Leader>,
 }
 
 impl Group {
-    /// The group of these owners, before anything was written.
+    /// Creates a group of these owners, with no writes yet.
     #[must_use]
     pub fn new(owners: &[Member]) -> Self {
         let mut replicas = [const { None }; NODES];
@@ -72,21 +68,20 @@ impl Group {
         Self { configuration, last: LogIndex(1), acknowledged: LogIndex(1), replicas, leader: None }
     }
 
-    /// The replica that takes part in the group from this place.
+    /// Returns the replica in a slot, if it is in the configuration.
     #[must_use]
     pub fn member_at(&self, place: usize) -> Option<&Replica> {
         let here = self.replicas[place].as_ref();
         here.filter(|replica| self.configuration.contains(replica.id))
     }
 
-    /// Where the leader is.
     #[must_use]
     pub fn leader_place(&self) -> Option<usize> {
         let leader = self.leader.as_ref()?;
         self.configuration.node_of(leader.replica).map(place_of)
     }
 
-    /// Whether the replicas in some places are a majority of voters, of both halves while the configuration is joint.
+    /// Returns whether the replicas that satisfy the predicate form a quorum. A joint configuration needs a majority of both halves.
     pub fn is_majority(&self, has: impl Fn(usize, &Replica) -> bool) -> bool {
         self.configuration.has_majority(|node| {
             let place = place_of(node);
@@ -94,13 +89,13 @@ impl Group {
         })
     }
 
-    /// Whether the leader may propose: it votes.
+    /// Returns whether the group has a leader that may propose, which requires that it is a voter.
     #[must_use]
     pub fn is_served(&self) -> bool {
         self.leader.as_ref().is_some_and(|it| self.configuration.is_voter(it.replica))
     }
 
-    /// Commits a write that reaches these places.
+    /// Commits a write that is replicated to these slots.
     pub fn write(&mut self, places: &[usize]) {
         self.last = LogIndex((self.last.get() / WRITE_ENTRIES + 1) * WRITE_ENTRIES);
         self.acknowledged = self.last;
@@ -109,14 +104,14 @@ impl Group {
         }
     }
 
-    /// Brings the replica in a place to the end of the log.
+    /// Brings the replica in a slot to the end of the log.
     pub fn catch_up(&mut self, place: usize) {
         if let Some(replica) = &mut self.replicas[place] {
             replica.has = self.last;
         }
     }
 
-    /// Elects the replica in a place. What it lacks of the log is lost.
+    /// Elects the replica in a slot. Log entries that it lacks are lost.
     pub fn elect(&mut self, place: usize) {
         let Some(replica) = self.member_at(place) else { return };
         let (id, has) = (replica.id, replica.has);
@@ -127,8 +122,7 @@ impl Group {
         self.leader = Some(Leader { replica: id, verification: None, gone: BTreeSet::new() });
     }
 
-    /// Commits a change of the configuration, made under a view of this revision, if there is a majority for it. Whoever
-    /// lives and has the log so far has the change as well.
+    /// Commits a configuration change made under a view of this revision, and returns whether it had a quorum. Every live replica that is up to date receives the change.
     #[must_use]
     pub fn change(
         &mut self,
@@ -140,7 +134,7 @@ impl Group {
             let Some(place) = self.configuration.node_of(*to).map(place_of) else { return false };
             let is_heard = self.is_majority(|place, _| lives(place));
             if is_heard {
-                // It is told to campaign once it has the whole log.
+                // The transferee campaigns once it has the whole log.
                 self.catch_up(place);
                 self.elect(place);
             }
@@ -191,7 +185,7 @@ impl Group {
         true
     }
 
-    /// The group as its leader sees it.
+    /// Returns the leader's report on the group.
     #[must_use]
     pub fn observed(&self, lives: impl Fn(usize) -> bool) -> Option<Observed> {
         let leader = self.leader.as_ref()?;
@@ -232,7 +226,7 @@ impl Group {
         })
     }
 
-    /// Compares the replicas in some places with the leader's, at the end of the log.
+    /// Compares the replicas in these slots with the leader's, at the end of the log.
     pub fn compare(&mut self, places: &[usize], finds_differences: bool) {
         places.iter().for_each(|place| self.catch_up(*place));
         let compared = places.iter().filter_map(|place| self.replicas[*place].as_ref());
@@ -256,13 +250,13 @@ impl Group {
         }
     }
 
-    /// The group goes on from the replica in a place, which has another id from now on.
+    /// Restarts the group from one surviving replica, under the replica's new ID.
     pub fn go_on_alone(&mut self, member: Member, revision: Revision) {
         let place = place_of(member.node);
         let Some(replica) = &mut self.replicas[place] else { return };
         replica.id = member.replica;
         self.last = replica.has;
-        // An operator has been told what may be missing.
+        // The operator has been warned that writes may be lost.
         self.acknowledged =
             self.acknowledged.min(LogIndex(replica.has.get() / WRITE_ENTRIES * WRITE_ENTRIES));
         self.configuration = Configuration {

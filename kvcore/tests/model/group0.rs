@@ -1,4 +1,4 @@
-//! The steps that change the cluster state: those of group 0's leader, and those of operators.
+//! The steps that change the cluster state, taken by group 0's leader or by an operator.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use super::known::{Applied, Known, NODES, node_at, place_of, registration, spec}
 use super::state::{Life, PARTITION, Successor};
 use super::{Moves, Rule};
 
-/// Whoever has been down for so long is given up.
+/// A downtime that is long enough for eviction.
 const LONG: Duration = Duration::from_secs(24 * 3600);
 
 impl Moves {
-    /// Group 0 applies commands. Returns whether that changed anything, and none of them was refused.
+    /// Applies commands in group 0. Returns whether the state changed and no command was rejected.
     pub(super) fn commit(&self, state: &mut Successor<'_>, commands: Vec<ClusterCommand>) -> bool {
         if commands.is_empty() {
             return false;
@@ -79,14 +79,14 @@ impl Moves {
         {
             deposed.observed = None;
         }
-        // A former leader's report may be out of date, and nobody can tell.
+        // A deposed leader's report may be undetectably stale, so it is not audited.
         if !by_deposed && let Some(broken) = audit_proposal(state, &commands) {
             state.broken = Some(broken);
         } else if is_late {
             state.left.delays -= 1;
             state.proposed = Some(Arc::new(commands));
         } else {
-            // Some may be refused, since others have changed the state.
+            // Some commands may be rejected, because earlier commands changed the state.
             let _ = self.commit(state, commands);
         }
         true
@@ -100,7 +100,7 @@ impl Moves {
         is_news && self.commit(state, vec![ClusterCommand::SetHealth(vec![(node, health)])])
     }
 
-    /// Group 0's leader finds that nothing of a plan is left to do.
+    /// Finishes a published plan whose moves are over and whose owners are healthy.
     pub(super) fn finish(&self, state: &mut Successor<'_>) -> bool {
         let is_published = |phase: &Phase| matches!(phase, Phase::Published { .. });
         let ended = state
@@ -160,7 +160,7 @@ impl Moves {
         self.begin_plan(state, applied)
     }
 
-    /// The cluster restores the copies of a node, or an operator who can do with fewer has it removed.
+    /// Evicts a node: automatically if a spare can replace it, or else by an operator who accepts fewer replicas.
     pub(super) fn repair(&self, state: &mut Successor<'_>, place: usize) -> bool {
         let (cluster, node) = (&state.cluster, node_at(place));
         if !cluster.is_down(node) {
@@ -180,7 +180,7 @@ impl Moves {
         self.begin_plan(state, applied)
     }
 
-    /// The cluster gives up one node at a time, and that repair waits for all other owners: two that are down take an operator.
+    /// Removes all members that are down in one operator plan. An automatic repair evicts one node at a time and waits for all other owners, so it cannot handle two down owners.
     pub(super) fn remove_all_down(&self, state: &mut Successor<'_>) -> bool {
         let cluster = &state.cluster;
         let applied = cluster.after_those_of("remove", || {
@@ -197,8 +197,9 @@ impl Moves {
         self.begin_plan(state, applied)
     }
 
-    /// An operator has the partition go on from the newest copy. Like `kvctl recover`, this goes by the group's own
-    /// configuration, and group 0 may see it otherwise. It can lose writes, so it is no way out while all disks are well.
+    /// Recovers the partition from its most advanced replica, as an operator would.
+    ///
+    /// Like `kvctl recover`, this uses the group's own configuration, which may differ from group 0's records. A recovery can lose writes, so it is allowed only after a disk has been lost.
     pub(super) fn recover(&self, state: &mut Successor<'_>) -> bool {
         let (cluster, now) = (&state.cluster, &state.group.configuration);
         let is_over = |node: NodeId| state.nodes[place_of(node)].is_over();
@@ -208,7 +209,7 @@ impl Moves {
         {
             return false;
         }
-        // That was proposed while all owners lived, so it is in group 0's log before anybody can order a recovery.
+        // The retirement was proposed while all owners were live, so it precedes any recovery in group 0's log.
         if state.proposed.as_ref().is_some_and(|commands| commands.iter().any(retires)) {
             return false;
         }
@@ -226,7 +227,7 @@ impl Moves {
     }
 }
 
-/// What applies a plan, if there is one for these changes. Nodes that have left may come again.
+/// Returns the commands that apply a plan for these changes, or none if no plan is possible. Nodes that have left register again.
 fn commands_of_plan(cluster: &Known, changes: Vec<Change>, kind: PlanKind) -> Vec<ClusterCommand> {
     let rules = cluster.settings.rules();
     let Ok(plan) = plan(&cluster.ring, &changes, &rules) else { return Vec::new() };
@@ -258,7 +259,7 @@ fn commands_of_repair(cluster: &Known, node: NodeId, lives: [bool; NODES]) -> Ve
     commands_of_plan(cluster, changes, kind)
 }
 
-/// The command as if it did not say what it was judged by.
+/// Rewrites a command to expect the current epoch and steps, which disables those checks.
 fn expect_nothing(cluster: &Known, command: ClusterCommand) -> ClusterCommand {
     let ClusterCommand::Advance { moves, at_ms, .. } = command else { return command };
     let step = |id: migration::MoveId| {
@@ -268,7 +269,7 @@ fn expect_nothing(cluster: &Known, command: ClusterCommand) -> ClusterCommand {
     ClusterCommand::Advance { epoch: cluster.epoch(), moves, at_ms }
 }
 
-/// Retires copies that a rollback needs.
+/// Retires replicas even if a rollback needs them.
 fn retire_regardless(state: &mut ClusterState, commands: &[ClusterCommand]) {
     for command in commands {
         let ClusterCommand::Advance { epoch, moves, .. } = command else { continue };
@@ -287,14 +288,14 @@ fn retire_regardless(state: &mut ClusterState, commands: &[ClusterCommand]) {
     }
 }
 
-/// Has moves wait for the word of lost nodes.
+/// Makes moves wait for confirmation from lost nodes.
 fn wait_for_the_lost(state: &mut ClusterState) {
     for moved in state.plans.iter_mut().flat_map(|plan| &mut plan.moves) {
         moved.lose_is_dead = false;
     }
 }
 
-/// Makes the plans that commands publish what they were when that was proposed.
+/// Restores the plans that `commands` publish to their publishable state at the time of the proposal.
 fn make_publishable(state: &mut ClusterState, commands: &[ClusterCommand]) {
     for command in commands {
         let ClusterCommand::Publish { plan, .. } = command else { continue };
@@ -307,7 +308,7 @@ fn make_publishable(state: &mut ClusterState, commands: &[ClusterCommand]) {
     }
 }
 
-/// Cancels all plans, also those that are published.
+/// Cancels all plans, including published plans.
 fn cancel_regardless(state: &mut ClusterState) {
     for plan in &mut state.plans {
         plan.abort(&AbortReason::Cancelled, 0);

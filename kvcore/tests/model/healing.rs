@@ -1,7 +1,6 @@
-//! What becomes of a state once nothing fails any more: everybody does what is next, until nothing is.
+//! Checks liveness (I12) by running each state to completion without further faults.
 //!
-//! The checker itself could not tell: it takes a run that goes in circles for one that has not ended yet. Here each state
-//! has one successor, and the way from any state joins ways that were gone before.
+//! The model checker cannot check this itself, because it treats a cycle as a run that has not ended yet. Here each state has exactly one successor, so a run can stop as soon as it joins a run that is known to converge.
 
 use kvcore::configuration::Member;
 
@@ -12,23 +11,23 @@ use super::known::{NODES, fingerprint, place_of};
 use super::state::{Action, PARTITION, State};
 use super::steps::addressees;
 
-/// Longer than any way to the end that does not go in circles.
+/// Longer than any run that has no cycle.
 const STEPS_MAX: usize = 500;
-/// Enough of a way to see what keeps it from its end.
+/// Enough steps to show why a run does not end.
 const STEPS_SHOWN: usize = 60;
 
 impl Moves {
-    /// Whether all plans end from here, and the partition serves.
+    /// Returns whether all plans end and the partition serves, starting from `state`.
     ///
     /// # Panics
-    /// If a thread has panicked that asked the same.
+    /// Panics if another thread panicked while it held the cache's lock.
     #[must_use]
     pub fn ends_well(&self, state: &State) -> bool {
         let mut way = Vec::new();
         let mut now = State { left: Bounds::default(), ..state.clone() };
         for _ in 0..STEPS_MAX {
             let key = fingerprint(&now);
-            let mut known = self.ends_well.lock().expect("nobody panics with it");
+            let mut known = self.ends_well.lock().expect("the lock is not poisoned");
             if known.contains(&key) {
                 known.extend(way);
                 return true;
@@ -41,7 +40,7 @@ impl Moves {
             match self.heal(&now) {
                 Some((_, next)) => now = next,
                 None if is_settled(&now) => {
-                    self.ends_well.lock().expect("nobody panics with it").extend(way);
+                    self.ends_well.lock().expect("the lock is not poisoned").extend(way);
                     return true;
                 }
                 None => return false,
@@ -50,13 +49,12 @@ impl Moves {
         false
     }
 
-    /// Healing may take more plans than the bounds allow, so the checker does not come by all of its states. Where a rule is
-    /// left out it is left to the checker all the same, which names the invariant.
+    /// Checks the safety invariants during healing. Healing may use more plans than the bounds allow, so the checker does not visit all of these states. If a rule is disabled, this is left to the checker, which reports the invariant by name.
     fn has_gone_wrong(&self, state: &State) -> bool {
         self.without.is_none() && first_broken(self, state).is_some()
     }
 
-    /// The steps that are taken from here where nothing fails, and where they end or have begun to repeat themselves.
+    /// Returns the fault-free steps from `state`, up to `STEPS_SHOWN`, and the state that they reach.
     #[must_use]
     pub fn healing(&self, state: &State) -> (Vec<Action>, State) {
         let (mut way, mut now) = (Vec::new(), state.clone());
@@ -69,7 +67,7 @@ impl Moves {
         (way, now)
     }
 
-    /// What happens next where nothing fails; none if nothing is left to do.
+    /// Returns the next fault-free step and its result, or `None` if nothing is left to do.
     #[must_use]
     pub fn heal(&self, state: &State) -> Option<(Action, State)> {
         let places = || 0..NODES;
@@ -86,7 +84,7 @@ impl Moves {
         let operator = [Action::Finish, Action::EndGrace];
         let nodes = places().flat_map(|it| [Action::Start(it), Action::Judge(it)]);
         let copy = |place| Action::Copy { place, is_wrong: false };
-        // Nobody hears by the log that he was removed: that is never to be relied on.
+        // `ApplyRemoval` is omitted, because a replica may never learn of its removal from the log.
         let replicas = places().flat_map(|it| [Action::Follow(it), copy(it), Action::Scrub(it)]);
         let order = |replica| Action::Order { replica, by_deposed: false, is_late: false };
         let mut actions = (first.into_iter())
@@ -106,14 +104,14 @@ impl Moves {
     }
 }
 
-/// Whether a plan leads to a node that was lost before it owned anything.
+/// Returns whether an unpublished plan's ring contains a node that is permanently down.
 fn is_hopeless(state: &State) -> bool {
     let is_lost = |place: usize| state.nodes[place].is_over();
     let mut moving = state.cluster.plans.iter().filter(|plan| plan.is_moving());
     moving.any(|plan| plan.topology.nodes().iter().any(|node| is_lost(place_of(node.id))))
 }
 
-/// Whether all plans are over, and the owners serve the partition alone.
+/// Returns whether all plans are over, and exactly the owners serve the partition.
 fn is_settled(state: &State) -> bool {
     let (now, owners) = (&state.group.configuration, state.cluster.replicas_of(PARTITION));
     let is_well = |owner: &Member| {

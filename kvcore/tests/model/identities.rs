@@ -1,7 +1,6 @@
-//! Every order of a few starts, clones, returns to an older disk, recoveries, operator's decisions and meetings.
+//! Explores every interleaving of a few starts, disk clones, disk rollbacks, recoveries, operator decisions and handshakes.
 //!
-//! Two nodes run on three machines. `kvcore::identity` decides; whether a probe gets through and who has a majority is
-//! left open, so both are tried.
+//! Two nodes run on three machines, and `kvcore::identity` makes the decisions. Whether a probe succeeds and which side has a majority are left open, so every combination is tried.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +28,7 @@ struct Machine {
     process: Option<Incarnation>,
 }
 
-/// How often each move may still be made.
+/// How often each action may still occur.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Budget {
     starts: u8,
@@ -54,7 +53,7 @@ impl State {
         Self { machines: vec![machine(0), machine(1)], snapshot: None, left }
     }
 
-    /// The states after one move on a machine.
+    /// Returns the states that one action on a machine can lead to.
     fn moves(&self, at: usize) -> Vec<Self> {
         let (machine, mut next) = (&self.machines[at], Vec::new());
         let mut add = |is_possible: bool, change: &dyn Fn(&mut Machine, &mut Self)| {
@@ -103,7 +102,7 @@ impl State {
         next
     }
 
-    /// The state after one process has dialled another, with the outcome for each.
+    /// Returns the state after one process has dialed another, and the outcome for each side.
     fn meet(
         &self,
         pair: [usize; 2],
@@ -155,7 +154,7 @@ impl State {
         Some((next, meetings))
     }
 
-    /// The states after one meeting, each of which is checked.
+    /// Returns and checks the states that one handshake can lead to.
     fn meetings(&self, pair: [usize; 2]) -> Vec<Self> {
         let mut states = Vec::new();
         for bits in 0..8 {
@@ -177,14 +176,14 @@ impl State {
             let [one, other] = pair.map(|at| self.machines[at].disk.recovery.as_ref());
             assert!(
                 !is_admitted || one.zip(other).is_none_or(|(a, b)| a == b),
-                "rivals talk in {self:#?}"
+                "rivals admit each other in {self:#?}"
             );
             states.push(next);
         }
         states
     }
 
-    /// Twins that meet a common peer, in either order and each twice, are not all left running.
+    /// Asserts that two duplicates do not both keep running after each has connected to a common peer twice, in either order.
     fn twins_are_resolved(&self) {
         let [first, second, clone] = &self.machines[..] else { return };
         let (original, peer) = if clone.disk.node == first.disk.node { (0, 1) } else { (1, 0) };
@@ -198,12 +197,12 @@ impl State {
                 states.retain(|state| state.machines.iter().all(|it| it.process.is_some()));
                 states.dedup_by_key(|state| codec::encode(state));
             }
-            assert!(states.is_empty(), "twins both run after {self:#?}");
+            assert!(states.is_empty(), "both duplicates run after {self:#?}");
         }
     }
 }
 
-/// Visits every state, and returns how many there are and how many have a fenced disk.
+/// Visits every state. Returns the number of states, and the number that have a fenced disk.
 fn explore(budget: Budget) -> (usize, usize) {
     let (mut seen, mut open, mut fenced) = (BTreeSet::new(), vec![State::first(budget)], 0);
     while let Some(state) = open.pop() {

@@ -1,6 +1,6 @@
-//! What must hold in every state, named as in ARCHITECTURE.md.
+//! The invariants that must hold in every state, numbered as in ARCHITECTURE.md.
 //!
-//! Not here: what Raft and a partition's state machine answer for (I2 to I5, I13). The simulator holds the core to that.
+//! I2 to I5 and I13 are the responsibility of Raft and the partition's state machine. The simulator checks those.
 
 use kvcore::cluster::ClusterCommand;
 use migration::{LAG_MAX, Member, Move, Phase, Plan, Step, Transition};
@@ -10,53 +10,52 @@ use super::Moves;
 use super::known::{Known, place_of};
 use super::state::{PARTITION, State};
 
-/// An invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Invariant {
-    /// An acknowledged write is there.
+    /// An acknowledged write is not lost.
     I1,
-    /// Epochs go up by one, with one checksum each.
+    /// Epochs increase by one, with one checksum each.
     I6,
     /// Voters are owners, or sources of unfinished moves.
     I7,
-    /// Nothing counts that is half copied, or was not compared.
+    /// A partially transferred or unverified replica never counts toward a quorum.
     I8,
-    /// Data is destroyed only where nobody may need it.
+    /// A replica that may be needed is never destroyed.
     I9,
-    /// What is outside the ring's difference stays.
+    /// Replicas outside the ring diff do not move.
     I10,
     /// Replicas are on distinct nodes.
     I11,
-    /// Once nothing fails any more, every plan ends, and the partition serves.
+    /// Once faults heal, every plan ends and the partition serves.
     I12,
-    /// An old copy stays until the grace ends, so that a rollback finds it.
+    /// An old replica is kept until the grace period ends, so that a rollback can reuse it.
     Grace,
-    /// No epoch is proposed whose owners could not take over at that moment.
+    /// An epoch is proposed only if its owners could take over at that time.
     Gate,
 }
 
 impl Invariant {
-    /// Its name among the model's properties.
+    /// Returns the name of the model checker's property.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Self::I1 => "I1: an acknowledged write is there",
-            Self::I6 => "I6: epochs go up by one",
+            Self::I1 => "I1: an acknowledged write is not lost",
+            Self::I6 => "I6: epochs increase by one",
             Self::I7 => "I7: voters are owners or sources",
-            Self::I8 => "I8: nothing counts that is half copied",
-            Self::I9 => "I9: data is destroyed only where nobody may need it",
-            Self::I10 => "I10: what is outside the difference stays",
+            Self::I8 => "I8: a partial or unverified replica never counts",
+            Self::I9 => "I9: a replica that may be needed is never destroyed",
+            Self::I10 => "I10: replicas outside the ring diff do not move",
             Self::I11 => "I11: replicas are on distinct nodes",
             Self::I12 => "I12: every plan can end",
-            Self::Grace => "grace: old copies stay",
-            Self::Gate => "gate: the next owners live and are caught up",
+            Self::Grace => "grace: old replicas are kept",
+            Self::Gate => "gate: the next owners are live and caught up",
         }
     }
 }
 
 type Condition = fn(&Moves, &State) -> bool;
 
-/// The invariants that a state shows by itself: all but I12.
+/// The invariants that can be checked on a single state: all except I12.
 const SAFETY: [(Invariant, Condition); 9] = [
     (Invariant::I1, |_, state| leader_has_every_write(state)),
     (Invariant::I6, |_, state| state.broken != Some(Invariant::I6)),
@@ -71,7 +70,7 @@ const SAFETY: [(Invariant, Condition); 9] = [
     (Invariant::Gate, |_, state| state.broken != Some(Invariant::Gate)),
 ];
 
-/// All invariants, as properties for the checker.
+/// Returns all invariants as properties for the model checker.
 pub fn properties() -> Vec<Property<Moves>> {
     let ends: Condition =
         |model, state| model.ends_well(state) || first_broken(model, state).is_some();
@@ -79,7 +78,7 @@ pub fn properties() -> Vec<Property<Moves>> {
     all.map(|(invariant, holds)| Property::always(invariant.name(), holds)).collect()
 }
 
-/// An invariant other than I12 that does not hold.
+/// Returns the first violated invariant other than I12.
 #[must_use]
 pub fn first_broken(model: &Moves, state: &State) -> Option<Invariant> {
     SAFETY.into_iter().find(|(_, holds)| !holds(model, state)).map(|(invariant, _)| invariant)
@@ -104,7 +103,7 @@ fn voters_are_owners_or_sources(state: &State) -> bool {
     })
 }
 
-/// Whoever votes has a copy, unless its node is lost.
+/// Returns whether every voter has its data, unless its node is permanently down.
 fn voters_have_data(state: &State) -> bool {
     let now = &state.group.configuration;
     let mut voters = now.members.iter().filter(|member| now.is_voter(member.replica));
@@ -121,8 +120,7 @@ fn are_distinct(members: &[Member]) -> bool {
     members.iter().all(|one| members.iter().filter(|other| other.node == one.node).count() == 1)
 }
 
-/// Holds what group 0's leader proposes against how the replicas really do. By the time that it is committed, any of them may
-/// have failed.
+/// Checks a proposal of group 0's leader against the true state of the replicas. The check runs at proposal time, because any replica may fail before the commit.
 #[must_use]
 pub fn audit_proposal(state: &State, commands: &[ClusterCommand]) -> Option<Invariant> {
     let is_healthy = |member: &Member| {
@@ -147,14 +145,14 @@ pub fn audit_proposal(state: &State, commands: &[ClusterCommand]) -> Option<Inva
     })
 }
 
-/// Whether a command retires an old copy.
+/// Returns whether a command retires an old replica.
 #[must_use]
 pub fn retires(command: &ClusterCommand) -> bool {
     let ClusterCommand::Advance { moves, .. } = command else { return false };
     moves.iter().any(|(_, _, advance)| advance.transition == Some(Transition::Retire))
 }
 
-/// Looks at what group 0 has decided: which invariant does that break?
+/// Returns the invariant that a change of the cluster state violates, if any.
 #[must_use]
 pub fn audit_plans(state: &State, after: &Known) -> Option<Invariant> {
     let before = &state.cluster;
@@ -221,7 +219,7 @@ fn audit_publication(state: &State, after: &Known, plan: &Plan) -> Option<Invari
     (!are_distinct(owners)).then_some(Invariant::I11)
 }
 
-/// All owners vote, have their data, and agreed after the swap.
+/// Returns whether exactly the owners vote, and they have their data and were verified after the swap.
 fn are_owners_verified(state: &State, moved: &Move) -> bool {
     let (now, owners) = (&state.group.configuration, state.cluster.replicas_of(PARTITION));
     let votes = |owner: &Member| now.voters.contains(&owner.replica) && has_data(state, owner);

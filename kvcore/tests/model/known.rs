@@ -1,7 +1,6 @@
-//! Group 0's state in the model: the real one, changed by the real commands.
+//! The real cluster state, changed by the real commands, and interned for the model.
 //!
-//! Millions of states of the model share some thousand states of group 0. So each of these is kept once, with what commands
-//! make of it: `apply` is a pure function, and need not be asked twice.
+//! Millions of model states share a few thousand cluster states. Each cluster state is therefore stored once, with a cache of its successors. The cache is valid because `apply` is a pure function.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,71 +20,69 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::reductions;
 
-/// Nodes of the model: three found the cluster, the last is a spare.
+/// The number of nodes: three initial nodes and one spare.
 pub const NODES: usize = 4;
-/// Copies of the partition.
+/// The partition's replication factor.
 const COPIES: usize = 3;
 
-/// The identity of the node in this place.
+/// Returns the ID of the node in a slot. A slot is an index into the model's per-node arrays.
 #[must_use]
 pub fn node_at(place: usize) -> NodeId {
     NodeId::from_u128(place as u128 + 1)
 }
 
-/// The place of a node.
 #[must_use]
 pub fn place_of(node: NodeId) -> usize {
     usize::try_from(node.as_u128() - 1).expect("the model has few nodes")
 }
 
-/// The revision of all shared states: newer than any that the model counts up to.
+/// The revision of every interned state. It is higher than any revision that the model reaches.
 const ANY_REVISION: Revision = Revision(1 << 30);
 
-/// All cluster states so far, by their digests. They stay until the program ends.
+/// All interned states, by digest. They are never freed.
 static SHARED: Mutex<BTreeMap<u64, &Shared>> = Mutex::new(BTreeMap::new());
 
-/// The cluster state at some moment, cheap to copy and to compare.
+/// A handle to an interned cluster state, cheap to copy and compare.
 #[derive(Clone, Copy)]
 pub struct Known {
     shared: &'static Shared,
-    /// How often group 0 has changed its state. Nothing depends on it but which of two is older.
+    /// How often group 0 has changed its state. Only the order of revisions matters.
     pub revision: Revision,
 }
 
-/// What commands made of a state.
+/// The result of applying commands to a state.
 #[derive(Clone, Copy, Debug)]
 pub struct Applied {
-    /// The state after them.
     pub after: Known,
-    /// Whether one of them was refused.
+    /// Whether any command was rejected.
     pub is_refused: bool,
 }
 
-/// A cluster state without the numbers that no decision depends on.
+/// A cluster state without the values that no decision depends on.
 struct Shared {
     state: ClusterState,
     digest: u64,
     is_consistent: bool,
-    /// What became of it, by the digest of the cause.
+    /// The cached successors, by the fingerprint of their cause.
     successors: Mutex<BTreeMap<u64, Applied>>,
 }
 
 impl Known {
-    /// A cluster of three nodes with one partition, and a spare node.
+    /// Returns a cluster of three nodes with one partition, and a spare node.
     #[must_use]
     pub fn founded() -> Self {
         let founding = Founding {
             cluster: ClusterId(1),
             founders: (0..COPIES).map(registration).collect(),
             partition_bits: PartitionBits::new(0).expect("one partition"),
-            replication_factor: ReplicationFactor::new(3).expect("three copies"),
+            replication_factor: ReplicationFactor::new(3).expect("three replicas"),
             vnodes_per_node: 1,
             policy: TokenPolicy::Balanced,
             now_ms: 0,
             level: Level::NEWEST,
         };
         let mut founded =
-            Self::of(found(&founding).expect("three nodes found a cluster"), Revision(1));
+            Self::of(found(&founding).expect("three nodes can bootstrap a cluster"), Revision(1));
         for spare in COPIES..NODES {
             founded = founded.after(&[ClusterCommand::Register(registration(spare))]).after;
         }
@@ -96,7 +93,7 @@ impl Known {
         plain.revision = ANY_REVISION;
         reductions::simplify_cluster(&mut plain);
         let digest = xxh3_64(&codec::encode(&plain));
-        let mut all = SHARED.lock().expect("nobody panics with it");
+        let mut all = SHARED.lock().expect("the lock is not poisoned");
         let shared = all.entry(digest).or_insert_with(|| {
             let (is_consistent, successors) = (plain.check().is_ok(), Mutex::default());
             // A clone has no spare capacity.
@@ -105,13 +102,13 @@ impl Known {
         Self { shared, revision }
     }
 
-    /// Whether nodes would accept it as a view.
+    /// Returns whether nodes would accept this state as a view.
     #[must_use]
     pub fn is_consistent(&self) -> bool {
         self.shared.is_consistent
     }
 
-    /// The state after a change that no command makes.
+    /// Returns the state after a direct modification that bypasses the commands.
     #[must_use]
     pub fn tampered(&self, change: impl FnOnce(&mut ClusterState)) -> Self {
         let mut state = self.shared.state.clone();
@@ -119,20 +116,20 @@ impl Known {
         Self::of(state, self.revision)
     }
 
-    /// What these commands make of it.
+    /// Applies commands to this state.
     #[must_use]
     pub fn after(&self, commands: &[ClusterCommand]) -> Applied {
         self.after_those_of(codec::encode(&commands), || commands.to_vec())
     }
 
-    /// The same for commands that take time to make. They must depend on nothing but this state and `cause`.
+    /// Like `after`, but builds the commands only on a cache miss. They must depend only on this state and `cause`.
     #[must_use]
     pub fn after_those_of(
         &self,
         cause: impl Hash,
         commands: impl FnOnce() -> Vec<ClusterCommand>,
     ) -> Applied {
-        let mut successors = self.shared.successors.lock().expect("nobody panics with it");
+        let mut successors = self.shared.successors.lock().expect("the lock is not poisoned");
         let mut applied = *successors.entry(fingerprint(&cause)).or_insert_with(|| {
             let (commands, mut is_refused) = (commands(), false);
             if commands.is_empty() {
@@ -187,19 +184,19 @@ impl fmt::Debug for Known {
     }
 }
 
-/// A replica and its place, such as `7@n3`.
+/// Formats a replica and its slot, such as `7@n3`.
 #[must_use]
 pub fn name(member: Member) -> String {
     format!("{}@n{}", member.replica, place_of(member.node))
 }
 
-/// What the node in a place says of itself.
+/// Returns the registration of the node in a slot.
 #[must_use]
 pub fn registration(place: usize) -> Registration {
     Registration {
         id: node_at(place),
         name: NodeName::parse(&format!("n{place}")).expect("it is short"),
-        // Each node may take the place of any other.
+        // With a single zone, any node can replace any other.
         zone: Zone::parse("z").expect("it is short"),
         weight: Weight::ONE,
         client_address: String::new(),
@@ -207,14 +204,14 @@ pub fn registration(place: usize) -> Registration {
     }
 }
 
-/// How it is named in a change of membership.
+/// Returns the spec of the node in a slot, for a membership change.
 #[must_use]
 pub fn spec(place: usize) -> NodeSpec {
     let Registration { id, name, zone, weight, .. } = registration(place);
     NodeSpec { id, name, zone, weight, state: NodeState::Spare }
 }
 
-/// Stands for a value in tables, as the checker's own fingerprints do.
+/// Returns a hash that identifies a value in tables, like the model checker's own fingerprints.
 #[must_use]
 pub fn fingerprint(value: &impl Hash) -> u64 {
     let mut bytes = Bytes(Vec::with_capacity(512));
@@ -222,7 +219,7 @@ pub fn fingerprint(value: &impl Hash) -> u64 {
     bytes.finish()
 }
 
-/// Hashes all at once, which is several times as fast as field by field.
+/// Buffers its input and hashes it in one pass, which is several times faster than hashing field by field.
 struct Bytes(Vec<u8>);
 
 impl Hasher for Bytes {

@@ -1,25 +1,22 @@
-//! A model of how partitions move, of which every state is looked at.
+//! An exhaustive model check of replica moves.
 //!
-//! The simulator (`integration-tests/src/simulation`) runs the whole core, and draws what happens to it. Here little happens, but
-//! in every order: four nodes with one partition, some plans, some nodes that stop or are lost, some writes. Who decides is
-//! the real code: group 0's state machine, the rules of `migration`, and what leaders make of them. What lies around them is
-//! pretended:
+//! The simulator (`integration-tests/src/simulation`) runs the whole core with randomly sampled events. This model has few events, but explores every interleaving: four nodes, one partition, and a bounded number of plans, node failures and writes. The real code makes all decisions: group 0's state machine, the rules of `migration`, and the leaders' logic. Everything around it is abstracted.
 //!
-//! - [`known`]: group 0 is a state that commands change one after another; a node may know an older one;
-//! - [`group`]: the partition's Raft group is its configuration, and how much of the log each replica has;
-//! - [`state`]: both together, with the nodes, messages on their way, and all that may happen;
-//! - [`steps`] and [`group0`]: what happens then;
-//! - [`reductions`]: what is forgotten of it, and why that hides nothing;
-//! - [`decisions`]: what leaders decide, and where a [`Rule`] can be left out;
-//! - [`invariants`]: what must hold, named as in ARCHITECTURE.md;
-//! - [`healing`]: from every state, once nothing fails any more, all plans come to their end;
-//! - [`stories`]: the tests.
+//! - [`interned`]: group 0 is a state that commands change sequentially; a node's view may be stale.
+//! - [`group`]: the partition's Raft group is its configuration and each replica's log length.
+//! - [`state`]: the full state, with nodes and in-flight messages, and the possible actions.
+//! - [`steps`] and [`group0`]: the effects of the actions.
+//! - [`reductions`]: the state reductions, and why they are sound.
+//! - [`decisions`]: the leaders' decisions, and the hooks that disable a [`Rule`].
+//! - [`invariants`]: the invariants, numbered as in ARCHITECTURE.md.
+//! - [`healing`]: the liveness check, that all plans end from every state once faults heal.
+//! - `scenarios`: the tests.
 //!
-//! `identities` is a smaller model of its own, in which disks are cloned, go back, and are recovered anywhere.
+//! `identities` is a separate, smaller model of cloned disks, rolled-back disks and recoveries.
 //!
-//! `examples/model.rs` looks at more states than a test has time for.
+//! `examples/model.rs` explores larger bounds than a test has time for.
 
-// The checker has threads: what the core must not do, its tests may.
+// The model checker uses threads and locks, which the lints forbid for the core.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods)]
 
 pub mod bounds;

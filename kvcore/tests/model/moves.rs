@@ -1,4 +1,4 @@
-//! The model as the checker takes it.
+//! The Stateright `Model` implementation.
 
 use std::collections::HashSet;
 use std::sync::Mutex;
@@ -11,39 +11,38 @@ use super::invariants::Invariant;
 use super::state::{Action, State};
 use super::{invariants, steps};
 
-/// The model.
+/// The model of replica moves.
 #[derive(Debug)]
 pub struct Moves {
-    /// Where it begins, with how much may happen.
+    /// The initial state, which includes the bounds.
     first: State,
-    /// The only invariant that is looked at, if not all are.
+    /// The only invariant to check, or `None` to check all.
     only: Option<Invariant>,
-    /// The rule that is left out.
+    /// The disabled rule.
     pub(super) without: Option<Rule>,
-    /// States from which all plans come to their end.
+    /// The fingerprints of states from which all plans are known to end.
     pub(super) ends_well: Mutex<HashSet<u64>>,
-    /// The rarer steps that were taken so far.
     pub(super) taken: Mutex<Taken>,
 }
 
 impl Moves {
-    /// A model in which this much may happen, with all rules or without one.
+    /// Creates a model with these bounds, optionally with one rule disabled.
     #[must_use]
     pub fn new(bounds: Bounds, without: Option<Rule>) -> Self {
         let first = State::founded(&bounds);
         Self { first, only: None, without, ends_well: Mutex::default(), taken: Mutex::default() }
     }
 
-    /// The same, with one invariant alone.
+    /// Restricts the model to checking one invariant.
     #[must_use]
     pub fn looking_at(self, invariant: Invariant) -> Self {
         Self { only: Some(invariant), ..self }
     }
 
-    /// The same, from where these steps lead: for what lies too deep for a test to find it from the beginning.
+    /// Starts the model from the state that these steps lead to. This is for violations that are too deep for a test to find from the initial state.
     ///
     /// # Panics
-    /// If one of them is not possible.
+    /// Panics if a step is not possible.
     #[must_use]
     pub fn after(mut self, way: &[Action]) -> Self {
         for action in way {
@@ -66,7 +65,7 @@ impl Model for Moves {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        // What follows a broken invariant says nothing.
+        // States after a violation are not explored.
         if state.broken.is_none() {
             steps::possible(state, actions);
         }
@@ -74,7 +73,7 @@ impl Model for Moves {
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let next = self.next(state, &action)?;
-        self.taken.lock().expect("nobody panics with it").note(state, &next);
+        self.taken.lock().expect("the lock is not poisoned").note(state, &next);
         Some(next)
     }
 

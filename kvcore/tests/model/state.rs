@@ -1,4 +1,4 @@
-//! What the model's cluster is at some moment, and what may happen next.
+//! The model's state and actions.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -17,76 +17,69 @@ use super::group::Group;
 use super::invariants::Invariant;
 use super::known::{Known, NODES};
 
-/// The model's partition.
+/// The model's only partition.
 pub const PARTITION: PartitionId = PartitionId::new(0);
 
-/// Its group.
 #[must_use]
 pub fn partition_group() -> GroupId {
     GroupId::of_partition(PARTITION)
 }
 
-/// How a node does.
+/// A node's true status, which group 0's record may lag behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Life {
-    /// It runs.
     Up,
-    /// It has stopped, and its disk is well.
+    /// The node is stopped, and its disk is intact.
     Down,
-    /// It will not come back.
+    /// The node and its disk are permanently lost.
     Lost,
-    /// Its disk is well, but it is barred: whether it runs makes no difference any more.
+    /// The node's disk is intact, but the node is evicted, so it does not matter whether it runs.
     GivenUp,
 }
 
 impl Life {
-    /// Whether it never takes part again.
     #[must_use]
     pub fn is_over(self) -> bool {
         matches!(self, Self::Lost | Self::GivenUp)
     }
 }
 
-/// A leader that has yet to hear that another was elected.
+/// A leader that has not yet learned that another leader was elected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deposed {
-    /// Where it is.
     pub place: usize,
-    /// The configuration that it knows.
+    /// The last configuration that the deposed leader saw.
     pub configuration: Configuration,
-    /// What it takes its group for, until group 0's leader has acted on a report of a later term, and drops its reports.
+    /// The deposed leader's stale report. Cleared once group 0's leader acts on a report from a later term, after which it ignores this leader's reports.
     pub observed: Option<Observed>,
 }
 
-/// Everything that decisions can depend on.
+/// The model's full state: everything that decisions can depend on.
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
-    /// What group 0 has committed.
+    /// The cluster state that group 0 has committed.
     pub cluster: Known,
-    /// What group 0's leader has proposed, and nobody has applied.
+    /// Commands that group 0's leader has proposed, but that are not applied yet.
     pub proposed: Option<Arc<Vec<ClusterCommand>>>,
-    /// A node that does not hear of group 0, and the last that it knows. All others know everything.
+    /// The slot of a node that is cut off from group 0, and its stale view. All other nodes have the current view.
     pub behind: Option<(usize, Known)>,
-    /// How the nodes do.
     pub nodes: [Life; NODES],
-    /// The partition's group.
     pub group: Group,
-    /// A former leader of it that goes on.
+    /// A former leader of the partition that still acts as leader.
     pub deposed: Option<Deposed>,
-    /// Orders to destroy a replica that are on their way.
+    /// Destroy requests in flight.
     pub orders: BTreeSet<Member>,
-    /// Replicas that somebody has ordered to destroy, where a rule is left out and orders are given once.
+    /// Replicas for which a destroy request was sent. Used only if `Rule::OrdersAreRepeated` is disabled.
     pub ordered: BTreeSet<ReplicaId>,
-    /// Replicas that were ended, and are never made again.
+    /// Replicas that were destroyed, and are never created again.
     pub ended: BTreeSet<ReplicaId>,
-    /// What may still happen.
     pub left: Bounds,
-    /// An invariant that the last step broke.
+    /// The invariant that the last step violated.
     pub broken: Option<Invariant>,
 }
 
 impl State {
-    /// A cluster that was just founded. Nobody leads the partition yet.
+    /// Returns a newly bootstrapped cluster. The partition has no leader yet.
     #[must_use]
     pub fn founded(bounds: &Bounds) -> Self {
         let cluster = Known::founded();
@@ -106,13 +99,13 @@ impl State {
         }
     }
 
-    /// Whether a node runs, and others listen to it.
+    /// Returns whether a node is running and is not an isolated, deposed leader.
     #[must_use]
     pub fn lives(&self, place: usize) -> bool {
         self.nodes[place] == Life::Up && self.deposed.as_ref().is_none_or(|it| it.place != place)
     }
 
-    /// A node does not run any more.
+    /// Stops a node, and gives it the new status.
     pub fn halt(&mut self, place: usize, life: Life) {
         self.nodes[place] = life;
         self.deposed.take_if(|it| it.place == place);
@@ -125,13 +118,13 @@ impl State {
         }
     }
 
-    /// Whether the replicas that live are a majority.
+    /// Returns whether the live replicas form a majority.
     #[must_use]
     pub fn has_majority(&self) -> bool {
         self.group.is_majority(|place, _| self.lives(place))
     }
 
-    /// What a node knows of group 0.
+    /// Returns a node's view of the cluster state.
     #[must_use]
     pub fn view(&self, place: usize) -> &Known {
         match &self.behind {
@@ -140,8 +133,7 @@ impl State {
         }
     }
 
-    /// Whether a recovery was ordered, and the replica that is left has yet to go on alone. Its new id is higher than all
-    /// that were given out before.
+    /// Returns whether a recovery is committed, but its survivor has not restarted the group yet. The survivor's new ID is higher than all earlier IDs.
     #[must_use]
     pub fn awaits_survivor(&self) -> bool {
         self.cluster.survivor(PARTITION).is_some_and(|(survivor, _)| {
@@ -149,7 +141,7 @@ impl State {
         })
     }
 
-    /// The group as its leader sees it.
+    /// Returns the leader's report on the group.
     #[must_use]
     pub fn observed(&self) -> Option<Observed> {
         self.group.observed(|place| self.lives(place)).filter(|_| self.group.is_served())
@@ -161,7 +153,7 @@ impl Hash for State {
         (&self.cluster, &self.nodes, &self.group, &self.orders, &self.ended).hash(hasher);
         (&self.left, &self.broken, &self.behind, &self.ordered).hash(hasher);
         if let Some((_, view)) = &self.behind {
-            // Of revisions nothing counts but which is older.
+            // Only the order of revisions matters.
             let deposed = self.deposed.as_ref().map(|it| it.configuration.revision);
             let others = [self.cluster.revision, self.group.configuration.revision];
             others.into_iter().chain(deposed).for_each(|it| (view.revision >= it).hash(hasher));
@@ -177,7 +169,7 @@ impl Hash for State {
     }
 }
 
-/// The state that an action is making. It is copied at the first change: most actions turn out to be impossible before that.
+/// The state that an action is building. It is cloned on the first write, because most actions turn out to be impossible before that.
 pub struct Successor<'a>(pub Cow<'a, State>);
 
 impl Deref for Successor<'_> {
@@ -194,93 +186,86 @@ impl DerefMut for Successor<'_> {
     }
 }
 
-/// A step of the model. Nodes are named by their places.
+/// A step of the model. Nodes are identified by their slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// A client's write is committed by the replicas in these places, and acknowledged.
+    /// A client's write is committed by the replicas in these slots, and acknowledged.
     Write(Vec<usize>),
-    /// A follower takes the rest of the log.
+    /// A follower receives the rest of the log.
     Follow(usize),
-    /// A new replica is created and takes its copy, which may go wrong.
-    Copy {
-        /// Where.
-        place: usize,
-        /// Whether the copy differs from what it was made of.
-        is_wrong: bool,
-    },
-    /// An old replica takes a snapshot during the grace period, which goes wrong.
+    /// A new replica is created from a snapshot, which may be corrupt.
+    Copy { place: usize, is_wrong: bool },
+    /// An old replica installs a corrupt snapshot during the grace period.
     Reinstall(usize),
     /// An operator repairs an old replica that was found to differ.
     Scrub(usize),
-    /// A replica is elected where nobody leads.
+    /// A replica is elected while the group has no leader.
     Elect(usize),
-    /// A replica is elected though the leader lives, which is cut off and does not hear of it.
+    /// A replica is elected while the old leader is alive, but isolated and unaware of the election.
     Depose(usize),
-    /// The former leader hears of its successor.
+    /// The deposed leader learns of its successor.
     StepDown,
-    /// The leader finds that no majority hears it.
+    /// The leader steps down because it has lost its quorum.
     Resign,
     /// A node stops.
     Stop(usize),
-    /// It starts again.
+    /// A stopped node restarts.
     Start(usize),
-    /// A node is lost for good, and its disk with it.
+    /// A node and its disk are permanently lost.
     Lose(usize),
-    /// Group 0's leader notes how a node does.
+    /// Group 0's leader records a node's health.
     Judge(usize),
-    /// A node does not hear of group 0 any more.
+    /// A node stops receiving view updates.
     FallBehind(usize),
-    /// It does again.
+    /// The stale node receives the current view.
     HearOfGroup0,
-    /// The leader compares the replicas, if a move waits for that.
+    /// The leader compares the replicas' digests, if a move is waiting for that.
     Compare,
-    /// The leader changes the configuration towards what its view wants.
+    /// The leader takes one step toward the desired configuration in its view.
     Reconcile,
-    /// The leader, or a former one, orders to destroy a replica.
+    /// The leader, or the deposed leader, requests the destruction of a replica.
     Order {
-        /// Which replica, and where it is.
         replica: Member,
-        /// Whether the former leader does.
         by_deposed: bool,
-        /// Whether other steps come before it arrives.
+        /// Whether other steps can run before the request arrives.
         is_late: bool,
     },
-    /// The order arrives.
+    /// A delayed destroy request arrives.
     Destroy(Member),
     /// A replica applies its own removal.
     End(usize),
-    /// Group 0's leader takes a report, and proposes what follows.
+    /// Group 0's leader receives a report, and proposes the resulting commands.
     Propose {
-        /// Whether the report is a former leader's.
+        /// Whether the report is from the deposed leader.
         by_deposed: bool,
-        /// Whether other steps come before it is committed.
+        /// Whether other steps can run before the proposal is committed.
         is_late: bool,
     },
-    /// That is committed.
+    /// The delayed proposal is committed.
     Commit,
-    /// It is lost, since group 0's leader is.
+    /// The delayed proposal is lost, because group 0's leader failed.
     Forget,
     /// A plan whose moves have ended is finished.
     Finish,
-    /// An operator has a spare node take the place of an owner.
+    /// An operator replaces an owner with a spare node.
     Replace {
         /// The owner.
         old: usize,
         /// The spare.
         new: usize,
     },
-    /// An operator goes back to the ring before.
+    /// An operator rolls back to the previous ring.
     RollBack,
     /// An operator cancels a plan.
     Cancel,
-    /// The grace is over.
+    /// The grace period ends.
     EndGrace,
-    /// A node is given up that has been down for long, and its copy restored elsewhere.
+    /// A node that has been down for too long is evicted, and its replica is rebuilt elsewhere.
     Repair(usize),
     /// An operator removes several members that are down, in one plan.
     RemoveAllDown,
-    /// An operator has the partition go on from one replica.
+    /// An operator recovers the partition from one replica.
     Recover,
-    /// That replica does.
+    /// The survivor of a recovery restarts the group.
     GoOnAlone,
 }

@@ -1,4 +1,4 @@
-//! What may happen, and what it does.
+//! Enumerates the possible actions, and applies them.
 
 use std::borrow::Cow;
 
@@ -13,7 +13,7 @@ use super::known::{NODES, node_at, place_of};
 use super::state::{Action, Deposed, Life, PARTITION, State, Successor, partition_group};
 use super::{Moves, Rule, reductions};
 
-/// All that may happen, and some that turns out to change nothing.
+/// Appends all candidate actions. Some of them turn out to be impossible or to change nothing.
 pub fn possible(state: &State, actions: &mut Vec<Action>) {
     let left = &state.left;
     actions.extend([Action::Compare, Action::Reconcile]);
@@ -68,7 +68,7 @@ pub fn possible(state: &State, actions: &mut Vec<Action>) {
     actions.extend(state.orders.iter().copied().map(Action::Destroy));
 }
 
-/// The replicas that an order to destroy may name: all that exist, and those whose nodes have yet to say that they do not.
+/// Returns the replicas that a destroy request may name: all existing replicas, and those whose destruction is not confirmed yet.
 pub fn addressees(state: &State) -> impl Iterator<Item = Member> {
     let at = |place: usize| {
         let replica = state.group.replicas[place].as_ref()?.id;
@@ -79,7 +79,7 @@ pub fn addressees(state: &State) -> impl Iterator<Item = Member> {
 }
 
 impl Moves {
-    /// The state after an action; none if that changes nothing.
+    /// Returns the state after an action, or `None` if the action is impossible or changes nothing.
     #[must_use]
     pub fn next(&self, state: &State, action: &Action) -> Option<State> {
         let mut next = Successor(Cow::Borrowed(state));
@@ -117,7 +117,7 @@ impl Moves {
             }
             Action::Commit => match next.proposed.take() {
                 Some(commands) => {
-                    // Some may be refused, since others have changed the state.
+                    // Some commands may be rejected, because earlier commands changed the state.
                     let _ = self.commit(&mut next, commands.to_vec());
                     true
                 }
@@ -222,7 +222,7 @@ impl Moves {
         let place = place_of(replica.node);
         let has_place = state.view(place).has_place(partition_group(), replica.replica);
         if !state.lives(place) || has_place {
-            // The order is lost.
+            // The request is lost.
             return self.lacks(Rule::OrdersAreRepeated);
         }
         let here = state.group.replicas[place].as_ref();
@@ -246,7 +246,7 @@ fn write(state: &mut Successor<'_>, places: &[usize]) -> bool {
     let is_enough = |without: Option<usize>| {
         group.is_majority(|place, _| places.contains(&place) && Some(place) != without)
     };
-    // The fewest that are a majority: whoever else has it has followed.
+    // Only minimal quorums are explored. Other replicas get the write through `Action::CatchUp`.
     let is_least = places.iter().all(|place| *place == leader || !is_enough(Some(*place)));
     let may = places.contains(&leader) && places.iter().all(takes_part) && is_enough(None);
     if !may || !is_least {
@@ -290,8 +290,7 @@ fn copy(state: &mut Successor<'_>, place: usize, is_wrong: bool) -> bool {
     may
 }
 
-/// A replica that is replaced after it has passed a gate is found only after the swap, in every kind of plan. So this
-/// happens only while no plan is moving, and not to an owner.
+/// Installs a corrupt snapshot on an old replica. In every kind of plan, a replica that is replaced after passing a gate is detected only after the swap. So this step is allowed only while no plan is moving, and never on an owner.
 fn reinstall(state: &mut Successor<'_>, place: usize) -> bool {
     let may = is_old_learner(state, place)
         && state.group.leader.is_some()
@@ -329,7 +328,7 @@ fn install(state: &mut Successor<'_>, place: usize, is_wrong: bool) {
     }
 }
 
-/// Whoever is at least as far as a majority may lead.
+/// Elects a replica if it is at least as up to date as a majority.
 fn elect(state: &mut Successor<'_>, place: usize) -> bool {
     let Some(candidate) = state.group.member_at(place).cloned() else { return false };
     let votes =
@@ -385,7 +384,7 @@ fn fall_behind(state: &mut Successor<'_>, place: usize) -> bool {
     may
 }
 
-/// A replica that has left the group may hear of it by the log, or never.
+/// Destroys a replica that learns of its removal from the log. This may never happen.
 fn end(state: &mut Successor<'_>, place: usize) -> bool {
     let Some(here) = &state.group.replicas[place] else { return false };
     let id = here.id;
@@ -410,7 +409,7 @@ fn end_replica(state: &mut Successor<'_>, place: usize) {
     }
 }
 
-/// Whether somebody may need the data of a replica.
+/// Returns whether a replica's data may still be needed.
 fn is_needed(state: &State, replica: &Replica) -> bool {
     let named = |member: Option<Member>| member.is_some_and(|it| it.replica == replica.id);
     let needs = |moved: &Move| {

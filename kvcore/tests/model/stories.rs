@@ -7,7 +7,7 @@ const PLAN: Bounds = Bounds { plans: 1, ..Bounds::NOTHING };
 
 const PROPOSE: Action = Action::Propose { by_deposed: false, is_late: false };
 
-/// A plan up to where group 0's leader has proposed to retire the old copy.
+/// The steps of a plan until group 0's leader has proposed to retire the old replica.
 const UNTIL_RETIREMENT: [Action; 16] = [
     Action::Replace { old: 0, new: 3 },
     Action::Elect(2),
@@ -34,7 +34,7 @@ fn holds(bounds: Bounds) -> Taken {
     explored.taken
 }
 
-/// Without a rule an invariant is broken: the model can fail.
+/// Asserts that disabling a rule violates an invariant, which shows that the model can fail.
 fn fails_without(rule: Rule, bounds: Bounds, invariant: Invariant) {
     fails_after(&[], rule, bounds, invariant);
 }
@@ -42,12 +42,12 @@ fn fails_without(rule: Rule, bounds: Bounds, invariant: Invariant) {
 fn fails_after(way: &[Action], rule: Rule, bounds: Bounds, invariant: Invariant) {
     let explored = Moves::new(bounds, Some(rule)).after(way).looking_at(invariant).explore();
     println!("{rule:?}: {explored}");
-    assert!(explored.broken.is_some(), "nothing goes wrong without the rule");
+    assert!(explored.broken.is_some(), "no violation without the rule");
     let (all, way) = (Moves::new(bounds, None), [way, &explored.way()].concat());
     let mut state = State::founded(&bounds);
     for action in &way {
         state = all.next(&state, action).unwrap_or(state);
-        assert!(all.ends_well(&state), "the same steps go wrong with the rule, too");
+        assert!(all.ends_well(&state), "the same steps also fail with the rule");
     }
 }
 
@@ -102,7 +102,7 @@ fn without_rule_copies_are_compared() {
     fails_without(Rule::CopiesAreCompared, Bounds { wrong_copies: 1, ..PLAN }, Invariant::I8);
 }
 
-/// A plan up to where its new owner serves, and the old replica is kept.
+/// Returns the steps of a plan until its new owner is serving and the old replica is in its grace period.
 fn until_serving() -> Vec<Action> {
     [&UNTIL_RETIREMENT[..11], &[PROPOSE]].concat()
 }

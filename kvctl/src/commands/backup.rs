@@ -1,4 +1,4 @@
-//! `kvctl backup`: makes, lists, checks and deletes backups.
+//! `kvctl backup`: creates, lists, verifies and prunes backups.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ struct CreateArgs {
     partial: bool,
 }
 
-/// How a cluster is read.
+/// Options for reading from a cluster.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Reading {
     /// Maximum bytes per second to read from each partition, at least 1MiB; four partitions are read
@@ -109,14 +109,13 @@ struct PruneArgs {
 }
 
 impl Reading {
-    /// The cluster of the command line.
+    /// Returns a source that reads from the cluster at `--endpoints`.
     pub fn source(self, globals: &Globals, stale: bool) -> Source {
         let options = ReadOptions { timeout: self.patience, bytes_per_second: self.rate, stale };
         Source::new(globals.client(), options)
     }
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, Args { action }: Args) -> Result<(), Failure> {
     match action {
         Action::Create(args) => make(globals, args).await,
@@ -131,7 +130,7 @@ pub async fn run(globals: &Globals, Args { action }: Args) -> Result<(), Failure
     }
 }
 
-/// A backup, as it is told of.
+/// A backup as shown in the output.
 #[derive(Debug, Serialize)]
 struct Told {
     name: String,
@@ -140,7 +139,7 @@ struct Told {
     ended_ms: u64,
     #[serde(flatten)]
     content: ContentDigest,
-    /// Bytes that were written for it.
+    /// Bytes written by this backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     written: Option<u64>,
     /// Partitions that may lack the newest writes.
@@ -209,7 +208,7 @@ struct Listed {
     unfinished: Vec<LockInfo>,
 }
 
-/// A backup that cannot be restored as it is.
+/// A backup that cannot be fully restored.
 #[derive(Debug, Serialize)]
 struct Damaged {
     name: String,
@@ -235,7 +234,7 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
             }
             (None, _) => Cell::new("complete"),
             (Some(missing), Ok(_)) => output::alarming(missing),
-            // The reason would leave no room for the other columns; `verify` tells it.
+            // The reason is too long for the table; `verify` prints it.
             (Some(_), Err(_)) => output::alarming("unreadable"),
         };
         rows.push(vec![Cell::new(&name), in_words, Cell::new(records), Cell::new(size)]);
@@ -256,7 +255,7 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Tells of somebody at work, or of a process that was killed: what it left is no backup.
+/// Reports a lock whose holder is still running or was killed. Unfinished work cannot be restored.
 fn tell_unfinished(lock: &LockInfo) {
     let (what, began, seen) = (lock.work.describe(), utc(lock.began_ms), utc(lock.seen_ms));
     output::note(&format!("unfinished: {what} since {began}, last active at {seen}"));

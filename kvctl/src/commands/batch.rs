@@ -25,7 +25,6 @@ pub struct Args {
     atomic: bool,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let mut operations = Operations::check(&args.file, args.atomic)?;
     let client = globals.client();
@@ -85,13 +84,13 @@ impl Printer {
     }
 }
 
-/// Whether a write may still take effect, or was left out behind such a one: what follows must not overtake it.
+/// Returns whether a write failed with a 5xx status: it may still take effect, or was skipped after a write that may. Later operations must not overtake it.
 fn may_be_overtaken(results: &[OpResult], reads: &[bool]) -> bool {
     let is_open = |result: &OpResult| result.problem.as_ref().is_some_and(|it| it.status >= 500);
     results.iter().zip(reads).any(|(result, is_read)| !is_read && is_open(result))
 }
 
-/// How the operations have ended.
+/// Counts of operations by outcome.
 #[derive(Debug, Default)]
 struct Counts {
     of: usize,
@@ -101,7 +100,7 @@ struct Counts {
 }
 
 impl Counts {
-    /// A read of an absent key has not failed.
+    /// Counts a batch of results. Reading an absent key is not a failure.
     fn note(&mut self, results: &[OpResult], reads: &[bool]) {
         self.answered += results.len();
         for (result, is_read) in results.iter().zip(reads) {
@@ -114,7 +113,7 @@ impl Counts {
         }
     }
 
-    /// Whether all operations took effect.
+    /// Fails unless all operations took effect.
     fn verdict(&self) -> Result<(), Failure> {
         let of = self.of;
         let rest = match of.saturating_sub(self.answered) {
@@ -137,7 +136,7 @@ impl Counts {
     }
 }
 
-/// The status, then the value that was read, or why the operation failed.
+/// Formats a result as its status, followed by the value read or the error.
 fn line(result: &OpResult) -> String {
     let (mark, said) = match (&result.problem, &result.value, &result.value_b64) {
         (Some(problem), _, _) => ("", &problem.detail),
@@ -148,7 +147,7 @@ fn line(result: &OpResult) -> String {
     format!("{}{mark} {}\n", result.status, said.replace('\n', "\\n"))
 }
 
-/// Says what was executed before a failure.
+/// Adds the number of executed operations to a failure.
 fn after(done: usize, failure: Failure) -> Failure {
     match done {
         0 => failure,

@@ -21,7 +21,7 @@ use crate::output::{self, Format, note};
 use crate::progress::Progress;
 use crate::terminal;
 
-/// What shells report of a program that ctrl-c ended: 128 and the signal's number.
+/// The shell's exit code for a process killed by Ctrl-C: 128 + SIGINT.
 const EXIT_INTERRUPTED: i32 = 130;
 
 /// Arguments of `bench`.
@@ -85,7 +85,6 @@ enum RouteArg {
     Any,
 }
 
-/// Runs the command.
 pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if args.key_prefix.len() > 1024 {
         return Err(Failure::usage("--prefix is too long: the maximum is 1024 bytes"));
@@ -132,7 +131,7 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A flag that the first interrupt sets; the second one ends the process.
+/// Returns a flag that the first interrupt sets. A second interrupt exits the process.
 fn end_on_interrupt() -> Result<Arc<AtomicBool>, Failure> {
     let failed = |error| Failure::new(Exit::CheckFailed, format!("cannot start: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -226,7 +225,7 @@ fn print(
     Ok(())
 }
 
-/// The results as a table and a summary line.
+/// Formats the results as a table and a summary line.
 fn describe(report: &Report) -> String {
     let columns = ["op", "count", "ops/s", "mean", "p50", "p90", "p99", "p99.9", "max"];
     let mut rows = Vec::new();

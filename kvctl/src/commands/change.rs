@@ -1,8 +1,6 @@
-//! What `join`, `drain`, `remove`, `replace`, `reweight` and `rezone` have in common: the change is staged, and
-//! with `--now` the plan is shown, applied after one question, and followed.
+//! Shared logic of `join`, `drain`, `remove`, `replace`, `reweight` and `rezone`. The change is staged; with `--now`, the plan is also shown, confirmed, applied and followed.
 //!
-//! `--now` concerns its own changes alone: it starts only while nothing else is staged, and leaves nothing
-//! staged that it could not apply, so that no later plan brings it along.
+//! `--now` applies only its own changes. It requires that nothing else is staged, and discards its changes if it cannot apply them, so that a later plan does not include them.
 
 use std::time::{Duration, Instant};
 
@@ -19,11 +17,11 @@ use crate::globals::Globals;
 use crate::interrupts::Interrupts;
 use crate::output::{self, Format, note};
 
-/// How long a node that has just started may take to register, and how often that is checked.
+/// How long to wait for a newly started node to register, and the poll interval.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 const REGISTRATION_POLL: Duration = Duration::from_millis(250);
 
-/// Whether the change is applied at once.
+/// Options for applying a change immediately instead of only staging it.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct When {
     /// Apply the change immediately, after confirmation, and wait until the new ring is in use.
@@ -39,7 +37,7 @@ pub struct When {
     overrides: Overrides,
 }
 
-/// Stages changes, and applies them if that is wanted now.
+/// Stages changes, and applies them if `--now` is set.
 pub async fn stage(
     globals: &Globals,
     changes: Vec<ChangeRequest>,
@@ -52,13 +50,12 @@ pub async fn stage(
 }
 
 impl When {
-    /// Nothing is staged by a command that could not go on to apply it.
+    /// Fails if `--now` needs a confirmation that cannot be given. Call this before staging anything.
     pub fn check(&self) -> Result<(), Failure> {
         if self.now { output::require_confirmable(MOVES_DATA, self.yes) } else { Ok(()) }
     }
 
-    /// With `--now`, waits a while until the nodes are `registered`: they may have been started a moment ago. If they
-    /// do not register, the cluster's own error says what is missing.
+    /// With `--now`, waits up to `REGISTRATION_TIMEOUT` until `registered` holds, because the nodes may have just started. A timeout is not an error here: the cluster reports the missing nodes when the change is staged.
     pub async fn await_nodes(
         &self,
         client: &Client,
@@ -81,7 +78,7 @@ impl When {
         }
     }
 
-    /// As [`When::await_nodes`], for nodes with these names.
+    /// Like [`ApplyArgs::await_nodes`], for the nodes with these names.
     pub async fn await_names(&self, client: &Client, names: &[NodeName]) {
         let what = names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ");
         let registered =
@@ -89,14 +86,13 @@ impl When {
         self.await_nodes(client, &what, registered).await;
     }
 
-    /// The same, but followed until nothing of the plan is left to do.
+    /// Returns these options with `--wait` implied by `--now`.
     pub fn to_the_end(self) -> Self {
         Self { wait: self.now, ..self }
     }
 }
 
-/// Has the cluster stage changes; with `--now` only if no others are staged. The inner error is the
-/// cluster's answer to these changes.
+/// Sends the request to stage `changes`. With `--now`, fails if other changes are already staged. The inner result is the cluster's response to `changes`.
 pub async fn request(
     globals: &Globals,
     changes: Vec<ChangeRequest>,
@@ -112,8 +108,7 @@ pub async fn request(
     Ok(client.order(&when.overrides.path(PLAN_STAGE_PATH), &StageRequest { changes }).await)
 }
 
-/// A lost node may be replaced with `--now` after the same was staged without: the cluster takes that for
-/// one change.
+/// Returns whether `changes` repeats the staged replacement of a dead node. The cluster treats the two as one change, so `--now` is allowed.
 fn is_staged_again(staged: &[String], changes: &[ChangeRequest]) -> bool {
     match (staged, changes) {
         ([staged], [ChangeRequest::Replace { old, new }]) if old == new => {
@@ -131,7 +126,7 @@ fn others_staged(staged: &[String]) -> Failure {
     )
 }
 
-/// What comes after staging this many changes.
+/// Continues after `count` changes were staged: applies them with `--now`, and otherwise prints the draft.
 pub async fn proceed(
     globals: &Globals,
     draft: &DraftAnswer,
@@ -161,10 +156,10 @@ async fn apply_now(
     when: When,
 ) -> Result<(), Failure> {
     let mut interrupts = Interrupts::listen()?;
-    // The cluster adds these by itself.
+    // The cluster stages changes for evicted nodes automatically.
     let requested = draft.changes.iter().filter(|change| !change.contains(" the evicted "));
     if requested.count() > count {
-        // Somebody else staged changes at the same moment: theirs are not discarded.
+        // Another operator staged changes concurrently. Do not discard them.
         return Err(others_staged(&draft.changes));
     }
     let shown = match globals.output {
@@ -184,14 +179,14 @@ async fn apply_now(
     }
 }
 
-/// Discards what was staged for a plan that did not start, and says what became of it.
+/// Discards the staged changes of a plan that did not start, and adds to `failure` whether they are still staged.
 async fn unstage(client: &Client, draft: &DraftAnswer, failure: Failure) -> Failure {
     if failure.exit == Exit::Unknown {
         return failure.with_hint(
             "check `kvctl migrate ls` and `kvctl plan show` to see whether the plan started",
         );
     }
-    // Only what was shown is discarded, nothing that others have staged since.
+    // Clear the draft only if nobody has staged other changes since it was shown.
     let is_unstaged = match client.ask::<DraftAnswer>(PLAN_PATH).await {
         Ok(now) if now.changes.is_empty() => true,
         Ok(now) if now.changes == draft.changes => {
@@ -199,7 +194,7 @@ async fn unstage(client: &Client, draft: &DraftAnswer, failure: Failure) -> Fail
         }
         Ok(_) | Err(_) => false,
     };
-    // Whoever closed stdout is told nothing, as everywhere.
+    // An empty message means that stdout was closed, which is never reported.
     if failure.message.is_empty() {
         return failure;
     }

@@ -1,4 +1,4 @@
-//! `kvctl check`: one line per check, and an exit code: 1 only for what somebody should act on.
+//! `kvctl check`: prints one line per health check. Exits with code 1 only if an operator should act.
 
 mod timing;
 
@@ -22,28 +22,26 @@ use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format, count};
 
-/// A disk with less than this part of it free deserves a look.
+/// A disk with less free space than this causes a warning.
 const DISK_FREE_PERCENT_MIN: u64 = 10;
-/// Partitions that are named one by one.
+/// Maximum number of partitions listed in one message.
 const PARTITIONS_NAMED_MAX: usize = 8;
-/// Elections and new epochs pass by themselves within a second or two: looked at again so often...
+/// Maximum number of status polls. Elections and epoch changes finish within a second or two.
 const LOOKS_MAX: usize = 6;
-/// ... and this much later.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(500);
 
-/// What a check found.
+/// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Verdict {
-    /// All is well.
     Pass,
-    /// Nothing has to be done, and yet it deserves a look.
+    /// Worth a look, but no action is required.
     Warn,
-    /// Somebody should act.
+    /// An operator should act.
     Fail,
 }
 
-/// One check.
+/// The output of one check.
 #[derive(Debug, Serialize)]
 struct Line {
     verdict: Verdict,
@@ -51,7 +49,6 @@ struct Line {
     detail: String,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals) -> Result<(), Failure> {
     let client = globals.client();
     let status = settled_status(&client).await?;
@@ -101,7 +98,7 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
     Err(Failure::new(Exit::CheckFailed, message).with_hint(hint))
 }
 
-/// The cluster's status, once nothing is wrong with it that passes by itself, or after some looks.
+/// Polls the cluster status until no election or epoch change is in progress, at most `POLLS_MAX` times.
 async fn settled_status(client: &Client) -> Result<ClusterStatus, Failure> {
     let mut looks = 1;
     loop {
@@ -116,7 +113,7 @@ async fn settled_status(client: &Client) -> Result<ClusterStatus, Failure> {
 }
 
 impl Line {
-    /// A check that passes, with this detail, unless there are complaints.
+    /// Builds a line with the worst verdict of `findings`, or a pass with `pass_detail` if there are no findings.
     fn new(check: &'static str, complaints: &[(Verdict, String)], fine: impl Into<String>) -> Self {
         let verdict = complaints.iter().map(|(verdict, _)| *verdict).max();
         let details: Vec<&str> = complaints.iter().map(|(_, detail)| detail.as_str()).collect();
@@ -127,7 +124,7 @@ impl Line {
     }
 }
 
-/// The nodes that answered, with what they said.
+/// Returns the nodes that responded, with their reports.
 fn answers(status: &ClusterStatus) -> impl Iterator<Item = (&NodeStatus, &NodeInfo)> {
     status.nodes.iter().filter_map(|node| Some((node, node.info.as_ref()?)))
 }
@@ -151,7 +148,7 @@ fn partitions(status: &ClusterStatus) -> Line {
     Line::new("partitions", &complaints, format!("all {all} have a leader"))
 }
 
-/// Whether the group that replicates the cluster state can decide.
+/// Checks that group 0 has a quorum.
 fn membership(status: &ClusterStatus) -> Line {
     let voters = &status.group0.voters;
     let is_up = |name: &&NodeName| answers(status).any(|(node, _)| node.name == **name);
@@ -166,11 +163,11 @@ fn membership(status: &ClusterStatus) -> Line {
 
 fn nodes(status: &ClusterStatus) -> Line {
     let mut complaints = Vec::new();
-    // Who was given up is nobody's concern until its plan has forgotten it.
+    // Ignore evicted nodes, which stay listed until their plan removes them.
     let nodes = status.nodes.iter().filter(|node| node.state != NodeState::Removed);
     for node in nodes.clone() {
         let name = format!("{} ({})", node.name, node.zone);
-        // Who is down and leaves already, or holds nothing, is nobody's emergency.
+        // A down node is only a warning if it is already leaving or holds no data.
         match (&node.info, node.health) {
             (None, _) if node.state == NodeState::Draining => {
                 complaints.push((
@@ -182,7 +179,7 @@ fn nodes(status: &ClusterStatus) -> Line {
                 let detail = format!("the replacement for {name} is down");
                 complaints.push((Verdict::Warn, detail));
             }
-            // It has registered a moment ago and was not reached yet.
+            // The node has just registered and has not been contacted yet.
             (None, Health::Up) if node.stage != NodeStage::Member => {}
             (None, _) if node.stage != NodeStage::Member => {
                 complaints.push((Verdict::Warn, format!("{name} is down and has not joined yet")));
@@ -207,7 +204,7 @@ fn nodes(status: &ClusterStatus) -> Line {
     Line::new("nodes", &complaints, fine)
 }
 
-/// Nodes that have not adopted the epoch in force.
+/// Describes each node that has not adopted the current epoch.
 fn behind(status: &ClusterStatus) -> Vec<String> {
     let behind = answers(status).filter(|(_, info)| info.epoch != status.epoch);
     behind.map(|(node, info)| format!("{} is at epoch {}", node.name, info.epoch)).collect()
@@ -224,13 +221,13 @@ fn epochs(status: &ClusterStatus) -> Line {
     Line::new("epochs", &behind.collect::<Vec<_>>(), fine)
 }
 
-/// The partitions whose copies the ring gives to a node.
+/// Returns the partitions that the ring assigns to a node.
 fn owned(ring: &Ring, node: NodeId) -> BTreeSet<PartitionId> {
     let partitions = ring.partition_bits().partitions();
     partitions.filter(|partition| ring.owner_ids(*partition).any(|owner| owner == node)).collect()
 }
 
-/// The partitions of which a node holds a replica, those without a vote aside.
+/// Returns the partitions of which a node holds a replica. With `voters_only`, learners are excluded.
 fn held(info: &NodeInfo, voting: bool) -> BTreeSet<PartitionId> {
     let replicas = info.replicas.iter().flatten();
     let counts = replicas.filter(|it| !voting || it.role != ReplicaRole::Learner);
@@ -243,17 +240,16 @@ fn named(partitions: &[PartitionId]) -> String {
     format!("{}{more}", names.collect::<Vec<_>>().join(", "))
 }
 
-/// Whether a plan may still change who holds what.
+/// Returns whether a plan may still add or remove replicas.
 fn is_open(plan: &PlanRecord) -> bool {
     let is_over = plan.phase == PlanPhase::Finished
         || (plan.phase == PlanPhase::Aborted && plan.moves.iter().all(|moved| !moved.residue));
     !is_over
 }
 
-/// Every node that answers holds and votes for what the ring gives it. What nodes that are down take
-/// with them is a warning: the failure is theirs.
+/// Checks that every responding node is a voter in all partitions that it owns. Under-replication caused by down nodes is only a warning, because the `nodes` check fails for them.
 fn replicas(status: &ClusterStatus, ring: &Ring, told: &Migrations) -> Line {
-    // While groups change their voters, who is to vote and who does are not the same.
+    // While a plan swaps voters, owners and voters may differ.
     let verdict = if told.plans.iter().any(is_open) { Verdict::Pass } else { Verdict::Fail };
     let mut complaints = Vec::new();
     for (node, info) in answers(status) {
@@ -281,16 +277,16 @@ fn replicas(status: &ClusterStatus, ring: &Ring, told: &Migrations) -> Line {
     )
 }
 
-/// The partitions that a plan copies to a node and that the ring does not give it yet.
+/// Returns the partitions that a plan is transferring to a node that does not own them yet.
 fn coming(told: &Migrations, node: &NodeStatus) -> BTreeSet<PartitionId> {
     let moving = told.plans.iter().filter(|plan| plan.phase == PlanPhase::Moving);
-    // A plan tells a replacement from the dead node of its name: `n4 (new)`.
+    // A plan distinguishes a replacement from the dead node of the same name by a suffix: `n4 (new)`.
     let is_here = |gain: &String| gain.strip_suffix(" (new)").unwrap_or(gain) == node.name.as_str();
     let moves = moving.flat_map(|plan| &plan.moves);
     moves.filter(|moved| moved.gain.as_ref().is_some_and(is_here)).map(|it| it.partition).collect()
 }
 
-/// No node holds what the ring does not give it, once no plan needs that.
+/// Checks that no node holds a replica that it does not own, unless a plan is in progress.
 fn old_copies(status: &ClusterStatus, ring: &Ring, told: &Migrations) -> Line {
     let is_settled = !told.plans.iter().any(is_open);
     let mut complaints = Vec::new();
@@ -332,8 +328,7 @@ fn zones(status: &ClusterStatus, ring: &Ring) -> Line {
     Line::new("zones", &complaints, detail)
 }
 
-/// A plan under way is no complaint, nor is its grace; one that does not go on is. To pause one is an
-/// operator's right, but not to forget it while copies are missing.
+/// Checks that no plan is stuck. A running plan or a grace period passes. A paused plan is a warning, or a failure while partitions are under-replicated.
 fn plans(status: &ClusterStatus, told: &Migrations) -> Line {
     let paused = match status.availability.partitions_under_replicated {
         0 => Verdict::Warn,
@@ -345,7 +340,7 @@ fn plans(status: &ClusterStatus, told: &Migrations) -> Line {
         let id = plan.id;
         let blocked = plan.moves.iter().filter(|moved| moved.stage == MoveStage::Blocked);
         let blocked: Vec<_> = blocked.map(|moved| moved.step).collect();
-        // Where the new owner serves, only old copies wait to be deleted; in the grace nobody misses that.
+        // Once the new owner serves, a blocked move only delays deleting the old replica. That is harmless during the grace period.
         let in_step = |step| blocked.iter().filter(|it| **it == Some(step)).count();
         let old_copies = in_step(MoveStage::Retiring);
         let kept = in_step(MoveStage::Serving);
@@ -391,7 +386,7 @@ fn plans(status: &ClusterStatus, told: &Migrations) -> Line {
     Line::new("plans", &complaints, fine)
 }
 
-/// Moves whose replicas were compared after the switch, or were not.
+/// Counts the moves whose replicas were compared after the voter swap, or were not, according to `is_compared`.
 fn compared_after(plan: &PlanRecord, is_compared: bool) -> u64 {
     plan.moves.iter().filter(|moved| moved.after_swap.is_some() == is_compared).count() as u64
 }
@@ -399,11 +394,10 @@ fn compared_after(plan: &PlanRecord, is_compared: bool) -> u64 {
 fn digests(told: &Migrations) -> Line {
     let mut complaints = Vec::new();
     let (mut compared, mut left) = (0_u64, 0_u64);
-    // The newest plan comes first. A move whose old replica a later plan took back ends without a
-    // comparison of its own: the later one speaks for the partition.
+    // Plans are listed newest first. If a later plan took a move's old replica back, the move ends without a comparison, and the later plan covers the partition.
     let mut spoken_for = BTreeSet::new();
     for plan in &told.plans {
-        // The old voters go on after a plan that was given up, and nothing is left to compare.
+        // An aborted plan keeps the old voters, so it has nothing left to compare.
         if is_open(plan) && plan.phase != PlanPhase::Aborted {
             left += compared_after(plan, false);
         }
@@ -459,7 +453,7 @@ fn disks(status: &ClusterStatus) -> Line {
     Line::new("disks", &complaints, fine)
 }
 
-/// How many nodes a statement is about, if it is not about all.
+/// Returns a suffix with the number of nodes that responded, or an empty string if all did.
 fn on_those_that_answer(status: &ClusterStatus) -> String {
     let nodes = status.nodes.iter().filter(|node| node.state != NodeState::Removed);
     match (nodes.clone().filter(|node| node.info.is_some()).count(), nodes.count()) {
@@ -468,11 +462,11 @@ fn on_those_that_answer(status: &ClusterStatus) -> String {
     }
 }
 
-/// What is not said by another line already.
+/// Reports the alarms that no other check covers.
 fn alarms(status: &ClusterStatus) -> Line {
     let is_told = |code: &str| matches!(code, "node-down" | "disk-full");
     let untold = status.alarms.iter().filter(|alarm| !is_told(&alarm.code));
-    // There is time left for these, or the cluster has dealt with them.
+    // These alarms are not urgent, or the cluster has already handled their cause.
     let can_wait = |code: &str| {
         matches!(
             code,

@@ -16,7 +16,7 @@ use crate::progress::Progress;
 /// The pause between two polls doubles from the first value to the second: every poll is written to the audit log.
 const POLL_PAUSE_FIRST: Duration = Duration::from_millis(100);
 const POLL_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A compacting node that has not responded for this many times `--timeout` is no longer waited for.
+/// Stop waiting for a compacting node that has not responded for this many times `--timeout`.
 const SILENT_TIMEOUTS_MAX: u32 = 2;
 
 /// Arguments of `compact`.
@@ -30,7 +30,6 @@ pub struct Args {
     status: bool,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, Args { nodes, status }: Args) -> Result<(), Failure> {
     let client = globals.client();
     if status {
@@ -88,7 +87,7 @@ async fn follow(
     Ok(CompactionStatus { nodes: nodes.into_iter().map(|(node, _)| node).collect() })
 }
 
-/// The state of a node that was compacting at the last poll.
+/// Returns the current state of a node that was compacting at the last poll.
 fn latest_of(name: &NodeName, status: &CompactionStatus) -> NodeCompaction {
     let failed = |error: &str| NodeCompaction {
         error: Some(error.to_owned()),

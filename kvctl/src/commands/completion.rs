@@ -1,4 +1,4 @@
-//! `kvctl completion`: a script for the user's shell.
+//! `kvctl completion`: prints a shell completion script.
 
 use clap_complete::Shell;
 
@@ -12,7 +12,6 @@ pub struct Args {
     shell: Shell,
 }
 
-/// Runs the command.
 pub fn run(args: &Args, mut command: clap::Command) -> Result<(), Failure> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, "kvctl", &mut script);

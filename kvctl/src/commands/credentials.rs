@@ -55,7 +55,7 @@ enum Command {
     },
 }
 
-/// Where the credentials are.
+/// Location of the credentials.
 #[derive(Debug, clap::Args)]
 struct Place {
     /// Credentials directory [default: the value of --credentials, or ./creds].
@@ -69,7 +69,6 @@ impl Place {
     }
 }
 
-/// Runs the command.
 pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
     match command {
         Command::Init { place, nodes } => {

@@ -55,7 +55,6 @@ pub struct Args {
     yes: bool,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if args.all {
         return delete_many(globals, Bytes::new(), args.yes).await;
@@ -80,7 +79,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// Deletes all keys with a prefix, which is empty for `--all`. Each key is deleted only in the version that was listed.
+/// Deletes all keys with a prefix, which is empty for `--all`. Each delete is conditional on the listed version.
 async fn delete_many(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Result<(), Failure> {
     let client = globals.client();
     // In key order every page would seek in every partition, and over the tombstones at its start. In partition order a
@@ -119,7 +118,7 @@ async fn delete_many(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Re
     }
 }
 
-/// Without its marker, an incomplete mirror or restore would pass for a complete cluster.
+/// Returns whether `key` is a marker, and reports that it is kept. Without its marker, an incomplete mirror or restore would look complete.
 fn is_kept_marker(key: &[u8]) -> bool {
     let is_kept = is_marker(key);
     if is_kept {
@@ -157,10 +156,10 @@ async fn confirm(
     Ok(true)
 }
 
-/// What has become of the listed keys so far.
+/// Running counts of the listed keys by outcome.
 #[derive(Debug, Default)]
 struct Tally {
-    /// Keys that are gone. After a retry it cannot be known who deleted them, so all count.
+    /// Keys that no longer exist. After a retry it is unknown which client deleted a key, so all such keys count.
     deleted: Cell<u64>,
     /// Keys that were written after they were listed.
     kept: Cell<u64>,
@@ -185,7 +184,7 @@ async fn delete_batch(
                 }
                 Some(problem) => {
                     keys.push(key);
-                    // A permanent failure is the one to report.
+                    // Prefer reporting a permanent failure.
                     failure = failure.filter(|it| !is_temporary(it)).or(Some(problem));
                     continue;
                 }
@@ -204,12 +203,12 @@ async fn delete_batch(
     }
 }
 
-/// Whether a deletion may succeed later. That includes a disk too full even for deletions: earlier ones free space.
+/// Returns whether a deletion may succeed on retry. That includes a disk too full even for deletions, because earlier deletions free space.
 fn is_temporary(problem: &Problem) -> bool {
     is_for_now(problem.status) && problem.code != ProblemCode::ReadOnly
 }
 
-/// Says what was deleted before a failure.
+/// Adds the number of deleted keys to a failure.
 fn after(deleted: u64, failure: Failure) -> Failure {
     let message = format!("stopped after deleting {deleted} keys: {}", failure.message);
     Failure { message, ..failure }

@@ -55,7 +55,7 @@ enum Command {
     },
 }
 
-/// Where the local cluster is.
+/// Location of the local cluster.
 #[derive(Debug, clap::Args)]
 struct Place {
     /// Directory of the local cluster.
@@ -93,7 +93,6 @@ struct Up {
     node_arguments: Vec<String>,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match args.command {
         Command::Up(args) => run_up(globals, args).await,
@@ -221,7 +220,7 @@ async fn run_up(globals: &Globals, args: Up) -> Result<(), Failure> {
     up::run(&layout, &manifest, &program, globals.output).await
 }
 
-/// A cluster keeps its shape; flags that say otherwise are a mistake about the directory.
+/// Rejects flags that differ from those the cluster was created with. They cannot be changed, and probably mean that `--dir` is wrong.
 fn refuse_other_shape(manifest: &Manifest, args: &Up) -> Result<(), Failure> {
     let founders = manifest.nodes.iter().filter(|node| node.is_founder).count();
     let told = |flag, asked: Option<u64>, has: u64| match asked {
@@ -243,7 +242,7 @@ fn refuse_other_shape(manifest: &Manifest, args: &Up) -> Result<(), Failure> {
     Err(Failure::usage(message).with_hint("omit these flags, or use another --dir"))
 }
 
-/// Waits until a started node answers, or says why it ended; its pid.
+/// Waits until a started node responds, and returns its pid. If the process exits first, the error explains why.
 async fn until_alive(layout: &Layout, node: &DevNode, mut child: Child) -> Result<u32, Failure> {
     let deadline = Instant::now() + wait::READY_TIMEOUT;
     let pid = child.id();

@@ -1,4 +1,4 @@
-//! `kvctl drain`: live members leave.
+//! `kvctl drain`: removes live nodes from the ring.
 
 use kvapi::plans::ChangeRequest;
 use placement::NodeName;
@@ -17,7 +17,6 @@ pub struct Args {
     when: When,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let changes = args.nodes.into_iter().map(|node| ChangeRequest::Drain { node }).collect();
     stage(globals, changes, args.when).await

@@ -1,4 +1,4 @@
-//! `kvctl export`: writes keys with their values to a file, one on each line.
+//! `kvctl export`: writes keys and values to a JSON Lines file.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -21,7 +21,7 @@ use crate::listing::Listing;
 use crate::output;
 use crate::progress::Progress;
 
-/// Keys after which an interrupted export can go on, at the latest.
+/// Number of keys between fsyncs, which bounds the work that a resumed export repeats.
 const SYNC_EVERY: u64 = 100_000;
 
 /// Arguments of `export`.
@@ -38,7 +38,7 @@ pub struct Args {
     partial: bool,
 }
 
-/// A key on a line. Bytes that are no text are in base64.
+/// One exported key. A key or value that is not UTF-8 is encoded as base64.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Line {
@@ -49,7 +49,7 @@ pub struct Line {
     /// The media type that is stored with the value.
     #[serde(skip_serializing_if = "Option::is_none")]
     content_type: Option<String>,
-    /// When it expires, in unix milliseconds.
+    /// Expiry time in Unix milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,7 +59,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// The key; none if there is none, or it is no base64.
+    /// Returns the key, or `None` if it is missing or is invalid base64.
     pub fn key_bytes(&self) -> Option<Bytes> {
         bytes_of(&self.key, &self.key_b64)
     }
@@ -88,7 +88,6 @@ fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     }
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let prefix: Bytes = args.prefix.into_vec().into();
     if args.file.as_os_str() == "-" {
@@ -120,7 +119,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         return Err(Failure::new(Exit::Conflict, message));
     }
     if args.partial {
-        // Which partitions the last attempt skipped is not known.
+        // Start over, because it is unknown which partitions the last attempt skipped.
         file.set_len(0).map_err(failed)?;
     }
     let after = last_key(&partial).map_err(failed)?;
@@ -160,14 +159,13 @@ async fn list(
     after: Option<Bytes>,
     partial: bool,
 ) -> Result<Listing, Failure> {
-    // Partition by partition costs less, and the same key leads on in that order as well.
+    // Partition order is cheaper than key order, and can also resume after a key.
     let options =
         ScanOptions { prefix, after, order: ScanOrder::Partition, ..ScanOptions::default() };
     Ok(Listing::begin(globals.client().pin().await?, options.into(), partial).await)
 }
 
-/// Shows a line for each key, with its number, and how far that is in these partitions. The outer error is the
-/// cluster's, the inner one that of `write`.
+/// Calls `write` with each key's line and its number, and shows progress if `partitions` is given. The outer error comes from the cluster, the inner error from `write`.
 async fn each_line(
     mut keys: Listing,
     mut write: impl FnMut(&str, u64) -> io::Result<()>,
@@ -196,7 +194,7 @@ async fn each_line(
     Ok(Ok(count))
 }
 
-/// The last key of an export that was interrupted. What follows it, such as half a line, is cut off.
+/// Returns the last key of an interrupted export, and truncates whatever follows it, such as an incomplete line.
 fn last_key(path: &Path) -> io::Result<Option<Bytes>> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -215,7 +213,7 @@ fn last_key(path: &Path) -> io::Result<Option<Bytes>> {
     Ok(last)
 }
 
-/// Where an export is written until it is whole. Only one of the same keys under the same ring finds it again.
+/// Returns the path that an export writes to until it is complete. The path depends on the ring and the prefix, so only an identical export resumes it.
 fn partial_path(path: &Path, ring: &str, prefix: &[u8]) -> PathBuf {
     let what = key_hash(format!("{ring} {}", paths::encode_key64(prefix)).as_bytes());
     path.with_added_extension(format!("{what:016x}.partial"))

@@ -1,4 +1,4 @@
-//! `kvctl get`: a key's raw bytes on stdout.
+//! `kvctl get`: writes a key's raw value to stdout.
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -28,7 +28,7 @@ pub struct Args {
     if_none_match: Option<ReadCondition>,
 }
 
-/// A value as JSON; the bytes as text where they are UTF-8, and always as base64url.
+/// JSON output of `get`. The value is always given as base64url, and also as text if it is UTF-8.
 #[derive(Debug, Serialize)]
 struct Document<'a> {
     key_b64: String,
@@ -46,7 +46,6 @@ struct Document<'a> {
     staleness_ms: Option<u128>,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let key = key_of(args.key, args.key_base64)?;
     let condition = args.if_none_match.unwrap_or_default();
@@ -68,8 +67,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// What ends a value's last line on a terminal, where the prompt would follow it. Files and pipes get the
-/// value alone.
+/// Returns the newline to append on a terminal, so that the prompt starts on its own line. Files and pipes get the exact value.
 fn line_end(value: &[u8], is_terminal: bool) -> &'static [u8] {
     if is_terminal && !value.ends_with(b"\n") { b"\n" } else { b"" }
 }

@@ -16,7 +16,6 @@ pub struct Args {
     limit: u8,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, Args { limit }: Args) -> Result<(), Failure> {
     let found: HotKeys = globals.client().ask(&format!("{HOT_KEYS_PATH}?limit={limit}")).await?;
     if !found.silent.is_empty() {

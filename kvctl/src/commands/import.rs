@@ -75,7 +75,7 @@ pub struct Args {
 enum Encoding {
     /// Store the text as it is.
     Text,
-    /// Decode it.
+    /// Decode the text as base64.
     Base64,
 }
 
@@ -100,7 +100,6 @@ impl Args {
     }
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let url = args.file.to_str().filter(|it| redis::is_url(it)).map(str::to_owned);
     args.check(url.is_some())?;
@@ -116,7 +115,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             Some(url) => redis::read(&url, args.pattern.as_deref(), &mut sink),
             None => file::read(&args, &mut sink),
         };
-        // Nobody listens after a failed write.
+        // The receiver is dropped after a failed write.
         let _ = end.send((sink.finish(), read));
     });
     let client = globals.client();
@@ -162,12 +161,12 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// What has been written.
+/// Progress of the writes.
 struct Done {
     keys: Cell<u64>,
     /// Keys from Redis that were too large for this cluster.
     unfit: Cell<u64>,
-    /// Everything before this line. The line itself may have more records.
+    /// All records before this line are written. The line itself may have more records.
     line: Cell<u64>,
 }
 
@@ -177,7 +176,7 @@ impl Done {
         self.line.set(lines.last().copied().unwrap_or(self.line.get()));
     }
 
-    /// Adds what was written, and how to continue, to a failure.
+    /// Adds the number of written keys and the resume flag to a failure's hint.
     fn explain(&self, failure: Failure) -> Failure {
         let (keys, line) = (self.keys.get(), self.line.get());
         let written = match (keys, failure.exit) {
@@ -198,7 +197,7 @@ async fn write(client: &Client, chunk: Chunk, done: &Done) -> Result<(), Failure
         Err(error) if is_about_a_key(&error) => {}
         written => return Ok(written.map(|()| done.note(&lines))?),
     }
-    // The error does not name its key.
+    // The error does not identify the key, so retry the keys one at a time.
     for (op, line) in ops.into_iter().zip(lines) {
         let key = quoted(&op.key_bytes().unwrap_or_default());
         let Err(error) = bulk::execute(client, vec![op]).await else {
@@ -207,7 +206,7 @@ async fn write(client: &Client, chunk: Chunk, done: &Done) -> Result<(), Failure
         };
         let is_too_large = error.problem().is_some_and(|problem| problem.status == 413);
         let failure = Failure::from(error);
-        // A Redis has no lines to correct or to resume from.
+        // Keys from Redis have no line to correct or resume from, so skip the key.
         if is_too_large && line == 0 {
             output::note(&format!("warning: skipped the key {key}: {}", failure.message));
             done.unfit.set(done.unfit.get() + 1);

@@ -1,4 +1,4 @@
-//! `kvctl init`: founds a cluster of the nodes at the endpoints, and waits until it serves.
+//! `kvctl init`: bootstraps a cluster from the nodes at the endpoints, and waits until it serves requests.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::globals::Globals;
 use crate::input::{parse_amount, trimmed, whole, within};
 use crate::output::{self, Format};
 
-/// Pause between two looks at a cluster whose partitions elect their first leaders.
+/// Poll interval while the partitions elect their first leaders.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// A smaller planned data size probably lacks its unit.
@@ -95,7 +95,6 @@ impl Sizing {
     }
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if !args.if_needed {
         check_first_token(globals)?;
@@ -172,9 +171,9 @@ fn check_first_token(globals: &Globals) -> Result<(), Failure> {
         .with_hint("run `kvctl credentials renew`, and copy each directory to its node"))
 }
 
-/// Peer addresses of the nodes at these endpoints, all of which must answer.
+/// Returns the peer addresses of the nodes at `--endpoints`. Every node must respond.
 async fn peers_at(globals: &Globals) -> Result<Vec<String>, Failure> {
-    // Nodes that were started a moment ago are waited for.
+    // The client retries, which gives newly started nodes time to come up.
     let answers = globals.endpoints.iter().map(async |endpoint| {
         let client = Client::new(std::slice::from_ref(endpoint), globals.options());
         client.node_info(endpoint.authority()).await
@@ -203,7 +202,7 @@ async fn until_it_serves(client: &Client) {
     }
 }
 
-/// Shouts if zones hold several copies of a partition, since they fail with them.
+/// Returns a warning if a zone holds several replicas of a partition, because they fail together.
 fn zone_warning(redundancy: &RedundancyStatus, copies: usize) -> Option<String> {
     if redundancy.zones_possible == 0 || redundancy.zones_possible as usize >= copies {
         return None;
@@ -252,14 +251,14 @@ fn parse_planned_data_size(text: &str) -> Result<u64, String> {
     }
 }
 
-/// A power of two that a cluster can have.
+/// Parses a partition count, which must be a supported power of two.
 pub fn parse_partitions(text: &str) -> Result<u32, String> {
     let count = whole(text)?;
     let bits = placement::PartitionBits::from_count(count).map_err(|error| error.to_string())?;
     Ok(bits.count())
 }
 
-/// A policy by its name.
+/// Parses a placement policy by name.
 pub fn parse_policy(text: &str) -> Result<TokenPolicy, String> {
     match text {
         "balanced" => Ok(TokenPolicy::Balanced),
@@ -351,7 +350,7 @@ mod tests {
         assert!(two.contains("3 replicas in 2 zones"), "{two}");
         assert_eq!(zone_warning(&achieved(3), 3), None);
         assert_eq!(zone_warning(&achieved(1), 1), None);
-        // A node that does not tell.
+        // The node does not report zone counts.
         assert_eq!(zone_warning(&achieved(0), 3), None);
     }
 }

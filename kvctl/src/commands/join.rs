@@ -1,4 +1,4 @@
-//! `kvctl join`: spares become members.
+//! `kvctl join`: adds spare nodes to the ring.
 
 use kvapi::plans::ChangeRequest;
 use kvapi::{Client, Health, NodeStage, NodeStatus};
@@ -21,7 +21,6 @@ pub struct Args {
     when: When,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     args.when.check()?;
     let client = globals.client();
@@ -37,8 +36,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
 }
 
 fn is_spare(node: &NodeStatus) -> bool {
-    // One that has just been restarted answers before the others trust it, and one that has just registered may not
-    // have been reached yet.
+    // Either sign is enough: a restarted node responds before the others consider it up, and a newly registered node may not have been contacted yet.
     let is_up = node.info.is_some() || node.health == Health::Up;
     node.stage == NodeStage::Spare && node.state == NodeState::Spare && is_up
 }

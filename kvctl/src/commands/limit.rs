@@ -1,4 +1,4 @@
-//! `kvctl limit`: how often clients may use keys that begin alike.
+//! `kvctl limit`: manages rate limits for key prefixes.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -37,7 +37,7 @@ enum Command {
     },
 }
 
-/// A limit; a number that is left out means no limit.
+/// A rate limit; an omitted rate is unlimited.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 struct Limit {
@@ -49,7 +49,6 @@ struct Limit {
     writes: Option<u64>,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
     let client = globals.client();
     let set = async |prefix: OsString, reads, writes| {

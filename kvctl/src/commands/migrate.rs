@@ -1,4 +1,4 @@
-//! `kvctl migrate`: applied plans; following and controlling them.
+//! `kvctl migrate`: monitors and controls applied plans.
 
 mod list;
 mod order;
@@ -66,7 +66,6 @@ enum Command {
     Throttle(throttle::Args),
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match args.command {
         Command::Ls => list::run(globals).await,
@@ -85,7 +84,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// A plan on record; the newest unless one is named.
+/// Returns the plan with this ID, or the newest plan.
 async fn find(client: &Client, id: Option<u64>) -> Result<PlanRecord, Failure> {
     let told: Migrations = client.ask(MIGRATIONS_PATH).await?;
     let mut plans = told.plans.into_iter();
@@ -101,7 +100,7 @@ async fn find(client: &Client, id: Option<u64>) -> Result<PlanRecord, Failure> {
     })
 }
 
-/// What a plan is for: its changes, or the plan that it takes back.
+/// Describes a plan by its changes, or by its kind if it has none, as for a rollback.
 fn purpose(plan: &PlanRecord) -> String {
     if plan.changes.is_empty() { plan.kind.clone() } else { plan.changes.join(", ") }
 }

@@ -1,4 +1,4 @@
-//! `kvctl mirror`: copies a live cluster into another one, which follows it until applications are switched.
+//! `kvctl mirror`: copies a live cluster to another cluster, and replicates changes until applications switch over.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +12,10 @@ use crate::globals::Globals;
 use crate::libraries::Stderr;
 use crate::output::{self, Format, entry};
 
-/// A node may need this long for what it stores: its disk has much to do.
+/// Minimum request timeout, because the nodes' disks are busy during a mirror.
 const TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
-/// Arguments of `mirror`. Each cluster is named by addresses of its nodes, separated by commas, or by the folder with its
-/// credentials, as `kvctl credentials` makes it.
+/// Arguments of `mirror`. Each cluster is given as comma-separated node addresses, or as a credentials directory created by `kvctl credentials`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Source cluster: comma-separated node addresses, or its credentials directory.
@@ -39,16 +38,15 @@ pub struct Args {
 struct Told<'a> {
     from: &'a str,
     to: &'a str,
-    /// Milliseconds for which writes were refused until TO could take them.
+    /// Milliseconds for which writes were rejected until TO could accept them.
     paused_ms: u128,
-    /// The same for the comparison before.
+    /// Milliseconds for which writes were rejected during the comparison before the cut-over.
     paused_before_ms: u128,
-    /// Records that were compared then.
+    /// Number of records in that comparison.
     records: u64,
     digest: String,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let Args { from, to, cut_over, after_recovery, reading } = args;
     let globals = Globals { timeout: globals.timeout.max(TIMEOUT_MIN), ..globals.clone() };
@@ -70,7 +68,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         records: compared.records,
         digest: compared.sum.to_string(),
     };
-    // Whoever waits for this should not wait for the last comparison.
+    // Print before the final comparison, so that applications can switch without waiting for it.
     match globals.output {
         Format::Json => output::json(&told)?,
         Format::Table => output::text(

@@ -1,4 +1,4 @@
-//! `kvctl node`: the nodes, and one of them in full.
+//! `kvctl node`: lists and inspects nodes, and controls maintenance mode.
 
 mod wait;
 
@@ -58,7 +58,6 @@ enum Switch {
     Off,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match args.command {
         Command::Ls => list(globals).await,

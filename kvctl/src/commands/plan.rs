@@ -1,4 +1,4 @@
-//! `kvctl plan`: the staged changes, what they lead to, and applying them.
+//! `kvctl plan`: shows, applies or discards the staged changes.
 
 mod show;
 
@@ -18,10 +18,10 @@ use crate::output::{self, Format, confirm_or_interrupt, note};
 pub use crate::output::bytes;
 pub use show::print;
 
-/// What applying any plan does.
+/// The general consequence of applying a plan, for confirmation messages.
 pub const MOVES_DATA: &str = "Applying a plan moves data between nodes.";
 
-/// What is said of a plan that did not start.
+/// The hint for a plan that did not start.
 const STILL_STAGED: &str = "the changes are still staged: `kvctl plan clear` discards them";
 
 /// Arguments of `plan`.
@@ -59,7 +59,7 @@ enum Command {
     Clear,
 }
 
-/// The rules that a command overrides.
+/// Flags that override the rules for plans.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Overrides {
     /// Accept a plan that is estimated not to fit on a disk. Transfers still stop at the disk reserve.
@@ -68,7 +68,7 @@ pub struct Overrides {
 }
 
 impl Overrides {
-    /// The path with these overrides. Earlier releases reject the query, so it is sent only if needed.
+    /// Appends the overrides to `path`. Earlier releases reject the query, so it is sent only if needed.
     pub fn path(self, path: &str) -> String {
         match self.ignore_disk_space {
             true => format!("{path}?{IGNORE_DISK_SPACE_QUERY}"),
@@ -76,13 +76,13 @@ impl Overrides {
         }
     }
 
-    /// The same overrides as arguments of another command, with a leading space.
+    /// Formats the overrides as flags for a suggested command, with a leading space.
     pub fn flags(self) -> &'static str {
         if self.ignore_disk_space { " --ignore-disk-space" } else { "" }
     }
 }
 
-/// How far a plan is followed.
+/// How long to follow a plan.
 #[derive(Clone, Copy, Debug)]
 pub struct Following {
     /// Until its ring is in use.
@@ -91,7 +91,6 @@ pub struct Following {
     pub wait: bool,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match args.command {
         Command::Show { overrides } => {
@@ -107,7 +106,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
                 for warning in &preview.warnings {
                     note(&format!("warning: {} ({})", warning.detail, warning.code));
                 }
-                // Whoever is asked reads it in the question.
+                // Without `--yes`, the prompt includes these warnings.
                 for sentence in preview.ended_plans().iter().filter(|_| yes) {
                     note(&format!("warning: {sentence}"));
                 }
@@ -136,7 +135,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// Starts the plan of a draft that was shown, after a question unless that is answered already.
+/// Applies the previewed plan of `draft`, after a confirmation prompt unless `yes` is set.
 pub async fn start(
     globals: &Globals,
     draft: &DraftAnswer,
@@ -157,7 +156,7 @@ pub async fn start(
     Ok(globals.client().order(&overrides.path(PLAN_APPLY_PATH), &request).await?)
 }
 
-/// Tells that a plan was started, and follows it if that is wanted.
+/// Reports that a plan has started, and follows it if requested.
 pub async fn proceed(
     globals: &Globals,
     started: &PlanAnswer,
@@ -165,7 +164,7 @@ pub async fn proceed(
     interrupts: &mut Interrupts,
 ) -> Result<(), Failure> {
     let is_followed = following.follow || following.wait;
-    // With JSON there is one document on stdout: the last one.
+    // JSON output is a single document, so a followed plan prints only its final state.
     match globals.output {
         Format::Json if is_followed => {}
         Format::Json => output::json(started)?,
@@ -178,7 +177,7 @@ pub async fn proceed(
     Ok(())
 }
 
-/// What applying a draft does, in sentences.
+/// Describes the effect of applying a draft, for the confirmation prompt.
 fn consequence(draft: &DraftAnswer, preview: &PlanPreview) -> String {
     let mut sentences = vec![format!("Changes: {}. {MOVES_DATA}", draft.changes.join(", "))];
     sentences.extend(preview.ended_plans());

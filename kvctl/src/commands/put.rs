@@ -39,7 +39,6 @@ pub struct Args {
     content_type: Option<String>,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let key = key_of(args.key, args.key_base64)?;
     let value = value_of(args.value.as_deref(), args.file.as_deref())?;
@@ -47,7 +46,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         true => Precondition::Absent,
         false => args.if_version.unwrap_or_default(),
     };
-    // An operator wants to know what became of it.
+    // Use an idempotency key, so that retries are safe and the operator gets a definite outcome.
     let (content_type, ttl) = (args.content_type, args.ttl);
     let options = PutOptions { precondition, content_type, ttl, once: true };
     let answer = globals.client().put(&key, value, &options).await.map_err(explain)?;
@@ -62,7 +61,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// A false condition is clearer with the version that the key has.
+/// Converts a client error, adding the key's current version as a hint if a precondition failed.
 pub fn explain(error: kvapi::ClientError) -> Failure {
     let current = error.problem().and_then(|problem| problem.etag.clone());
     let failure = Failure::from(error);

@@ -1,4 +1,4 @@
-//! `kvctl read-only`: has a cluster take no writes, or take them again.
+//! `kvctl read-only`: turns read-only mode on or off.
 
 use std::time::Duration;
 
@@ -28,7 +28,6 @@ enum Switch {
     Off,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, Args { switch, duration }: Args) -> Result<(), Failure> {
     let on = switch == Switch::On;
     if !on && duration.is_some() {

@@ -1,4 +1,4 @@
-//! `kvctl recover`: the last resort, when a majority is lost for good.
+//! `kvctl recover`: the last resort for Raft groups that have permanently lost their majority.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,6 @@ pub struct Args {
     restart_empty: bool,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, Args { yes, restart_empty }: Args) -> Result<(), Failure> {
     let found: RecoveryPreview = globals.client().ask(RECOVERY_PATH).await?;
     if found.membership.is_none() && found.partitions.is_empty() {
@@ -58,7 +57,7 @@ fn nothing_lost(past: &[PastRecovery]) -> String {
     text
 }
 
-/// What an operator has to know before.
+/// Describes the consequences of the recovery, for the confirmation prompt.
 fn consequence(found: &RecoveryPreview, restart_empty: bool) -> String {
     let gone = found.gone.join(", ");
     let sources: BTreeSet<&str> =

@@ -1,4 +1,4 @@
-//! `kvctl remove`: a dead node leaves for good. One that is in the ring leaves by a plan, any other at once.
+//! `kvctl remove`: evicts a dead node. A node in the ring is removed by a plan, any other node immediately.
 
 use kvapi::ClientError;
 use kvapi::plans::{ChangeRequest, Done, REMOVE_NODE_PATH, RemoveNodeRequest};
@@ -18,7 +18,6 @@ pub struct Args {
     when: When,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let Args { node, when } = args;
     let change = ChangeRequest::Remove { node: node.clone() };
@@ -29,7 +28,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// Only the cluster knows what is in its ring, and it refuses to stage the removal of anything else.
+/// Whether the cluster rejected the change because the node is not in the ring.
 fn is_outside_ring(error: &ClientError) -> bool {
     error.problem().is_some_and(|problem| problem.rule.as_deref() == Some("unknown-node"))
 }

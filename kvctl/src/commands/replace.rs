@@ -1,5 +1,4 @@
-//! `kvctl replace`: another node takes exactly what a node has. A dead node gives way to a new one that
-//! was started under its name, as after the loss of its disk.
+//! `kvctl replace`: moves exactly one node's replicas to another node. A dead node can also be replaced by a new node started under its name, for example after losing its disk.
 
 use std::time::{Duration, Instant};
 
@@ -12,9 +11,8 @@ use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::output::note;
 
-/// Time for a new node to register: it asks every five seconds whether the old one is down.
+/// How long to wait for the new node to register. It checks every five seconds whether the old node is down.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(15);
-/// Pause between two looks at the cluster.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Arguments of `replace`.
@@ -29,7 +27,6 @@ pub struct Args {
     when: When,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let Args { old, new, when } = args;
     match new {
@@ -42,20 +39,20 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             when.check()?;
             await_replacement(&globals.client(), &old).await?;
             let change = ChangeRequest::Replace { old: old.clone(), new: old };
-            // Old copies are lost already: there is no grace to wait for.
+            // The old replicas are already lost, so there is no grace period to wait for.
             stage(globals, vec![change], when.to_the_end()).await
         }
     }
 }
 
-/// Waits a moment for the new node, if the old one is dead. What is missing then the cluster says best.
+/// If the old node is dead, waits up to `REGISTRATION_TIMEOUT` for its replacement. A timeout is not an error here: the cluster reports what is missing when the change is staged.
 async fn await_replacement(client: &Client, name: &NodeName) -> Result<(), Failure> {
     let give_up = Instant::now() + REGISTRATION_TIMEOUT;
     let mut is_told = false;
     loop {
         let nodes = client.status().await?.nodes;
         let named: Vec<&NodeStatus> = nodes.iter().filter(|node| node.name == *name).collect();
-        // Who died a moment ago does not answer any more, and is not yet known to be down.
+        // A node that has just died stops responding before it is marked down.
         let is_well = |node: &NodeStatus| node.info.is_some() && node.health == Health::Up;
         let has = |stage: NodeStage, is_up: bool| {
             named.iter().any(|node| node.stage == stage && is_well(node) == is_up)

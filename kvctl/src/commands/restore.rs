@@ -14,7 +14,7 @@ use crate::libraries::Stderr;
 use crate::listing::warn_of_missing;
 use crate::output::{self, Format, bytes, entry};
 
-/// A node may need this long for records that it stores: its disk has much to do.
+/// Minimum request timeout, because the nodes' disks are busy during a restore.
 const TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
 /// Arguments of `restore`.
@@ -43,7 +43,6 @@ struct Told<'a> {
     missing_partitions: &'a [u32],
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let target = Target::open(&args.target)?;
     let (name, manifest) = archive::find(&target, args.name.as_deref()).await?;

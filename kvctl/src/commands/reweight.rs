@@ -1,4 +1,4 @@
-//! `kvctl reweight`: another share for a member.
+//! `kvctl reweight`: changes a node's weight.
 
 use kvapi::plans::ChangeRequest;
 use placement::NodeName;
@@ -20,7 +20,6 @@ pub struct Args {
     when: When,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let change = ChangeRequest::Reweight { node: args.node, weight: args.weight };
     stage(globals, vec![change], args.when).await

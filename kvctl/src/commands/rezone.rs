@@ -1,4 +1,4 @@
-//! `kvctl rezone`: another zone for a member.
+//! `kvctl rezone`: changes a node's zone.
 
 use kvapi::plans::ChangeRequest;
 use placement::{NodeName, Zone};
@@ -18,7 +18,6 @@ pub struct Args {
     when: When,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let change = ChangeRequest::Rezone { node: args.node, zone: args.zone };
     stage(globals, vec![change], args.when).await

@@ -1,4 +1,4 @@
-//! `kvctl ring`: the published ring, where a key lives, and whether all nodes agree.
+//! `kvctl ring`: shows the published ring, locates keys, and checks that all nodes use the same ring.
 
 mod diff;
 mod history;
@@ -50,7 +50,6 @@ enum Command {
     Verify,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match args.command {
         Command::Show { partitions } => show(globals, partitions).await,
@@ -135,7 +134,7 @@ fn print_location(globals: &Globals, answer: &LocateAnswer) -> Result<(), Failur
     output::text(&globals.table(&["owner", "zone", "role", "client"], rows.collect()))
 }
 
-/// One node's ring, or why there is none.
+/// The ring that one node reports, or the error from querying it.
 #[derive(Debug, Serialize)]
 struct Held {
     address: String,
@@ -204,7 +203,7 @@ async fn fetch(globals: &Globals, address: &str) -> Result<RingDocument, String>
     let options = ClientOptions { backoff_min: deadline * 2, ..globals.options_within(deadline) };
     let client = Client::new(&[endpoint], options);
     client.ring().await.map_err(|error| match error {
-        // One node was asked once, and is named anyway.
+        // Strip the address, which the caller prints anyway.
         ClientError::Unreachable { last, .. } => {
             last.strip_prefix(&format!("{address}: ")).unwrap_or(&last).to_owned()
         }

@@ -44,7 +44,7 @@ pub struct Args {
     partial: bool,
 }
 
-/// A key as JSON; bytes as text where they are UTF-8, and always as base64url.
+/// JSON output for one key. Bytes are always given as base64url, and also as text if they are UTF-8.
 #[derive(Debug, Serialize)]
 struct Document<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -61,12 +61,11 @@ struct Document<'a> {
     value_b64: Option<String>,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let (flag, start) =
         if args.reverse { ("--before", &args.before) } else { ("--after", &args.after) };
     if args.unordered && start.is_some() && key_tag(args.prefix.as_bytes()).is_none() {
-        // The node would take the key as a position among the partitions, and list keys on both sides of it.
+        // The node would treat the key as a position in partition order, and list keys both above and below it.
         let message =
             format!("an unordered scan cannot start at a key: omit {flag} or --unordered");
         return Err(Failure::usage(message));

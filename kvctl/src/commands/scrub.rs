@@ -1,4 +1,4 @@
-//! `kvctl scrub`: compares the copies of all partitions, and replaces those that are wrong.
+//! `kvctl scrub`: compares the replicas of all partitions, and rebuilds replicas that differ.
 
 use std::time::{Duration, Instant};
 
@@ -15,12 +15,11 @@ use crate::interrupts::unless_interrupted;
 use crate::output::{self, Format, count, entry, span};
 use crate::progress::Progress;
 
-/// Pause between two looks at a comparison that is followed.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// How long copies are waited for. They count as unavailable during each election.
+/// How long to wait for unavailable replicas. Replicas count as unavailable during every election.
 const UNAVAILABLE_MAX: Duration = Duration::from_secs(5);
 
-/// Arguments of `scrub`. Without any, all copies are compared now.
+/// Arguments of `scrub`. Without any, all replicas are compared now.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Show the results of the last scrub without starting a new scrub.
@@ -34,7 +33,6 @@ pub struct Args {
     yes: bool,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, Args { status, repair, yes }: Args) -> Result<(), Failure> {
     if status {
         let found = globals.client().ask(SCRUB_PATH).await?;
@@ -56,7 +54,7 @@ pub async fn run(globals: &Globals, Args { status, repair, yes }: Args) -> Resul
     unless_interrupted(work, left).await
 }
 
-/// Has all copies compared, and waits for the result.
+/// Starts a scrub and waits for the result.
 async fn compare(globals: &Globals) -> Result<(), Failure> {
     let client = globals.client();
     let mut found: ScrubStatus = client.order(SCRUB_PATH, &ScrubRequest {}).await?;
@@ -97,7 +95,7 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Has copies replaced, and waits until they are like the others.
+/// Starts rebuilding the differing replicas on `nodes`, and waits until they match the others.
 async fn replace(globals: &Globals, nodes: Vec<NodeName>, yes: bool) -> Result<(), Failure> {
     let client = globals.client();
     let names = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
@@ -157,7 +155,7 @@ fn in_words(globals: &Globals, found: &ScrubStatus) -> String {
     text
 }
 
-/// A row for each group of copies that are alike.
+/// Formats a table with one row per group of matching replicas.
 fn differences(globals: &Globals, found: &[PartitionDifference]) -> String {
     if found.is_empty() {
         return String::new();

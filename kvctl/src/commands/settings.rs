@@ -1,4 +1,4 @@
-//! `kvctl settings`: everything that can be set of a running cluster.
+//! `kvctl settings`: shows or changes the settings of a running cluster.
 
 use std::time::Duration;
 
@@ -34,7 +34,6 @@ pub struct Args {
     enable_redis_databases: bool,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     let change = SettingsRequest {
         repair_after_ms: args.repair_after.map(throttle::millis),

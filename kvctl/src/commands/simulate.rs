@@ -1,4 +1,4 @@
-//! `kvctl simulate`: what placement does to a load, without a cluster or with the live one's numbers.
+//! `kvctl simulate`: simulates placement under a generated workload, or with the statistics of a live cluster.
 
 mod args;
 mod live;
@@ -66,11 +66,10 @@ struct ReportArgs {
     file: Option<PathBuf>,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let (sender, ended) = oneshot::channel();
     let globals = globals.clone();
-    // Nobody waits for this thread: after an interrupt it works until the program ends.
+    // The thread is detached: after an interrupt, it runs until the process exits.
     std::thread::spawn(move || sender.send(simulate(&globals, args)));
     let failed = |_| Failure::new(Exit::CheckFailed, "the simulation failed");
     let simulated = async { ended.await.map_err(failed)? };
@@ -96,7 +95,7 @@ fn study(globals: &Globals, command: Command) -> Result<Study, Failure> {
     })
 }
 
-/// The subcommands of the report, as they would be typed.
+/// Parser for the `simulate` command lines that make up the report.
 #[derive(Parser)]
 #[command(no_binary_name = true)]
 struct Typed {

@@ -1,4 +1,4 @@
-//! `kvctl status`: what is unavailable, what the next loss would stop, and what to do; then the rest.
+//! `kvctl status`: prints what is unavailable, what is at risk and the next step, followed by the details.
 
 mod watch;
 
@@ -25,11 +25,11 @@ pub struct Args {
     watch: bool,
 }
 
-/// What the cluster reports.
+/// The cluster's status and usage.
 #[derive(Clone, Debug)]
 struct Report {
     status: ClusterStatus,
-    /// Nodes of 0.2.0 do not report it.
+    /// Nodes of version 0.2.0 do not report usage.
     usage: Option<Usage>,
 }
 
@@ -39,7 +39,7 @@ impl Report {
         Ok(Self { status: status?, usage: usage.ok() })
     }
 
-    /// The report without the sizes, which change with every write.
+    /// Returns the report without the sizes, which change with every write.
     fn without_sizes(&self) -> Self {
         let mut status = self.status.clone();
         for info in status.nodes.iter_mut().filter_map(|node| node.info.as_mut()) {
@@ -49,14 +49,14 @@ impl Report {
     }
 }
 
-/// The whole answer as JSON.
+/// JSON output of `status`.
 #[derive(Debug, Serialize)]
 struct Document<'a> {
     initialised: bool,
     cluster: Option<&'a ClusterStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     usage: Option<Usage>,
-    /// The nodes at the endpoints, before there is a cluster.
+    /// The nodes at the endpoints, if the cluster is not bootstrapped yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     nodes: Vec<Surveyed<'a>>,
     hint: Option<&'a str>,
@@ -72,7 +72,6 @@ struct Surveyed<'a> {
     info: Option<&'a NodeInfo>,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let client = globals.client();
     match Report::fetch(&client).await {
@@ -168,7 +167,7 @@ fn cluster_lines(status: &ClusterStatus) -> String {
     let group0 = &status.group0;
     let leader = group0.leader.as_ref().map_or("none", |name| name.as_str());
     let zones = zones_achieved(&status.redundancy);
-    // Fewer nodes than copies hold one each.
+    // With fewer nodes than the replication factor, each node holds one replica of every partition.
     let members = status.nodes.iter().filter(|node| node.replicas > 0).count();
     let wanted = usize::from(status.replication_factor);
     let mut copies = match members < wanted {
@@ -211,7 +210,7 @@ fn cluster_lines(status: &ClusterStatus) -> String {
     .concat()
 }
 
-/// The nodes that live and have yet to catch up, such as `: n3 is catching up in 12`.
+/// Formats a suffix with the live nodes that are behind, such as `: n3 is catching up on 12`.
 pub fn catching_up(status: &ClusterStatus) -> String {
     let behind = status.availability.nodes_behind.iter();
     let parts: Vec<_> =
@@ -219,7 +218,7 @@ pub fn catching_up(status: &ClusterStatus) -> String {
     if parts.is_empty() { String::new() } else { format!(": {}", parts.join(", ")) }
 }
 
-/// The zones that each partition has copies in: `3 zones`, or `2 of 3 zones` where more are possible.
+/// Formats the minimum number of zones per partition: `3 zones`, or `2 of 3 zones` if more are possible.
 pub fn zones_achieved(redundancy: &RedundancyStatus) -> String {
     let (achieved, possible) = (redundancy.zones_achieved_min, redundancy.zones_possible);
     match achieved < possible {
@@ -228,7 +227,7 @@ pub fn zones_achieved(redundancy: &RedundancyStatus) -> String {
     }
 }
 
-/// What is staged, and the plan under way.
+/// Formats the staged changes and the plan in progress.
 fn plan_lines(status: &ClusterStatus) -> String {
     let mut text = String::new();
     for change in &status.staged {
@@ -272,7 +271,7 @@ fn plan_lines(status: &ClusterStatus) -> String {
     text
 }
 
-/// Whether a node is well, with what is wrong marked.
+/// Returns a node's health as a table cell, highlighted unless the node is up.
 pub fn health_cell(status: &ClusterStatus, node: &NodeStatus) -> Cell {
     match status.condition_of(node) {
         NodeCondition::Up => Cell::new("up"),
@@ -297,7 +296,7 @@ async fn show_uninitialised(
     let credentials = globals.credentials.as_ref();
     let credentials = credentials.map(|it| format!(" --credentials {}", it.display()));
     let credentials = credentials.unwrap_or_default();
-    // A node gives other advice if its seed belongs to a cluster.
+    // A node gives a different hint if its seed belongs to a cluster.
     let advice = problem
         .and_then(|it| Some((&it.detail, it.hint.as_ref().filter(|hint| *hint != "kvctl init")?)));
     let (state, hint) = match advice {
@@ -335,7 +334,7 @@ async fn show_uninitialised(
         ],
     });
     let nodes = globals.table(&["node", "zone", "stage", "client", "peer"], rows.collect());
-    // Who has seeds is looking for a cluster already.
+    // A node with seeds is already trying to join a cluster.
     let is_alone = |info: &&NodeInfo| info.stage == NodeStage::Uninitialised;
     let alone: Vec<&str> =
         answers.iter().flatten().filter(is_alone).map(|info| info.name.as_str()).collect();
@@ -358,7 +357,6 @@ fn surveyed<'a>(address: &'a str, answer: &'a Result<NodeInfo, String>) -> Surve
     }
 }
 
-/// A stage in words.
 pub fn stage_name(stage: NodeStage) -> &'static str {
     match stage {
         NodeStage::Uninitialised => "uninitialised",
@@ -369,7 +367,7 @@ pub fn stage_name(stage: NodeStage) -> &'static str {
     }
 }
 
-/// A node by name, or a clear failure.
+/// Finds a node by name, or fails with `Exit::NotFound`.
 pub fn find_node<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a NodeStatus, Failure> {
     let found = status.nodes.iter().find(|node| node.name.as_str() == name);
     found.ok_or_else(|| {

@@ -1,4 +1,4 @@
-//! `kvctl token`: what clients show to be let in.
+//! `kvctl token`: manages access tokens.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ enum Command {
     },
 }
 
-/// What a token allows.
+/// The scopes of a token.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 struct Allowed {
@@ -67,9 +67,8 @@ struct Allowed {
     admin: bool,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
-    // Whoever holds the authority's key is never locked out.
+    // The holder of the CA key can always manage tokens, and so is never locked out.
     let client = globals.operator_client()?;
     match command {
         Command::Create { name, allowed, expires } => {

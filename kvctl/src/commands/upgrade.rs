@@ -1,4 +1,4 @@
-//! `kvctl upgrade finish`: from here on the cluster uses what only the new version knows.
+//! `kvctl upgrade finish`: enables the features that only the new version supports.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format};
 
-/// Time for a node to say what it supports.
+/// Timeout of a request to a single node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const NODES_AT_ONCE: usize = 8;
 
@@ -32,7 +32,6 @@ enum Command {
     },
 }
 
-/// Runs the command.
 pub async fn run(
     globals: &Globals,
     Args { command: Command::Finish { yes } }: Args,
@@ -44,7 +43,7 @@ pub async fn run(
     let answer: FinishUpgradeAnswer = globals.client().order(FINISH_UPGRADE_PATH, &request).await?;
     let FinishUpgradeAnswer { before, feature_level } = answer;
     if before == feature_level {
-        // An older node knows nothing newer, and answers that all is done.
+        // An older node does not know of higher levels, so it responds that there is nothing to finish.
         let newer = upgraded_nodes(globals, feature_level).await?;
         if !newer.is_empty() {
             let message = format!(
@@ -65,8 +64,7 @@ pub async fn run(
     }
 }
 
-/// Makes each node fetch the new level by asking for its status, so that the next command can rely on the level. A node
-/// that does not respond learns of it on its own.
+/// Requests each node's status, which makes the node fetch the new level, so that the next command can rely on it. A node that does not respond learns the level later.
 async fn refresh_nodes(globals: &Globals) {
     let Ok(status) = globals.client().status().await else { return };
     let endpoints = status.nodes.iter().filter_map(|node| node.client_address.parse().ok());
@@ -76,7 +74,7 @@ async fn refresh_nodes(globals: &Globals) {
     stream::iter(endpoints).for_each_concurrent(NODES_AT_ONCE, refresh).await;
 }
 
-/// Names of the nodes that support a newer feature level than this, of those that answer.
+/// Returns the names of the responding nodes that support a feature level above `level`.
 async fn upgraded_nodes(globals: &Globals, level: u8) -> Result<Vec<String>, Failure> {
     #[derive(Deserialize)]
     struct Version {

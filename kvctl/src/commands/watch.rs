@@ -1,4 +1,4 @@
-//! `kvctl watch`: prints what happens to keys.
+//! `kvctl watch`: streams changes to keys.
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -16,7 +16,7 @@ use crate::output::{self, Format, printable};
 
 /// How often the watch's status is checked.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// How often a lasting problem is reported.
+/// How often a persistent problem is reported.
 const REPEAT_EVERY: Duration = Duration::from_secs(10);
 
 /// Arguments of `watch`.
@@ -36,7 +36,7 @@ pub struct Args {
     tokens: bool,
 }
 
-/// Runs the command, until it is interrupted.
+/// Prints events until interrupted.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let prefix = args.prefix.into_vec().into();
     let options = WatchOptions { prefix, from: args.from, values: args.values, all: false };
@@ -74,7 +74,7 @@ struct Warnings {
     status: WatchStatus,
     /// The problem that was last reported, and when.
     last: Option<(String, Instant)>,
-    /// A watch that cannot begin fails with its own error.
+    /// Suppresses warnings until the first event, because a watch that cannot start fails with its own error.
     has_begun: bool,
 }
 

@@ -1,5 +1,4 @@
-//! The directory of a local cluster: `dev.json` says which nodes there are, and each node has
-//! `DIR/<name>/pid`, `DIR/<name>/data` and `DIR/<name>/log`.
+//! The directory of a local cluster. `dev.json` lists the nodes, and each node has `DIR/<name>/pid`, `DIR/<name>/data` and `DIR/<name>/log`.
 
 use std::fs::{self, File, TryLockError};
 use std::io::Write;
@@ -11,20 +10,19 @@ use serde::{Deserialize, Serialize};
 use crate::credentials::{Credentials, NodeSpec};
 use crate::exit::{Exit, Failure};
 
-/// Ports of neighbouring nodes are this far apart.
+/// Distance between the client ports of consecutive nodes.
 const PORT_STEP: u16 = 10;
-/// Most nodes that a local cluster is for.
 const NODES_MAX: usize = 256;
-/// A node is given so many seeds at most.
+/// Maximum number of seeds passed to a node.
 const SEEDS_MAX: usize = 16;
-/// So many nodes share a CPU with the default election timeout. More need a longer one, or their heartbeats would fill it.
+/// Maximum nodes per CPU with the default election timeout. More nodes need a longer timeout, or their heartbeats would saturate the CPU.
 const NODES_PER_CPU: usize = 8;
 /// Version of `dev.json`.
 const FORMAT: u32 = 1;
-/// Name of the folder with the credentials of a secure cluster.
+/// Name of the credentials subdirectory of a secure cluster.
 const CREDENTIALS: &str = "credentials";
 
-/// What `dev.json` holds.
+/// The contents of `dev.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
@@ -32,16 +30,15 @@ pub struct Manifest {
     format: u32,
     /// Client port of the first node.
     pub port: u16,
-    /// Zones that nodes are put in, in turn.
+    /// Number of zones; nodes are assigned round-robin.
     pub zones: usize,
-    /// Partitions of the cluster when it is founded.
+    /// Number of partitions at bootstrap.
     pub partitions: u32,
     /// Whether each node gets a Redis port.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub redis: bool,
-    /// Further arguments of each node.
+    /// Additional arguments for each node.
     pub node_arguments: Vec<String>,
-    /// The nodes.
     pub nodes: Vec<DevNode>,
 }
 
@@ -55,14 +52,14 @@ pub struct DevNode {
     pub zone: String,
     /// Port of the HTTP API; the peer port is the next one.
     pub client_port: u16,
-    /// Port of the Redis protocol, if the cluster serves it; the one after the peer port.
+    /// Port of the Redis protocol, if the cluster serves it: the peer port plus one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis_port: Option<u16>,
-    /// Whether it takes part in the founding; later nodes join as spares.
+    /// Whether this is an initial node. Later nodes register as spares.
     pub is_founder: bool,
 }
 
-/// What a new local cluster looks like.
+/// The parameters of a new local cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shape {
     /// Number of nodes.
@@ -81,7 +78,7 @@ pub struct Shape {
 #[derive(Clone, Debug)]
 pub struct Layout {
     root: PathBuf,
-    /// How its nodes are reached, if it is secure.
+    /// Client TLS settings and token, if the cluster is secure.
     security: Option<Security>,
 }
 
@@ -91,14 +88,14 @@ impl DevNode {
         format!("127.0.0.1:{}", self.client_port)
     }
 
-    /// The node as its credentials name it.
+    /// Returns the node's entry for the credentials directory.
     pub fn spec(&self) -> Result<NodeSpec, Failure> {
         let name = placement::NodeName::parse(&self.name);
         let name = name.map_err(|error| Failure::usage(error.to_string()))?;
         Ok(NodeSpec::new(name, "127.0.0.1", self.client_port))
     }
 
-    /// `host:port` where nodes talk to each other.
+    /// `host:port` for peer traffic.
     pub fn peer_address(&self) -> String {
         format!("127.0.0.1:{}", u32::from(self.client_port) + 1)
     }
@@ -110,7 +107,7 @@ impl DevNode {
 }
 
 impl Manifest {
-    /// The nodes of a new cluster.
+    /// Creates the manifest of a new cluster.
     pub fn new(shape: &Shape, node_arguments: Vec<String>) -> Result<Self, Failure> {
         if shape.nodes == 0 || shape.zones == 0 {
             return Err(Failure::usage("--nodes and --zones must be at least 1"));
@@ -130,7 +127,7 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// One more node, in the next zone unless one is named.
+    /// Adds a node in `zone`, or in the next zone round-robin.
     pub fn add(&mut self, zone: Option<String>, is_founder: bool) -> Result<DevNode, Failure> {
         let index = self.nodes.len();
         if index >= NODES_MAX {
@@ -156,7 +153,7 @@ impl Manifest {
         Ok(node)
     }
 
-    /// A node by name.
+    /// Finds a node by name.
     pub fn node(&self, name: &str) -> Result<&DevNode, Failure> {
         self.nodes.iter().find(|node| node.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
@@ -165,19 +162,19 @@ impl Manifest {
         })
     }
 
-    /// The election timeout that the nodes need on so many CPUs, in milliseconds; none if the default is enough.
+    /// Returns the election timeout that the nodes need on `cpus` CPUs, or `None` if the default is enough.
     pub fn election_timeout_ms(&self, cpus: usize) -> Option<u64> {
         let per_cpu = self.nodes.len().div_ceil(cpus.max(1));
         (per_cpu > NODES_PER_CPU).then(|| (per_cpu as u64 * 200).min(20_000))
     }
 
-    /// Peer addresses of the first nodes but this one.
+    /// Returns the peer addresses of the first `SEEDS_MAX` other nodes.
     pub fn seeds_of(&self, node: &DevNode) -> Vec<String> {
         let others = self.nodes.iter().filter(|other| other.name != node.name);
         others.take(SEEDS_MAX).map(DevNode::peer_address).collect()
     }
 
-    /// Peer addresses of the founders.
+    /// Returns the peer addresses of the initial nodes.
     pub fn founders(&self) -> Vec<String> {
         let founders = self.nodes.iter().filter(|node| node.is_founder);
         founders.map(DevNode::peer_address).collect()
@@ -185,13 +182,13 @@ impl Manifest {
 }
 
 impl Layout {
-    /// The directory at this path, made if it is missing.
+    /// Opens the directory, creating it if it is missing.
     pub fn create(path: &Path) -> Result<Self, Failure> {
         fs::create_dir_all(path).map_err(|error| of_file("create", path, &error))?;
         Self::open(path)
     }
 
-    /// The directory at this path, which must exist.
+    /// Opens an existing directory.
     pub fn open(path: &Path) -> Result<Self, Failure> {
         // Processes are recognised by their absolute data directory.
         let root = fs::canonicalize(path).map_err(|error| {
@@ -202,35 +199,34 @@ impl Layout {
         Ok(Self { root, security })
     }
 
-    /// Makes credentials for the nodes of a new cluster.
+    /// Creates credentials for the nodes of a new cluster.
     pub fn secure(self, manifest: &Manifest) -> Result<Self, Failure> {
         let nodes = manifest.nodes.iter().map(DevNode::spec).collect::<Result<Vec<_>, _>>()?;
         Credentials::create(&self.root.join(CREDENTIALS), &nodes)?;
         Self::open(&self.root)
     }
 
-    /// How its nodes are reached, if it is secure.
     pub fn security(&self) -> Option<&Security> {
         self.security.as_ref()
     }
 
-    /// The credentials of a secure cluster.
+    /// Returns the credentials, if the cluster is secure.
     pub fn credentials(&self) -> Option<Credentials> {
         self.security.as_ref().map(|_| Credentials::at(&self.root.join(CREDENTIALS)))
     }
 
-    /// Where clients reach a node.
+    /// Returns a node's client URL.
     pub fn url(&self, node: &DevNode) -> String {
         let scheme = if self.security.is_some() { "https" } else { "http" };
         format!("{scheme}://{}", node.client_address())
     }
 
-    /// Its absolute path.
+    /// Returns the directory's absolute path.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The nodes, if a cluster was made here before.
+    /// Reads `dev.json`. Returns `None` if no cluster was created here.
     pub fn manifest(&self) -> Result<Option<Manifest>, Failure> {
         let path = self.root.join("dev.json");
         let text = match fs::read(&path) {
@@ -251,7 +247,7 @@ impl Layout {
         Ok(Some(manifest))
     }
 
-    /// The nodes of a cluster that must have been made before.
+    /// Reads `dev.json`, which must exist.
     pub fn existing_manifest(&self) -> Result<Manifest, Failure> {
         self.manifest()?.ok_or_else(|| {
             let message = format!("no local cluster found in {}", self.root.display());
@@ -260,34 +256,30 @@ impl Layout {
         })
     }
 
-    /// Replaces `dev.json` in one step.
+    /// Replaces `dev.json` atomically.
     pub fn save(&self, manifest: &Manifest) -> Result<(), Failure> {
         let json = serde_json::to_vec_pretty(manifest)
             .map_err(|error| Failure::new(Exit::CheckFailed, error.to_string()))?;
         replace(&self.root.join("dev.json"), &json)
     }
 
-    /// A node's own directory.
     pub fn node_dir(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
-    /// Where a node keeps its data.
     pub fn data_dir(&self, name: &str) -> PathBuf {
         self.node_dir(name).join("data")
     }
 
-    /// Where a node's process id stands.
     pub fn pid_file(&self, name: &str) -> PathBuf {
         self.node_dir(name).join("pid")
     }
 
-    /// Where a node's output goes.
     pub fn log_file(&self, name: &str) -> PathBuf {
         self.node_dir(name).join("log")
     }
 
-    /// The right to watch this directory, until the file is dropped.
+    /// Takes the lock that allows one `dev up` per directory, or fails if it is held. Dropping the file releases it.
     pub fn lock_for_up(&self) -> Result<File, Failure> {
         let path = self.root.join("up.lock");
         let file = lock_file(&path)?;
@@ -303,7 +295,7 @@ impl Layout {
         }
     }
 
-    /// The right to start and stop nodes, waited for; until the file is dropped.
+    /// Waits for the lock that allows starting and stopping nodes. Dropping the file releases it.
     pub fn lock_for_change(&self) -> Result<File, Failure> {
         let path = self.root.join("change.lock");
         let file = lock_file(&path)?;
@@ -312,7 +304,7 @@ impl Layout {
     }
 }
 
-/// Writes a file beside its place and moves it there, so that no reader sees half of it.
+/// Writes a temporary file and renames it to `path`, so that no reader sees a partial file.
 pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     let beside = path.with_extension("new");
     let written = File::create(&beside).and_then(|mut file| file.write_all(bytes));
@@ -320,7 +312,7 @@ pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     replaced.map_err(|error| of_file("write", path, &error))
 }
 
-/// A failure that names the file.
+/// Converts an I/O error to a failure that names the file.
 pub fn of_file(verb: &str, path: &Path, error: &std::io::Error) -> Failure {
     Failure::usage(format!("cannot {verb} {}: {error}", path.display()))
 }
@@ -341,8 +333,8 @@ mod tests {
     #[test]
     fn nodes_are_numbered_and_put_into_the_zones_in_turn() {
         let mut manifest = Manifest::new(&shape(4, 3, 7400), vec![]).expect("a legal shape");
-        manifest.add(None, false).expect("room for one more");
-        manifest.add(Some("z9".to_owned()), false).expect("room for one more");
+        manifest.add(None, false).expect("a free port");
+        manifest.add(Some("z9".to_owned()), false).expect("a free port");
         let got: Vec<_> = manifest
             .nodes
             .iter()

@@ -1,5 +1,4 @@
-//! The processes of nodes: started detached, found again by pid file, and never confused with a
-//! foreign process that was given the same pid.
+//! Node processes. They are started detached, found through their pid files, and never confused with an unrelated process that reuses the pid.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -17,22 +16,20 @@ use tokio::time::Instant;
 use super::layout::{DevNode, Layout, Manifest, of_file, replace};
 use crate::exit::{Exit, Failure};
 
-/// Time for a process that was killed to let its ports go.
+/// How long to wait for a killed process to release its ports.
 const PORTS_FREE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause between two looks at them.
 const PORTS_FREE_POLL: Duration = Duration::from_millis(50);
 
-/// Tells a node how many nodes share the machine. Older nodes ignore an unknown variable, but reject an unknown flag.
+/// Environment variable with the number of nodes that share the machine. Older nodes ignore an unknown variable, but reject an unknown flag.
 const NODES_PER_MACHINE: &str = "KVNODE_NODES_PER_MACHINE";
 
-/// A node's process that was found to run.
+/// A process that was verified to run a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Running {
-    /// Its process id.
     pub pid: Pid,
 }
 
-/// The program of a node: as named, else beside `kvctl`, else in `PATH`.
+/// Finds the `kvnode` binary: at the given path, or else next to `kvctl`, or else in `PATH`.
 pub fn find_program(named: Option<&Path>) -> Result<PathBuf, Failure> {
     const NAME: &str = "kvnode";
     if let Some(path) = named {
@@ -55,8 +52,7 @@ pub fn find_program(named: Option<&Path>) -> Result<PathBuf, Failure> {
     })
 }
 
-/// Starts a node in a process group of its own, so that it outlives this program and its terminal,
-/// and writes its pid file. The caller holds the change lock and knows that it does not run.
+/// Starts a node in its own process group, so that it outlives `kvctl` and its terminal, and writes its pid file. The caller must hold the change lock and have checked that the node is not running.
 pub async fn start(
     layout: &Layout,
     manifest: &Manifest,
@@ -99,7 +95,7 @@ pub async fn start(
     let mut child = command.spawn().map_err(|error| of_file("start", program, &error))?;
     let written = replace(&layout.pid_file(&node.name), format!("{}\n", child.id()).as_bytes());
     if let Err(failure) = written {
-        // A node that nobody finds again must not stay.
+        // Without a pid file the node could not be found again, so kill it.
         let _ = child.kill();
         let _ = child.wait();
         return Err(failure);
@@ -107,8 +103,7 @@ pub async fn start(
     Ok(child)
 }
 
-/// A foreign program on a node's port would answer in its place until the node gives up. A process that was
-/// killed a moment ago may still hold the ports.
+/// Checks that a node's ports are free. Otherwise another process would respond to probes until the node exits. Retries briefly, because a process that was just killed may still hold the ports.
 async fn check_ports(layout: &Layout, node: &DevNode) -> Result<(), Failure> {
     let hint = match layout.manifest()? {
         Some(_) => {
@@ -133,7 +128,7 @@ async fn check_ports(layout: &Layout, node: &DevNode) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The process of a node, if it runs. A pid file left behind is removed.
+/// Returns the process of a node, if it is running. Removes a stale pid file.
 pub fn find(layout: &Layout, name: &str) -> Option<Running> {
     let pid_file = layout.pid_file(name);
     let text = fs::read_to_string(&pid_file).ok()?;
@@ -141,20 +136,20 @@ pub fn find(layout: &Layout, name: &str) -> Option<Running> {
     match pid {
         Some(pid) if runs_node(pid, &layout.data_dir(name)) => Some(Running { pid }),
         Some(_) | None => {
-            // Whether it goes now or later does not matter.
+            // If this fails, the next call tries again.
             let _ = fs::remove_file(&pid_file);
             None
         }
     }
 }
 
-/// Sends a signal, if the process still runs this node; whether it did.
+/// Sends a signal if the process still runs this node. Returns whether it was sent.
 pub fn signal(layout: &Layout, name: &str, running: Running, signal: Signal) -> bool {
     let data_dir = layout.data_dir(name);
     send(running.pid, signal, || runs_node(running.pid, &data_dir))
 }
 
-/// The end of a node's log, for telling why it did not come up.
+/// Returns the last lines of a node's log, to explain a failed start.
 pub fn log_tail(layout: &Layout, name: &str, lines_max: usize) -> String {
     const TAIL_BYTES: u64 = 4096;
     let read = || -> std::io::Result<Vec<u8>> {
@@ -180,7 +175,7 @@ fn is_node(arguments: &[&[u8]], data_dir: &Path) -> bool {
 
 #[cfg(target_os = "linux")]
 fn runs_node(pid: Pid, data_dir: &Path) -> bool {
-    // The command line of a process that has ended but was not reaped is empty.
+    // A zombie process has an empty command line.
     let path = format!("/proc/{}/cmdline", pid.as_raw_nonzero());
     let Ok(command_line) = fs::read(path) else {
         return false;
@@ -199,14 +194,14 @@ fn runs_node(pid: Pid, data_dir: &Path) -> bool {
     String::from_utf8_lossy(&output.stdout).contains(&needle)
 }
 
-/// With a descriptor of the process the pid cannot be given away between check and signal.
+/// Signals through a pidfd, so that the pid cannot be reused between the check and the signal.
 #[cfg(target_os = "linux")]
 fn send(pid: Pid, signal: Signal, is_ours: impl Fn() -> bool) -> bool {
     use rustix::process::{PidfdFlags, pidfd_open, pidfd_send_signal};
     match pidfd_open(pid, PidfdFlags::empty()) {
         Ok(process) => is_ours() && pidfd_send_signal(process, signal).is_ok(),
         Err(rustix::io::Errno::SRCH) => false,
-        // Kernels and sandboxes without descriptors of processes.
+        // Fall back for kernels and sandboxes without pidfds.
         Err(_) => is_ours() && rustix::process::kill_process(pid, signal).is_ok(),
     }
 }
@@ -222,7 +217,7 @@ fn is_program(path: &Path) -> bool {
         .is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
 }
 
-/// How a child ended, in words.
+/// Describes a child's exit status.
 pub fn describe_end(status: std::process::ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt;
     match (status.code(), status.signal()) {
@@ -232,7 +227,7 @@ pub fn describe_end(status: std::process::ExitStatus) -> String {
     }
 }
 
-/// A node that ended instead of coming up.
+/// Returns the failure for a node that exited during startup.
 pub fn ended_early(layout: &Layout, name: &str, how: &str) -> Failure {
     let tail = log_tail(layout, name, 5);
     let log = layout.log_file(name);
@@ -241,7 +236,7 @@ pub fn ended_early(layout: &Layout, name: &str, how: &str) -> Failure {
         .with_hint(format!("see {}", log.display()))
 }
 
-/// The line that says why a node ended. A node that stops in order logs a few more lines after its error.
+/// Returns the log line that explains why a node exited. A graceful shutdown logs a few more lines after the error.
 fn cause(tail: &str) -> Option<&str> {
     let last = tail.lines().next_back()?;
     let error = tail.lines().rfind(|line| line.contains(" ERROR "));

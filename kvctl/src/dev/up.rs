@@ -1,4 +1,4 @@
-//! `dev up`: starts or restarts a local cluster, founds it, and watches it until told to end.
+//! `dev up`: starts or restarts a local cluster, bootstraps it, and supervises it until interrupted.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,26 +18,26 @@ use crate::exit::{Exit, Failure};
 use crate::interrupts::Interrupts;
 use crate::output::{self, Format, note};
 
-/// Pause between two looks at the children.
+/// Interval between checks for exited children.
 const REAP: Duration = Duration::from_millis(100);
 
-/// A child that ended.
+/// A child process that has exited.
 struct Ended {
     name: String,
     pid: u32,
     how: String,
-    /// It ended without being told to, and without a failure: the cluster has no place for it any more.
+    /// Whether it exited with status 0. During startup, that means that the node was removed from the cluster.
     has_left: bool,
 }
 
-/// Names of the nodes that have left the cluster and ended.
+/// Names of the nodes that exited because they were removed from the cluster.
 type Left = Mutex<BTreeSet<String>>;
 
 fn has_left(left: &Left, node: &DevNode) -> bool {
     left.lock().unwrap_or_else(PoisonError::into_inner).contains(&node.name)
 }
 
-/// Runs the cluster of a directory until told to end; on any way out no node is left behind.
+/// Runs the cluster in a directory until interrupted. Stops all nodes before it returns, also on failure.
 pub async fn run(
     layout: &Layout,
     manifest: &Manifest,
@@ -88,7 +88,7 @@ async fn bring_up(
     let has_left = |node: &DevNode| has_left(left, node);
     wait::until_all_ok(layout, &manifest.nodes, "/livez", deadline, has_left).await?;
     check_processes(layout, manifest, left).await?;
-    // Only a cluster binds its directory to its ports and numbers: a start that failed before has made none.
+    // Save the manifest only once the nodes are alive, so that a failed first start does not fix the directory's ports and sizes.
     if layout.manifest()?.is_none() {
         layout.save(manifest)?;
     }
@@ -102,12 +102,12 @@ async fn bring_up(
     Ok(())
 }
 
-/// What answers on a port may be a foreign program that had taken it before.
+/// Checks that every node's process is running, because another process that took its port may have responded to the probe.
 async fn check_processes(layout: &Layout, manifest: &Manifest, left: &Left) -> Result<(), Failure> {
     let is_gone =
         |node: &&DevNode| process::find(layout, &node.name).is_none() && !has_left(left, node);
     if manifest.nodes.iter().any(|node| is_gone(&node)) {
-        // It may have left just now.
+        // Give `reap` time to report a node that has just left the cluster.
         tokio::time::sleep(2 * REAP).await;
     }
     match manifest.nodes.iter().find(is_gone) {
@@ -118,7 +118,7 @@ async fn check_processes(layout: &Layout, manifest: &Manifest, left: &Left) -> R
     }
 }
 
-/// Founds the cluster, unless some node has belonged to one since an earlier run.
+/// Bootstraps the cluster, unless an initial node already belongs to a cluster from an earlier run.
 async fn found_unless_founded(
     layout: &Layout,
     manifest: &Manifest,
@@ -169,7 +169,7 @@ async fn found_unless_founded(
     }
 }
 
-/// Waits for a child's end without a thread of its own.
+/// Polls until a child exits, without blocking a thread, and reports the exit.
 async fn reap(name: String, mut child: std::process::Child, report: mpsc::Sender<Ended>) {
     let pid = child.id();
     let (how, has_left) = loop {
@@ -179,11 +179,11 @@ async fn reap(name: String, mut child: std::process::Child, report: mpsc::Sender
             Err(error) => break (error.to_string(), false),
         }
     };
-    // Nobody listens any longer once all nodes are being ended.
+    // The receiver is no longer read once all nodes are being stopped.
     let _ = report.send(Ended { name, pid, how, has_left }).await;
 }
 
-/// The first child that fails. The cluster comes up without those that have left it.
+/// Waits for the first child that fails. Nodes that were removed from the cluster are recorded, and startup continues without them.
 async fn first_failure(layout: &Layout, ended: &mut mpsc::Receiver<Ended>, left: &Left) -> Failure {
     while let Some(end) = ended.recv().await {
         if !end.has_left {
@@ -203,7 +203,7 @@ async fn watch(interrupts: &mut Interrupts, ended: &mut mpsc::Receiver<Ended>) {
     loop {
         tokio::select! {
             () = interrupts.next() => return,
-            // Also a node that was stopped on purpose ends without a failure.
+            // Exit status 0 does not imply removal here: a node stopped on purpose has it too.
             Some(end) = ended.recv() => note(&format!(
                 "{name} (pid {pid}) exited ({how}); run `kvctl dev start {name}` to restart it",
                 name = end.name, pid = end.pid, how = end.how,

@@ -1,4 +1,4 @@
-//! Waiting for nodes: until they answer, until they are gone.
+//! Waits for nodes to respond or to exit.
 
 use std::time::Duration;
 
@@ -15,23 +15,22 @@ use crate::output::note;
 
 /// Time for all nodes to become ready.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time for a cluster to notice that a node is there.
+/// Time for the cluster to mark a started node as up.
 const UP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for a node to leave after SIGTERM before it is killed.
+/// Time for a node to exit after SIGTERM before it is killed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for a killed process to be gone.
+/// Time for a killed process to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two looks.
 const POLL: Duration = Duration::from_millis(50);
-/// Time for one answer while waiting.
+/// Timeout of one probe.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time for so many nodes to become ready together.
+/// Returns the time allowed for this many nodes to become ready.
 pub fn ready_timeout(nodes: usize) -> Duration {
     READY_TIMEOUT.max(Duration::from_secs(2 * nodes as u64))
 }
 
-/// Waits until a node's path answers 200; otherwise the last thing that was seen.
+/// Waits until a node returns 200 for `path`. At the deadline, returns the last error.
 pub async fn until_ok(
     layout: &Layout,
     node: &DevNode,
@@ -59,8 +58,7 @@ async fn poll_until_ok(
     }
 }
 
-/// Waits until the cluster counts a node among the living. Returns whether it does: that takes longer while the cluster
-/// cannot decide, and a node that was removed never gets there.
+/// Waits until the cluster reports a node as up, and returns whether it did in time. That takes longer while group 0 has no quorum, and never happens for a removed node.
 pub async fn until_up(layout: &Layout, node: &DevNode) -> bool {
     let deadline = Instant::now() + UP_TIMEOUT;
     while Instant::now() < deadline {
@@ -75,8 +73,7 @@ pub async fn until_up(layout: &Layout, node: &DevNode) -> bool {
     false
 }
 
-/// Waits until all nodes answer 200 on a path, but for those that have left; otherwise a failure that says
-/// what was seen.
+/// Waits until all nodes return 200 for `path`, except those that have left the cluster. At the deadline, fails with the last errors.
 pub async fn until_all_ok(
     layout: &Layout,
     nodes: &[DevNode],
@@ -108,8 +105,7 @@ pub async fn until_all_ok(
     Err(Failure::new(Exit::Unreachable, message).with_hint(format!("see {}", logs.display())))
 }
 
-/// Ends the nodes' processes: SIGTERM, and SIGKILL for those that have not left in time, or at
-/// once when `hurry` completes.
+/// Stops the nodes' processes with SIGTERM. Those still running after `SHUTDOWN_TIMEOUT`, or as soon as `force` completes, get SIGKILL.
 pub async fn stop(layout: &Layout, names: &[String], hurry: impl Future<Output = ()>) {
     let mut left: Vec<(&String, Running)> = names
         .iter()
@@ -134,7 +130,7 @@ pub async fn stop(layout: &Layout, names: &[String], hurry: impl Future<Output =
     }
 }
 
-/// Ends every process of the directory, also those started elsewhere since.
+/// Stops all nodes of the directory, including those added since `manifest` was read.
 pub async fn stop_all(layout: &Layout, manifest: &Manifest, hurry: impl Future<Output = ()>) {
     let newest = layout.manifest().ok().flatten();
     let nodes = &newest.as_ref().unwrap_or(manifest).nodes;
@@ -142,7 +138,7 @@ pub async fn stop_all(layout: &Layout, manifest: &Manifest, hurry: impl Future<O
     stop(layout, &names, hurry).await;
 }
 
-/// The body of a successful response to one `GET`; otherwise the status and body, or the error.
+/// Sends one `GET` and returns the body on success. Otherwise returns the status and body, or the error.
 async fn probe(
     layout: &Layout,
     node: &DevNode,

@@ -1,4 +1,4 @@
-//! Tables, as wide as the terminal and no wider: a line that is broken at its edge cannot be read as a row.
+//! Tables that fit the terminal width, because wrapped rows are unreadable.
 
 use std::io;
 
@@ -7,14 +7,14 @@ use comfy_table::{Cell, Color, ContentArrangement, Table, presets};
 use super::{is_coloured, shortened};
 use crate::terminal;
 
-/// Columns of text for people where there is no terminal.
+/// The assumed width if stdout is not a terminal.
 const WIDTH: usize = 80;
-/// Text that is cut keeps at least so much.
+/// Minimum width of truncated text.
 const TEXT_WIDTH_MIN: usize = 16;
-/// Characters of keys in tables, so that there is room for what is said of them.
+/// Maximum width of a key in a table, which leaves space for the other columns.
 const KEY_WIDTH_MAX: usize = 57;
 
-/// A table without lines, with these column names.
+/// Creates a borderless table with these column names.
 fn table(columns: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
@@ -25,12 +25,12 @@ fn table(columns: &[&str]) -> Table {
     table
 }
 
-/// Columns that there is room for.
+/// Returns the available width in characters.
 pub fn width() -> usize {
     terminal::size(io::stdout()).map_or(WIDTH, |size| size.columns)
 }
 
-/// A table as text, without blanks at both ends of lines.
+/// Renders a table without the padding at both ends of each line.
 fn render(table: &Table) -> String {
     let mut text = String::new();
     for line in table.lines() {
@@ -42,7 +42,7 @@ fn render(table: &Table) -> String {
     text
 }
 
-/// Bytes that a line has before its first character, if its first cell is coloured.
+/// Returns the length in bytes of the color escape sequences at the start of a line.
 fn length_of_colour(line: &str) -> usize {
     let mut length = 0;
     while line[length..].starts_with('\u{1b}') {
@@ -51,16 +51,16 @@ fn length_of_colour(line: &str) -> usize {
     length
 }
 
-/// A table as text with all its columns, however wide that makes it.
+/// Renders a table with all columns, regardless of width.
 pub fn whole_table(columns: &[&str], rows: Vec<Vec<Cell>>) -> String {
     let mut table = table(columns);
     table.add_rows(rows);
     render(&table)
 }
 
-/// A table as text, without the last columns if it is too wide with them.
+/// Renders a table, dropping trailing columns until it fits in `width`.
 pub fn fitting_table(columns: &[&str], rows: Vec<Vec<Cell>>, width: usize) -> String {
-    // Long names of columns may stand on several lines.
+    // Long column names may wrap.
     let broken: Vec<String> = columns.iter().map(|name| name.replace(' ', "\n")).collect();
     let broken: Vec<&str> = broken.iter().map(String::as_str).collect();
     let mut shown = columns.len();
@@ -82,7 +82,7 @@ pub fn fitting_table(columns: &[&str], rows: Vec<Vec<Cell>>, width: usize) -> St
     }
 }
 
-/// The same, with words in the last column: they are cut where there is no room for all of them.
+/// Like `fitting_table`, but the last column is free text that is truncated to fit.
 pub fn fitting_text_table(columns: &[&str], mut rows: Vec<Vec<Cell>>, width: usize) -> String {
     let others = columns.len() - 1;
     let mut table = table(&columns[..others]);
@@ -94,29 +94,28 @@ pub fn fitting_text_table(columns: &[&str], mut rows: Vec<Vec<Cell>>, width: usi
     fitting_table(columns, rows, width)
 }
 
-/// A table whose last column has sentences, which go on below where a terminal has no room for them. Programs
-/// that read lines get each row on one.
+/// Renders a table whose last column holds sentences. They wrap on a terminal; otherwise each row stays on one line for scripts.
 pub fn sentence_table(columns: &[&str], rows: Vec<Vec<Cell>>) -> String {
     let mut table = table(columns);
     table.add_rows(rows);
     if let Some(size) = terminal::size(io::stdout()) {
-        // A blank stands on both sides of each cell, and none at the ends of a line.
+        // Each cell is padded with a space on both sides, but `render` strips the padding at the line ends.
         let width = u16::try_from(size.columns + 2).unwrap_or(u16::MAX);
         table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
     }
     render(&table)
 }
 
-/// Characters of its longest line.
+/// Returns the length of a table's longest line in characters.
 fn width_of(table: &Table) -> usize {
     let widths = table.column_max_content_widths();
-    // A blank stands on both sides of each cell, and none at the ends of a line.
+    // Each cell is padded with a space on both sides, but `render` strips the padding at the line ends.
     (widths.iter().map(|width| usize::from(*width) + 2).sum::<usize>()).saturating_sub(2)
 }
 
 const HIDDEN_KEY: &str = "(hidden)";
 
-/// A key, a prefix or a part of one, on one line that leaves room for other columns.
+/// Formats a key or prefix as a one-line cell, truncated unless `is_wide` is set.
 pub fn key_cell(key: &[u8], is_wide: bool) -> Cell {
     let key = unambiguous(&super::printable(key));
     Cell::new(if is_wide { key } else { shortened(&key, KEY_WIDTH_MAX) })
@@ -144,7 +143,7 @@ fn unambiguous(key: &str) -> String {
     key.char_indices().map(escape).collect()
 }
 
-/// A cell in red, where colours are wanted.
+/// Returns a cell that is red if colors are enabled.
 pub fn alarming(text: &str) -> Cell {
     Cell::new(text).fg(Color::Red)
 }

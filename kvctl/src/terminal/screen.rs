@@ -1,4 +1,4 @@
-//! The whole terminal, for what is drawn again and again.
+//! Full-screen mode, for output that is redrawn repeatedly.
 
 use std::io::{self, IsTerminal, Read, Write};
 
@@ -9,21 +9,21 @@ use tokio::sync::mpsc;
 
 use super::{can_move_cursor, size};
 
-/// A terminal without what was there before, which comes back at the end.
+/// The terminal's alternate screen. Dropping it restores the previous contents.
 #[derive(Debug)]
 pub struct Screen {
-    /// How keys were read before, if they come from a terminal.
+    /// The original terminal modes, if stdin is a terminal.
     modes: Option<Termios>,
     keys: mpsc::Receiver<u8>,
 }
 
 impl Screen {
-    /// Whether there is one.
+    /// Whether stdout is a terminal that supports full-screen mode.
     pub fn is_there() -> bool {
         io::stdout().is_terminal() && can_move_cursor()
     }
 
-    /// Takes the terminal. Keys are read one by one and not shown.
+    /// Switches to the alternate screen. Keys are read unbuffered and are not echoed.
     pub fn open() -> io::Result<Self> {
         let (pressed, keys) = mpsc::channel(1);
         let modes = tcgetattr(io::stdin()).ok();
@@ -32,10 +32,10 @@ impl Screen {
             modes.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
             modes.special_codes[SpecialCodeIndex::VMIN] = 1;
             modes.special_codes[SpecialCodeIndex::VTIME] = 0;
-            // Whoever stopped the program would find the shell on this screen.
+            // Disable Ctrl-Z, which would leave the shell on the alternate screen.
             modes.special_codes[SpecialCodeIndex::VSUSP] = 0;
             tcsetattr(io::stdin(), OptionalActions::Now, &modes)?;
-            // Nobody waits for this thread: it sits at the terminal until the program ends.
+            // The thread is detached: it stays blocked on stdin until the process exits.
             std::thread::spawn(move || {
                 for key in io::stdin().lock().bytes().map_while(Result::ok) {
                     if pressed.blocking_send(key).is_err() {
@@ -44,12 +44,12 @@ impl Screen {
                 }
             });
         }
-        // Another screen, no cursor, and lines that are cut at the edge.
+        // Enter the alternate screen, hide the cursor, and disable line wrapping.
         show("\x1b[?1049h\x1b[?25l\x1b[?7l")?;
         Ok(screen)
     }
 
-    /// Shows a text from the top, as much as there is room for.
+    /// Draws text from the top of the screen, truncated to its height.
     pub fn draw(&self, text: &str) -> io::Result<()> {
         let rows = size(io::stdout()).map_or(usize::MAX, |size| size.rows);
         show(&frame(text, rows))
@@ -66,7 +66,7 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // With the terminal gone there is nothing to restore.
+        // If this fails, the terminal is closed and there is nothing to restore.
         let _ = show("\x1b[?7h\x1b[?25h\x1b[?1049l");
         if let Some(modes) = &self.modes {
             let _ = tcsetattr(io::stdin(), OptionalActions::Now, modes);
@@ -74,7 +74,7 @@ impl Drop for Screen {
     }
 }
 
-/// At once, and over what is there instead of after wiping it away, so that nothing flickers.
+/// Writes in one call. To avoid flicker, frames overwrite the screen instead of clearing it first.
 fn show(text: &str) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(text.as_bytes())?;

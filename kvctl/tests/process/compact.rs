@@ -1,4 +1,4 @@
-//! Following compactions.
+//! Tests of `kvctl compact`.
 
 use serde_json::{Value, json};
 

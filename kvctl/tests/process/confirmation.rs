@@ -1,4 +1,4 @@
-//! What destroys or moves data needs a confirmation, which without a terminal is `--yes`.
+//! Commands that destroy or move data need confirmation. Without a terminal, they need `--yes`.
 
 use kvapi::{Problem, ProblemCode};
 use serde_json::json;
@@ -10,7 +10,7 @@ use crate::terminal::Terminal;
 
 const REMOVE: &str = "POST_v1_admin_node_remove";
 
-/// A cluster with a draft, a plan in its grace, and an answer to every order.
+/// Returns a cluster with a draft, a plan in its grace period, and a response to every command.
 fn busy() -> Fake {
     let fake = Fake::new();
     for call in [PLAN, STAGE] {

@@ -129,7 +129,7 @@ fn a_second_watcher_is_refused() {
     let second = up.dev(&["up"]);
     assert_eq!(second.status.code(), Some(4));
     assert!(stderr(&second).contains("another `kvctl dev up` is running"), "{}", stderr(&second));
-    assert!(up.pid("n1").is_some_and(is_alive), "the first goes on");
+    assert!(up.pid("n1").is_some_and(is_alive), "the first cluster keeps running");
 }
 
 #[test]
@@ -149,9 +149,9 @@ fn a_port_taken_by_another_cluster_is_no_success() {
     assert_eq!(second.wait(), Some(4));
     assert!(second.said().contains("cannot listen on"), "{}", second.said());
     assert!(second.said().contains("use another --port"), "{}", second.said());
-    assert!(first.pid("n1").is_some_and(is_alive), "the first goes on");
+    assert!(first.pid("n1").is_some_and(is_alive), "the first cluster keeps running");
 
-    // No cluster was made, so the directory takes the other port, and anything else.
+    // No cluster was created, so the directory accepts another port and node count.
     let (dir, _) = second.into_dir_after_end();
     let mut third = DevUp::start_in(dir, free_port(), &["--nodes", "2"]);
     third.wait_ready();

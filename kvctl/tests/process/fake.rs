@@ -1,4 +1,4 @@
-//! A cluster of one node that answers what a test tells it to.
+//! A one-node cluster that returns canned responses.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -19,7 +19,7 @@ impl Fake {
         Self(up)
     }
 
-    /// What is answered to a call from now on, such as `GET_v1_admin_plan`.
+    /// Sets the response to a call, such as `GET_v1_admin_plan`.
     pub fn answers(&self, call: &str, document: &Value) {
         // Renamed into place, because the node may be reading the previous response.
         let next = self.0.dir.path().join("next-answer");
@@ -27,7 +27,7 @@ impl Fake {
         fs::rename(next, self.0.dir.path().join("answers").join(call)).unwrap();
     }
 
-    /// What is answered to a call once an order was posted.
+    /// Sets the response to `call` that takes effect once `trigger` has been posted.
     pub fn answers_after(&self, order: &str, call: &str, document: &Value) {
         let folder = self.0.dir.path().join("answers").join(format!("after-{order}"));
         fs::create_dir_all(&folder).unwrap();
@@ -38,25 +38,24 @@ impl Fake {
         self.answers(call, &serde_json::to_value(problem).unwrap());
     }
 
-    /// What was posted last.
+    /// Returns the body of the last POST to `call`.
     pub fn asked(&self, call: &str) -> Value {
         let path = self.0.dir.path().join("answers").join(format!("asked-{call}"));
         serde_json::from_slice(&fs::read(path).unwrap()).unwrap()
     }
 
-    /// The orders that were posted so far.
+    /// Returns the names of the calls that were posted so far.
     pub fn orders(&self) -> Vec<String> {
         let files = fs::read_dir(self.0.dir.path().join("answers")).unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter_map(|name| name.strip_prefix("asked-").map(str::to_owned)).collect()
     }
 
-    /// Ends the node.
     pub fn stop(&self) -> Output {
         self.0.dev(&["stop", "n1"])
     }
 
-    /// A command that is not started yet.
+    /// Builds a `kvctl` command for this cluster without starting it.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = kvctl();
         command.args(["--endpoints", &format!("http://127.0.0.1:{}", self.0.port)]).args(arguments);
@@ -67,7 +66,7 @@ impl Fake {
         self.command(arguments).output().unwrap()
     }
 
-    /// What a successful command prints.
+    /// Runs a command that must succeed, and returns its stdout.
     pub fn prints(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         assert!(output.status.success(), "{arguments:?}: {}", stderr(&output));

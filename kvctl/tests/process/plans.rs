@@ -1,4 +1,4 @@
-//! Changes of membership as an operator makes them, against a node that answers what it is told to.
+//! Tests of membership changes against a fake node.
 
 use kvapi::{Problem, ProblemCode};
 use serde_json::{Value, json};
@@ -20,7 +20,7 @@ fn achieved(copies: f64) -> Value {
     })
 }
 
-/// The draft while nothing is staged.
+/// Returns the draft response when nothing is staged.
 pub fn no_draft() -> Value {
     json!({ "changes": [], "preview": null, "refusal": null })
 }
@@ -233,7 +233,7 @@ fn now_starts_only_while_nothing_else_is_staged() {
         assert!(fake.orders().is_empty(), "{:?}", fake.orders());
     }
 
-    // Somebody else stages at the same moment.
+    // Another operator stages a change concurrently.
     fake.answers(PLAN, &no_draft());
     let mut both = draft();
     both["changes"] = json!(["drain n1", "join n4 in zone z1"]);
@@ -243,7 +243,7 @@ fn now_starts_only_while_nothing_else_is_staged() {
     assert!(stderr(&refused).contains("drain n1, join n4 in zone z1"), "{}", stderr(&refused));
     assert_eq!(fake.orders(), [STAGE]);
 
-    // The same replacement of a lost node, staged first and then wanted now.
+    // The replacement of a dead node is already staged, and is repeated with `--now`.
     let mut again = draft();
     again["changes"] = json!(["replace the dead n2 with the new n2"]);
     fake.answers(PLAN, &again);
@@ -361,7 +361,7 @@ fn orders_and_limits_are_passed_on() {
         ("cancel", "cancelled"),
         ("rollback", "started"),
         ("end-grace", "is finishing"),
-        // The word of the release before.
+        // An alias, for compatibility with the previous release.
         ("finish", "is finishing"),
     ];
     for (verb, done) in verbs {

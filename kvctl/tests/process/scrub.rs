@@ -1,4 +1,4 @@
-//! Following a comparison of all replicas.
+//! Tests of `kvctl scrub`.
 
 use serde_json::json;
 

@@ -241,7 +241,7 @@ fn one_node_one_zone_and_one_partition_have_answers() {
     }
 }
 
-/// Answers every request for a path that is known, one connection at a time, until the process ends.
+/// Serves fixed pages by path, one connection at a time, until the process exits. Returns the address.
 fn serve(pages: Vec<(&'static str, String)>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     serve_on(&listener, pages);
@@ -287,7 +287,7 @@ fn the_live_clusters_ring_and_rates_are_taken() {
         reads_per_second: 2.5,
         writes_per_second: 1.0,
     };
-    // The last partition has no leader just now.
+    // The last partition currently has no leader.
     let partitions = ring.partition_bits().partitions().take(15).map(stats).collect();
     let list = serde_json::to_string(&PartitionStatsList { partitions }).unwrap();
     let empty = serve(vec![("/v1/admin/partitions", r#"{"partitions":[]}"#.to_owned())]);

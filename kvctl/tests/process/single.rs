@@ -109,7 +109,7 @@ fn ctrl_c_ends_a_bench_with_the_results_so_far() {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        // Until it listens, an interrupt ends it at once.
+        // Until the signal handler is installed, an interrupt kills the process.
         let listens = || {
             let status = std::fs::read_to_string(format!("/proc/{}/status", bench.id())).unwrap();
             let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:\t")).unwrap();

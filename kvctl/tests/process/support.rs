@@ -1,4 +1,4 @@
-//! Running `kvctl`, waiting, and cleaning up.
+//! Helpers for running `kvctl`, waiting and cleaning up.
 
 use std::fmt::Debug;
 use std::fs;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-/// A `kvctl` command without settings from the environment. `KVCTL` names another binary than this build's.
+/// Returns a `kvctl` command without endpoints from the environment. Set `KVCTL` to test another binary.
 pub fn kvctl() -> Command {
     let binary = std::env::var_os("KVCTL").unwrap_or_else(|| env!("CARGO_BIN_EXE_kvctl").into());
     let mut command = Command::new(binary);
@@ -15,13 +15,13 @@ pub fn kvctl() -> Command {
     command
 }
 
-/// The fake node, which the test build puts beside `kvctl`.
+/// Returns the path of the fake node, which the test build puts in `examples` next to `kvctl`.
 pub fn fake_node() -> PathBuf {
     let kvctl = Path::new(env!("CARGO_BIN_EXE_kvctl"));
     kvctl.parent().unwrap().join("examples/fake_node")
 }
 
-/// Waits for a condition, and says what was last seen if it does not come.
+/// Polls until a condition holds. On timeout, panics with the last value.
 pub fn wait_for<T: Debug>(what: impl Fn() -> T, holds: impl Fn(&T) -> bool) -> T {
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
@@ -58,7 +58,7 @@ pub fn is_alive(pid: i32) -> bool {
     fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
 }
 
-/// The status of a cluster without nodes, whose partitions have leaders or not.
+/// Returns the status of a cluster without nodes, in which all partitions have a leader or none does.
 pub fn status(has_leaders: bool) -> serde_json::Value {
     serde_json::json!({
         "cluster_id": "c1", "epoch": 1, "revision": 9, "view_age_ms": 3, "partitions": 4,
@@ -85,7 +85,7 @@ pub fn stdout(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// A running `dev up` in a directory of its own; everything ends with it.
+/// A running `dev up` in its own directory. Dropping it stops the cluster.
 pub struct DevUp {
     pub dir: tempfile::TempDir,
     pub port: u16,
@@ -131,7 +131,7 @@ impl DevUp {
         wait_for(printed, |out| out.contains("CLIENT"));
     }
 
-    /// What it wrote to stderr so far.
+    /// Returns its stderr output so far.
     pub fn said(&self) -> String {
         fs::read_to_string(self.dir.path().join("up.err")).unwrap_or_default()
     }
@@ -149,13 +149,13 @@ impl DevUp {
         command.output().unwrap()
     }
 
-    /// Ends it as ctrl-c does; its exit code.
+    /// Stops it with SIGINT and returns its exit code.
     pub fn end(&mut self) -> Option<i32> {
         self.interrupt();
         self.wait()
     }
 
-    /// Waits for its end; its exit code.
+    /// Waits for it to exit and returns its exit code.
     pub fn wait(&mut self) -> Option<i32> {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
@@ -164,7 +164,7 @@ impl DevUp {
             }
             if Instant::now() >= deadline {
                 self.kill();
-                panic!("it does not end; it said: {}", self.said());
+                panic!("`dev up` did not exit; stderr: {}", self.said());
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -174,13 +174,13 @@ impl DevUp {
         signal(self.child.id() as i32, "INT");
     }
 
-    /// Kills it, and not its nodes.
+    /// Kills `dev up`, leaving its nodes running.
     pub fn kill(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
-    /// Ends it and keeps its directory.
+    /// Stops it and returns its directory and port.
     pub fn into_dir(mut self) -> (tempfile::TempDir, u16) {
         assert_eq!(self.end(), Some(0));
         self.into_dir_after_end()

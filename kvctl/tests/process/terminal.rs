@@ -1,4 +1,4 @@
-//! `kvctl` on a real terminal of 80 columns, and what somebody sees there.
+//! Runs `kvctl` on an 80-column pseudo-terminal, and emulates the screen.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -12,11 +12,10 @@ use rustix::termios::{Winsize, tcsetwinsize};
 
 use crate::support::{signal, wait_for};
 
-/// Columns of the terminal.
 pub const COLUMNS: usize = 80;
 const ROWS: u16 = 40;
 
-/// A program that runs on a terminal of its own.
+/// A process running on its own pseudo-terminal.
 pub struct Terminal {
     keyboard: File,
     written: Arc<Mutex<Vec<u8>>>,
@@ -36,14 +35,14 @@ impl Terminal {
         let stream = || Stdio::from(screen.try_clone().unwrap());
         let command = command.env("TERM", "xterm");
         let child = command.stdin(stream()).stdout(stream()).stderr(stream()).spawn().unwrap();
-        // The streams of a command stay open with it, and with them the terminal.
+        // `Command` keeps its stdio handles open, which would keep the terminal open.
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let keyboard = File::from(keyboard);
         let written = Arc::new(Mutex::new(Vec::new()));
         let (mut output, seen) = (keyboard.try_clone().unwrap(), Arc::clone(&written));
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
-            // It fails when nobody has the terminal any more.
+            // The read fails once every process has closed the terminal.
             while let Ok(length @ 1..) = output.read(&mut bytes) {
                 seen.lock().unwrap().extend_from_slice(&bytes[..length]);
             }
@@ -51,7 +50,7 @@ impl Terminal {
         Self { keyboard, written, child }
     }
 
-    /// What a command that ends by itself leaves on the terminal.
+    /// Runs a command to completion and returns the final screen.
     pub fn shows(command: &mut Command) -> Picture {
         let mut terminal = Self::start(command);
         terminal.wait();
@@ -62,7 +61,7 @@ impl Terminal {
         Picture::of(&self.bytes())
     }
 
-    /// Everything that was written to it so far.
+    /// Returns the raw output so far.
     pub fn bytes(&self) -> String {
         String::from_utf8_lossy(&self.written.lock().unwrap()).into_owned()
     }
@@ -75,26 +74,26 @@ impl Terminal {
         signal(self.child.id() as i32, "INT");
     }
 
-    /// Waits for the end of the program, and for what it wrote last.
+    /// Waits until the process has exited and all of its output has been read.
     pub fn wait(&mut self) -> ExitStatus {
         let status = self.child.wait().unwrap();
         let written = Arc::clone(&self.written);
-        // Whoever reads gives its part back when the terminal is closed.
+        // The reader thread drops its `Arc` when the terminal is closed.
         wait_for(|| Arc::strong_count(&written), |count| *count == 2);
         status
     }
 }
 
-/// What stands on a terminal.
+/// The contents of the terminal screen.
 #[derive(Debug, Default)]
 pub struct Picture {
     pub lines: Vec<String>,
-    /// Whether a line was longer than the terminal is wide.
+    /// Whether any line was wider than the terminal and wrapped.
     pub is_broken: bool,
 }
 
 impl Picture {
-    /// Draws what a program wrote, as far as `kvctl` uses terminals.
+    /// Renders raw output. Supports only the escape sequences that `kvctl` uses.
     fn of(text: &str) -> Self {
         let (mut picture, mut below) = (Self::default(), None);
         let (mut row, mut column) = (0, 0);
@@ -118,11 +117,12 @@ impl Picture {
                             (row, column) = (0, 0);
                         }
                         "?1049l" => {
-                            (picture.lines, row, column) = below.take().expect("it was left");
+                            (picture.lines, row, column) =
+                                below.take().expect("the alternate screen was entered");
                         }
                         "?7h" | "?7l" | "?25h" | "?25l" => {}
                         colour if colour.ends_with('m') => {}
-                        other => panic!("{other:?} is not known here"),
+                        other => panic!("{other:?} is not a supported escape sequence"),
                     }
                 }
                 letter => {
@@ -148,7 +148,7 @@ impl Picture {
     }
 }
 
-/// An order to the terminal without its beginning. It ends with its first letter.
+/// Reads a CSI escape sequence up to its first letter, and returns it without the introducer.
 fn order_of(letters: &mut impl Iterator<Item = char>) -> String {
     assert_eq!(letters.next(), Some('['));
     let mut order = String::new();

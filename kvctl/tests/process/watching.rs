@@ -1,4 +1,4 @@
-//! What changes on a terminal while `kvctl` waits and watches, and what is left of it.
+//! Tests of progress lines and `status --watch`, and of what remains on the terminal afterward.
 
 use serde_json::json;
 
@@ -15,7 +15,7 @@ fn a_plan_is_followed_on_one_line_of_which_an_interrupt_leaves_nothing() {
     let mut terminal = Terminal::start(&mut fake.command(&["migrate", "watch"]));
     let line = "[=>          ] moving; 1.00 of 2.00 KiB, 512 B/s, 2 s left; replicas: 1 pending, 1 copying";
     let seen = wait_for(|| terminal.picture(), |seen| seen.has("moving"));
-    assert_eq!(seen.lines, [format!("{} ...", &line[..58])], "room is left for what ctrl-c prints");
+    assert_eq!(seen.lines, [format!("{} ...", &line[..58])], "space is reserved for ^C");
     terminal.interrupt();
     assert_eq!(terminal.wait().code(), Some(130));
     let left = terminal.picture();
@@ -69,7 +69,7 @@ fn a_status_is_drawn_in_place_with_its_age_until_somebody_ends_it() {
 
     assert_eq!(fake.stop().status.code(), Some(0));
     let seen = wait_for(|| terminal.picture(), |seen| seen.has("NO RESPONSE"));
-    assert!(seen.has("n2 (z2) is down"), "what was known last: {seen:?}");
+    assert!(seen.has("n2 (z2) is down"), "the last status stays: {seen:?}");
     terminal.press(b'q');
     assert_eq!(terminal.wait().code(), Some(0));
     let left = terminal.picture();

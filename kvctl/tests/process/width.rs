@@ -1,4 +1,4 @@
-//! Tables keep to the width of the terminal, whatever nodes and zones are called.
+//! Tables fit the terminal width, even with long node and zone names.
 
 use kvapi::{Directory, DirectoryNode, Health, NodeInfo, NodeStage, NodeStatus, RingDocument};
 use placement::simulate::RingRules;
@@ -23,12 +23,12 @@ fn zone(number: u32) -> String {
     format!("eu-west-1{}", ["a", "b", "c"][number as usize % 3])
 }
 
-/// As long as those of servers, and yet of this machine, where nobody listens.
+/// Returns a loopback address of realistic length, on which nothing listens.
 fn address(number: u32, port: u16) -> String {
     format!("127.10.30.{}:{port}", 40 + number)
 }
 
-/// A cluster of six nodes with names as they are on servers.
+/// Returns the status of six nodes with realistically long names.
 fn named_status() -> Value {
     let node = |number: u32| {
         let (id, name, zone) = (
@@ -120,7 +120,7 @@ fn ring() -> RingDocument {
     }
 }
 
-/// A plan under way, and another one that is staged.
+/// Sets the responses for a plan in progress and a staged draft.
 fn answer_plans(fake: &Fake) {
     let moves: Vec<Value> = (0..3)
         .map(|number| {
@@ -182,7 +182,7 @@ fn no_table_is_wider_than_the_terminal_and_o_wide_shows_all_of_it() {
     fake.answers("GET_v1_ring", &json!(ring()));
     answer_plans(&fake);
     answer_the_rest(&fake);
-    // What each must still show.
+    // Each command, with text that must remain visible.
     let commands: [(&[&str], &str); 15] = [
         (&["status"], "storage-eu-west-1b-018  eu-west-1b  up"),
         (&["node", "ls"], "127.10.30.41:7379"),

@@ -10,7 +10,7 @@ use crate::value::Arguments;
 
 /// Deeper tables are packed as nil, as in Redis.
 const PACK_DEPTH_MAX: usize = 16;
-/// Each level takes stack space.
+/// Bounded because each level uses stack space.
 const UNPACK_DEPTH_MAX: usize = 256;
 
 pub(super) fn register(library: &Library<'_>) -> Result<()> {

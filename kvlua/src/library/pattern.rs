@@ -10,7 +10,7 @@ use crate::budget::Meter;
 
 /// As in Lua 5.1.
 const CAPTURES_MAX: usize = 32;
-/// Nested repetitions and captures, as in Lua 5.2 and later.
+/// The nesting limit for repetitions and captures, as in Lua 5.2 and later.
 const DEPTH_MAX: usize = 200;
 
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ impl<'a> Matcher<'a> {
         Self { meter: Meter::new(lua), subject, captures: Vec::new(), is_anchored, pattern }
     }
 
-    /// The first match at or after `from`.
+    /// Returns the first match at or after `from`.
     pub(super) fn find(&mut self, from: usize) -> Result<Option<Range<usize>>> {
         for start in from..=self.subject.len() {
             self.captures.clear();
@@ -185,7 +185,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// Returns the item after the set, if the subject enters the set at `at`.
+    /// Matches a `%f` frontier. Returns the pattern position after the set, if the subject enters the set at `at`.
     fn frontier(&mut self, at: usize, item: usize) -> Result<Option<usize>> {
         if self.pattern.get(item) != Some(&b'[') {
             return Err(Error::runtime("missing '[' after '%f' in pattern"));
@@ -208,7 +208,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// The character class that begins at `item`: a character, an escape or a set.
+    /// Returns the character class that begins at `item`: a character, an escape or a set.
     fn class(&mut self, item: usize) -> Result<&'a [u8]> {
         let rest = &self.pattern[item..];
         match rest {

@@ -12,7 +12,7 @@ impl Generator {
         Self(u64::from(seed) << 16 | 0x330E)
     }
 
-    /// A number that is at least 0 and less than 1.
+    /// Returns a number in `[0, 1)`.
     fn next(&mut self) -> f64 {
         self.0 = self.0.wrapping_mul(0x5_DEEC_E66D).wrapping_add(0xB) & ((1 << 48) - 1);
         ((self.0 >> 17) % i32::MAX as u64) as f64 / f64::from(i32::MAX)
@@ -42,7 +42,7 @@ pub(super) fn register(math: &Library<'_>) -> Result<()> {
     })
 }
 
-/// Every run starts with a random seed, as in Redis 7. Only the leader runs a script.
+/// Seeds each run randomly, as in Redis 7. This is safe because only the leader runs a script.
 pub(super) fn reset(lua: &Lua) {
     lua.set_app_data(Generator::new(rand::random()));
 }

@@ -78,12 +78,12 @@ pub(super) fn reset(lua: &Lua) {
     lua.set_app_data(Protocol::Two);
 }
 
-/// The protocol that the script has selected with `redis.setresp`.
+/// Returns the protocol that the script has selected with `redis.setresp`.
 pub(crate) fn protocol(lua: &Lua) -> Protocol {
     *setting(lua)
 }
 
-/// `redis.call` if `raises`, and otherwise `redis.pcall`.
+/// Implements `redis.call` if `raises` is set, and `redis.pcall` otherwise.
 pub(crate) fn call(
     lua: &Lua,
     host: &mut Host<'_>,
@@ -104,7 +104,7 @@ pub(crate) fn call(
     }
 }
 
-/// The words of a command, if all values are strings or numbers.
+/// Converts Lua values to the words of a command. Returns `None` unless all values are strings or numbers.
 fn words(lua: &Lua, values: &Table, count: usize) -> Result<Option<Vec<Bytes>>> {
     let (mut words, mut bytes) = (Vec::with_capacity(count), 0);
     let bytes_max = budget::memory_bytes_max(lua);
@@ -126,7 +126,7 @@ fn words(lua: &Lua, values: &Table, count: usize) -> Result<Option<Vec<Bytes>>> 
     Ok(Some(words))
 }
 
-/// The text of an error reply. A single word is a message, not an error code.
+/// Builds the text of an error reply. A single word is treated as a message, and gets the code `ERR`.
 fn with_code(lua: &Lua, text: &[u8]) -> Result<mlua::LuaString> {
     let mut text = text.strip_prefix(b"-").unwrap_or(text);
     while let [rest @ .., b'\r' | b'\n'] = text {

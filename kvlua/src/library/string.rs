@@ -1,4 +1,4 @@
-//! The functions of the `string` library whose work in C would be unbounded.
+//! Replacements for the `string` functions whose C implementations can do unbounded work.
 
 use std::ops::Range;
 
@@ -52,7 +52,7 @@ fn first_match(lua: &Lua, (subject, pattern, init): (Value, Value, Value)) -> Re
     with_captures(MultiValue::new(), &matcher, &found, 1)
 }
 
-/// One step of `gmatch`, or of `gsub` with a function or table.
+/// Performs one step of `gmatch`, or of `gsub` with a function or table.
 fn scan(lua: &Lua, values: (LuaString, LuaString, usize, bool)) -> Result<MultiValue> {
     let (subject, pattern, from, may_anchor) = values;
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
@@ -116,7 +116,7 @@ enum Captured<'a> {
     Position(usize),
 }
 
-/// A pattern without captures has the whole match as its first capture.
+/// Returns the capture at `index`. A pattern without captures has the whole match as its first capture.
 fn capture<'a>(matcher: &Matcher<'a>, found: &Range<usize>, index: usize) -> Result<Captured<'a>> {
     match matcher.captures.get(index) {
         Some(Capture::Text(range)) => Ok(Captured::Text(&matcher.subject[range.clone()])),
@@ -143,7 +143,7 @@ fn with_captures(
     Ok(values)
 }
 
-/// The offset of a position that counts from 1, or from the end if it is negative.
+/// Converts a 1-based position to an offset. A negative position counts from the end.
 fn offset(position: Option<i64>, length: usize) -> usize {
     let (position, length) = (position.unwrap_or(1), length as i64);
     (if position < 0 { length + position } else { position - 1 }).clamp(0, length) as usize

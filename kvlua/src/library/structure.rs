@@ -128,7 +128,7 @@ enum Kind {
 
 struct Field {
     kind: Kind,
-    /// 0 for a string whose length varies.
+    /// The size in bytes, or 0 for a variable-length string.
     bytes: usize,
     padding: usize,
 }
@@ -145,7 +145,7 @@ impl<'a> Format<'a> {
         Self { meter: Meter::new(lua), rest, is_big_endian: false, alignment: 1 }
     }
 
-    /// The next field, if the previous one ends at `offset`.
+    /// Parses the next field. `offset` is the end of the previous field, and determines the padding.
     fn next(&mut self, offset: usize) -> Result<Option<Field>> {
         while let Some(&option) = self.rest.split_off_first() {
             self.meter.value()?;

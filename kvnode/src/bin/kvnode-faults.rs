@@ -1,8 +1,6 @@
-//! The node with deliberate faults, so that tests can show that they would notice them:
-//! `kvnode-faults --fault no-lease-check ...`, then as `kvnode`. It is part of no release.
+//! A node binary with fault injection, used to show that tests detect these faults. It is not part of any release. Run it as `kvnode-faults --fault no-lease-check ...`, followed by the arguments of `kvnode`.
 //!
-//! `--hold FILE` holds plans back in the step that the file names, for as long as it does.
-//! `--fault corrupt-chunk=N` damages the first N chunks that it serves, without `=N` each one.
+//! `--hold FILE` pauses plans in the step that the file names, for as long as the file names it. `--fault corrupt-chunk=N` corrupts the first N snapshot chunks that the node serves, or every chunk without `=N`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -37,7 +35,7 @@ fn main() -> ExitCode {
     kvnode::program::run_with(rest, TestHooks { faults, hold_file })
 }
 
-/// Sets a fault by its name; `false` if there is none of that name.
+/// Enables a fault by name. Returns `false` if the name is unknown.
 fn set(faults: &mut Faults, name: &str) -> bool {
     let chunks = match name.strip_prefix("corrupt-chunk") {
         Some("") => Some(u32::MAX),

@@ -1,4 +1,4 @@
-//! The settings, one by one, and the rules between them.
+//! Declares all settings and validates them against each other.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -20,27 +20,26 @@ use crate::observability::logging::{self, LogFormat};
 use crate::redis::{Pipeline, RedisOptions};
 use crate::runtime::memory::Purpose;
 
-/// Most seeds: a few suffice to find any cluster.
+/// Maximum number of seeds. A few are enough to find any cluster.
 const SEEDS_MAX: usize = 64;
 
-/// Most threads for the network: far more than processors help.
+/// Maximum number of network threads, far more than any CPU count can use.
 const WORKER_THREADS_MAX: usize = 1024;
 
-/// Highest limit on compactions: far more than any disk writes, and safe in RocksDB's signed arithmetic.
+/// Maximum compaction rate limit: far more than any disk writes, and safe in RocksDB's signed arithmetic.
 const COMPACTION_BYTES_PER_SECOND_MAX: u64 = 1 << 40;
 
-/// What is known of a setting beside its value.
+/// Metadata of a setting.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Key {
-    /// Its name in the file.
+    /// Name in the configuration file.
     pub(super) name: &'static str,
     /// Its name in earlier releases, which is still accepted but not listed in the help.
     pub(super) alias: Option<&'static str>,
-    /// Its meaning.
+    /// Help text.
     pub(super) help: &'static str,
-    /// What it takes.
+    /// Description of the valid values, for error messages.
     pub(super) expected: &'static str,
-    /// How often and with what it is given.
     pub(super) shape: Shape,
 }
 
@@ -50,13 +49,13 @@ impl Key {
         self.help.contains("defaults to")
     }
 
-    /// The name, then the alias if there is one.
+    /// Returns the name, followed by the alias if there is one.
     pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
         std::iter::once(self.name).chain(self.alias)
     }
 }
 
-/// Where values come from; `None` leaves the default.
+/// A source of setting values. `None` selects the default.
 pub(super) trait Source {
     fn value<T: Setting>(&self, key: &Key) -> Result<Option<T>, ConfigError>;
 }
@@ -70,7 +69,7 @@ impl Source for Unset {
     }
 }
 
-/// The name and the alias of a setting, from its field and its new name if it has one.
+/// Expands to the name and alias of a setting, given its field and optionally its user-facing name.
 macro_rules! names {
     ($field:ident) => {
         (stringify!($field), None::<&str>)
@@ -104,12 +103,12 @@ macro_rules! settings {
         }),+];
 
         impl Config {
-            /// What holds where nothing is set.
+            /// Returns the default configuration for `machine`.
             pub(super) fn defaults(machine: &Machine) -> Self {
                 Self::gather(&Unset, machine).expect("there is no value to reject")
             }
 
-            /// Takes each setting from where it is given, or else its default.
+            /// Reads each setting from `source`, falling back to its default.
             pub(super) fn gather(
                 source: &impl Source,
                 $machine: &Machine,
@@ -123,7 +122,7 @@ macro_rules! settings {
                 Ok(Self { $($name,)+ })
             }
 
-            /// The settings as TOML values, in order; `None` for those without a value.
+            /// Returns the settings as TOML values, in declaration order. Unset settings are `None`.
             pub(super) fn values(&self) -> Vec<(&'static Key, Option<toml::Value>)> {
                 let values = [$(self.$name.to_toml()),+];
                 KEYS.iter().zip(values).collect()
@@ -265,7 +264,7 @@ settings! {
 }
 
 impl Config {
-    /// Checks what must hold between the settings.
+    /// Validates the settings against each other and normalizes `log_level`.
     pub(super) fn check(mut self) -> Result<Self, ConfigError> {
         self.log_level = logging::standard_level(&self.log_level)
             .map_err(|error| ConfigError::Rule { rule: format!("invalid log_level: {error}") })?;
@@ -358,15 +357,13 @@ impl Config {
         Ok(())
     }
 
-    /// The names by which clients may reach the node. Its own is among them: before the node belongs to a cluster, no
-    /// directory has it, and `kvctl init` uses it.
+    /// Returns the host names by which clients may reach the node. The advertised host is included because `kvctl init` uses it before the node is in a cluster, when no node directory lists it yet.
     #[must_use]
     pub fn all_host_names(&self) -> Vec<String> {
         let own = self.advertise_client_addr.iter().map(|address| address.host().to_owned());
         self.host_names.iter().cloned().chain(own).collect()
     }
 
-    /// The settings of the Redis frontend.
     #[must_use]
     pub fn redis_options(&self) -> RedisOptions {
         let advertised = self.advertise_redis_addr.as_ref();
@@ -378,7 +375,7 @@ impl Config {
         }
     }
 
-    /// The limits of the HTTP face.
+    /// Returns the limits of the HTTP frontend.
     #[must_use]
     pub fn http_limits(&self) -> ClientLimits {
         ClientLimits {
@@ -398,8 +395,7 @@ impl Config {
         }
     }
 
-    /// The settings of the core. Its times are no settings of a node: leases rest on their being
-    /// equal everywhere.
+    /// Returns the core's settings. The core's timing is not configurable per node, because leases require it to be the same on all nodes.
     #[must_use]
     pub fn core_settings(&self) -> Settings {
         let (memory, defaults) = (self.memory_bytes.get(), Settings::default());
@@ -420,27 +416,25 @@ impl Config {
         }
     }
 
-    /// The number of the core's shards.
     #[must_use]
     pub fn core_shards(&self) -> Shards {
         u8::try_from(self.shards).ok().and_then(|it| it.try_into().ok()).unwrap_or_default()
     }
 
-    /// The number of network threads, unless that is left to the runtime, which starts one for each CPU.
+    /// Returns the number of network threads, or `None` for the runtime's default of one per CPU.
     #[must_use]
     pub fn network_threads(&self) -> Option<usize> {
         let given = [self.worker_threads, self.cpus].into_iter().find(|count| *count > 0);
         given.map(|count| count.min(WORKER_THREADS_MAX))
     }
 
-    /// The number of arenas of the C allocator.
+    /// Returns the number of arenas for the C allocator.
     #[must_use]
     pub fn malloc_arenas(&self, machine: &Machine) -> usize {
         let cpus = sizing::cpus(machine, self.cpus) / self.nodes_per_machine.max(1);
         sizing::malloc_arenas(cpus, self.memory_bytes)
     }
 
-    /// The settings of the store.
     #[must_use]
     pub fn storage_settings(&self) -> StorageSettings {
         StorageSettings {
@@ -454,7 +448,7 @@ impl Config {
         }
     }
 
-    /// A warning for each path that `~` was not expanded in.
+    /// Returns a warning for each path in which `~` was not expanded.
     pub fn tilde_warnings(&self) -> impl Iterator<Item = String> {
         let paths = [Some(&self.data_dir), self.credentials.as_ref(), self.audit_file.as_ref()];
         paths.into_iter().flatten().filter(|path| path.starts_with("~")).map(|path| {
@@ -466,7 +460,7 @@ impl Config {
         })
     }
 
-    /// A warning if the settings allow more memory than the process may use.
+    /// Returns a warning if the settings allow more memory than the process may use.
     #[must_use]
     pub fn memory_warning(&self, machine: &Machine) -> Option<String> {
         let budgets = [
@@ -487,7 +481,7 @@ impl Config {
         })
     }
 
-    /// The configuration as a file that means the same, with what each setting is for.
+    /// Renders the configuration as an equivalent TOML file, with each setting's help as a comment.
     #[must_use]
     pub fn to_toml(&self) -> String {
         let settings = self.values().into_iter().map(|(key, value)| {
@@ -510,7 +504,7 @@ fn loopback(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
 }
 
-/// The first label of the host's name, without what a name cannot have.
+/// Returns the first label of the host name, without the characters that are invalid in a node name.
 fn default_name() -> NodeName {
     let system = rustix::system::uname();
     let host = system.nodename().to_string_lossy();

@@ -1,8 +1,8 @@
-//! Divides the limit on file descriptors, so that clients cannot take those that the store needs.
+//! Divides the file descriptor limit, so that clients cannot use up the descriptors that the store needs.
 
 use super::Config;
 
-/// How many descriptors each user may have.
+/// Maximum number of file descriptors per consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DescriptorShares {
     /// Table files that the store keeps open.

@@ -1,84 +1,67 @@
-//! Why a configuration was refused.
+//! Configuration errors.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use thiserror::Error;
 
-/// Why a configuration was refused; one line each.
+/// Why a configuration was rejected. Each message is a single line.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// The command line is not understood.
+    /// The command line cannot be parsed.
     #[error("{reason}; see `kvnode --help`")]
-    Usage {
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// A value is none that the setting takes.
+    Usage { reason: String },
+    /// A setting has an invalid value.
     #[error("{place}: invalid value {found:?}: expected {expected}")]
     Value {
-        /// Where the value stands.
+        /// The flag, variable or file key that has the value.
         place: String,
-        /// The value.
         found: String,
-        /// What the setting takes.
         expected: String,
     },
-    /// The file has a key that is no setting.
+    /// The file has an unknown key.
     #[error("{}: unknown key `{key}`: keys are the flags of `kvnode --help`, with `_` for `-`", file.display())]
-    UnknownKey {
-        /// The file.
-        file: PathBuf,
-        /// The key.
-        key: String,
-    },
-    /// A setting is given under both its name and its alias in one place.
+    UnknownKey { file: PathBuf, key: String },
+    /// One source sets both the name and the alias of a setting.
     #[error("{place}: both {name} and its former name {alias} are set; use only {name}")]
     BothNames {
         /// The command line, the environment or the file.
         place: String,
-        /// The name, as it is spelled there.
+        /// The name, as spelled in that source.
         name: String,
-        /// The alias, as it is spelled there.
+        /// The alias, as spelled in that source.
         alias: String,
     },
-    /// The file is not TOML.
+    /// The file is not valid TOML.
     #[error("{}: {reason}", file.display())]
     Syntax {
-        /// The file.
         file: PathBuf,
-        /// What is wrong, and where.
+        /// The parse error, with its line number.
         reason: String,
     },
     /// The file cannot be read.
     #[error("cannot read {}", file.display())]
-    File {
-        /// The file.
-        file: PathBuf,
-        /// The system's word.
-        source: std::io::Error,
-    },
+    File { file: PathBuf, source: std::io::Error },
     /// Settings contradict each other.
     #[error("{rule}")]
     Rule {
-        /// The rule that is broken.
+        /// The rule that is violated.
         rule: String,
     },
-    /// An address would be open to others, without protection.
+    /// A non-loopback listen address has neither `credentials` nor `insecure`.
     #[error(
         "{name} {address} is not a loopback address: pass --credentials, or --insecure to run \
          without encryption and authentication"
     )]
     Insecure {
-        /// The setting.
+        /// Name of the setting.
         name: &'static str,
-        /// The address.
         address: SocketAddr,
     },
 }
 
 impl ConfigError {
-    /// The exit code of a start that fails for this reason.
+    /// Returns the process exit code for this error.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {

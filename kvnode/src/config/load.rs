@@ -1,4 +1,4 @@
-//! Reading the configuration from flags, environment and file.
+//! Loads the configuration from flags, environment variables and the file.
 
 use std::ffi::OsString;
 use std::fmt::Display;
@@ -13,7 +13,7 @@ use super::help;
 use super::machine::Machine;
 use super::value::{Setting, Shape};
 
-/// Prefix of all variables of the environment.
+/// Prefix of all environment variables.
 const PREFIX: &str = "KVNODE_";
 
 const AFTER_HELP: &str = "\
@@ -36,19 +36,19 @@ Exit codes: 0 clean shutdown, or the node has left its cluster; 1 runtime failur
 20 backup: different histories; 21 node is fenced;
 74 storage failure, or data directory found outdated at runtime; 134 (SIGABRT) internal error.";
 
-/// What the program was called for.
+/// The action that the command line selects.
 #[derive(Debug)]
 pub enum Invocation {
-    /// To run a node.
+    /// Run a node.
     Run(Box<Config>),
-    /// To print this and end.
+    /// Print this text and exit.
     Print(String),
 }
 
-/// Reads the configuration. The environment, files and machine are arguments so that tests have their own.
+/// Loads the configuration. The environment, file access and machine are parameters so that tests can substitute them.
 ///
 /// # Errors
-/// [`ConfigError`] names what is wrong and where it stands.
+/// [`ConfigError`] names the problem and its location.
 pub fn load(
     arguments: impl IntoIterator<Item = OsString>,
     environment: impl Fn(&str) -> Option<OsString>,
@@ -90,7 +90,7 @@ pub fn load(
     Ok(Invocation::Run(Box::new(config)))
 }
 
-/// Replaces `~` at the start of paths, unless the node already has its files in a directory of that name.
+/// Expands a leading `~` in paths, unless the node already has its files in a directory literally named `~`.
 fn expand_home(
     config: &mut Config,
     home: Option<PathBuf>,
@@ -144,7 +144,7 @@ pub(super) fn command(machine: &Machine) -> Command {
             Some(summary) => setting.help(format!("{summary}{default}")),
             None => setting.hide_short_help(true),
         });
-        // An argument of its own rather than an alias of clap, so that errors name the flag that was given.
+        // A separate argument rather than a clap alias, so that errors name the flag that was given.
         if let Some(alias) = key.alias {
             command = command.arg(argument(alias, key.shape).hide(true));
         }
@@ -153,7 +153,7 @@ pub(super) fn command(machine: &Machine) -> Command {
 }
 
 fn argument(name: &'static str, shape: Shape) -> Arg {
-    // The command is made once in the life of a program, so that leaking its words costs nothing.
+    // The command is built once per process, so leaking its strings is harmless.
     let long: &'static str = name.replace('_', "-").leak();
     let argument = Arg::new(name).long(long).value_name("VALUE");
     match shape {
@@ -167,17 +167,17 @@ fn argument(name: &'static str, shape: Shape) -> Arg {
     }
 }
 
-/// The flag of the setting with this name.
+/// Returns the flag for a setting name.
 pub(super) fn flag(name: &str) -> String {
     format!("--{}", name.replace('_', "-"))
 }
 
-/// The environment variable of the setting with this name.
+/// Returns the environment variable for a setting name.
 pub(super) fn variable(name: &str) -> String {
     format!("{PREFIX}{}", name.to_ascii_uppercase())
 }
 
-/// A default for people; none where it says nothing, as an empty list or `false`.
+/// Formats a default for the help. Returns `None` for uninformative defaults: an empty list or `false`.
 pub(super) fn shown(default: &toml::Value) -> Option<String> {
     match default {
         toml::Value::String(text) => Some(text.clone()),
@@ -187,7 +187,7 @@ pub(super) fn shown(default: &toml::Value) -> Option<String> {
     }
 }
 
-/// What clap has to say: help and version are asked for, the rest is an error of one line.
+/// Converts a clap error: help and version become output, and anything else a one-line usage error.
 fn usage(error: &clap::Error) -> Result<Invocation, ConfigError> {
     let text = error.render().to_string();
     match error.kind() {
@@ -225,7 +225,7 @@ fn read_table(
     }
 }
 
-/// What to do about a line that would be valid with quotes around its value.
+/// Returns advice for a line that would be valid with quotes around its value.
 fn quoting_advice(line: &str) -> Option<String> {
     let (name, value) = line.split('#').next()?.split_once('=')?;
     let value = value.trim().trim_matches(['“', '”', '‘', '’']);
@@ -243,7 +243,7 @@ struct Sources<'a, E> {
 
 impl<E: Fn(&str) -> Option<OsString>> Source for Sources<'_, E> {
     fn value<T: Setting>(&self, key: &Key) -> Result<Option<T>, ConfigError> {
-        // All places are searched first, so that a conflict is reported even in one that is overridden.
+        // Search all sources first, so that a conflict is reported even in a source that is overridden.
         let in_flags = find(key, "command line", flag, |name| {
             let values = self.matches.get_many::<String>(name)?;
             Some(values.cloned().collect::<Vec<_>>().join(","))
@@ -272,7 +272,7 @@ impl<E: Fn(&str) -> Option<OsString>> Source for Sources<'_, E> {
     }
 }
 
-/// Looks up a setting in one place, by its name and by its alias. Returns the spelling that was used, and the value.
+/// Looks up a setting in one source, by name and by alias. Returns the spelling that was used, and the value.
 fn find<V>(
     key: &Key,
     place: impl Display,

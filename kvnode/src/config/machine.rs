@@ -1,14 +1,13 @@
-//! What the machine gives this process: memory, CPUs and file descriptors.
+//! Detects the resources available to this process: memory, CPUs and file descriptors.
 //!
-//! The memory limit is read here rather than with `sysinfo`, which does not see `memory.high`, nor a cgroup v1 limit
-//! above a container's mount, and reports no limit at all if one cgroup on the path has no memory controller.
+//! The memory limit is read here rather than with `sysinfo`, which does not see `memory.high`, nor a cgroup v1 limit above a container's mount, and reports no limit at all if one cgroup on the path has no memory controller.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{Resource, getrlimit};
 
-/// Memory assumed where it cannot be detected, which is everywhere but on Linux.
+/// Memory assumed if it cannot be detected, as on all systems other than Linux.
 const MEMORY_BYTES_ASSUMED: u64 = 4 << 30;
 
 /// The resources that this process may use.
@@ -16,7 +15,6 @@ const MEMORY_BYTES_ASSUMED: u64 = 4 << 30;
 pub struct Machine {
     /// Bytes of memory, including the page cache.
     pub memory_bytes: u64,
-    /// What sets that limit.
     pub memory_source: MemorySource,
     /// Number of CPUs, within the affinity mask and the cgroup's quota.
     pub cpus: usize,
@@ -24,14 +22,14 @@ pub struct Machine {
     pub descriptors: u64,
 }
 
-/// What limits the memory of a process.
+/// The source of a process's memory limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemorySource {
     /// The machine's physical memory.
     Physical,
     /// The process's cgroup, or one of its ancestors.
     Cgroup,
-    /// Nothing is known, so the limit is assumed.
+    /// Detection failed, so the limit is assumed.
     Assumed,
 }
 
@@ -49,7 +47,7 @@ impl Machine {
     /// Reads the current limits of this process.
     #[must_use]
     pub fn detect() -> Self {
-        // Mount points need not be UTF-8, and one of them must not hide the others.
+        // Mount points need not be UTF-8, and an invalid one must not hide the others.
         let read = |path: &Path| Some(String::from_utf8_lossy(&std::fs::read(path).ok()?).into());
         let (memory_bytes, memory_source) = memory(&read);
         Self {
@@ -64,7 +62,7 @@ impl Machine {
 /// Reads a file; `None` if that fails.
 type Read<'a> = &'a dyn Fn(&Path) -> Option<String>;
 
-/// The lower of the physical memory and the cgroup limit.
+/// Returns the lower of the physical memory and the cgroup limit.
 pub(super) fn memory(read: Read<'_>) -> (u64, MemorySource) {
     let physical = read(Path::new("/proc/meminfo")).and_then(|text| field(&text, "MemTotal:"));
     let (bytes, source) = match physical {
@@ -78,7 +76,7 @@ pub(super) fn memory(read: Read<'_>) -> (u64, MemorySource) {
     }
 }
 
-/// The lowest memory limit of the process's cgroup and its ancestors, in any mounted hierarchy.
+/// Returns the lowest memory limit of the process's cgroup and its ancestors, in any mounted hierarchy.
 fn cgroup_limit(read: Read<'_>) -> Option<u64> {
     let memberships = read(Path::new("/proc/self/cgroup"))?;
     let mounts = read(Path::new("/proc/self/mountinfo"))?;
@@ -97,7 +95,7 @@ enum CgroupVersion {
 }
 
 impl CgroupVersion {
-    /// The path of the process's cgroup, from lines of the form `id:controllers:path`.
+    /// Finds the path of the process's cgroup in lines of the form `id:controllers:path`.
     fn own_cgroup(self, memberships: &str) -> Option<&Path> {
         memberships.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -109,7 +107,7 @@ impl CgroupVersion {
         })
     }
 
-    /// The limit of one cgroup; `None` if it has none.
+    /// Returns the memory limit of one cgroup, if it has a limit.
     fn limit(self, directory: &Path, read: Read<'_>) -> Option<u64> {
         let number = |name: &str| read(&directory.join(name))?.trim().parse::<u64>().ok();
         let limits = match self {
@@ -151,8 +149,7 @@ impl Mount {
         Some(Self { version, root: paths.next()?, point: paths.next()? })
     }
 
-    /// The directory of a cgroup. In a container the cgroup's path may be the host's, which is not mounted: the
-    /// container's own cgroup is then at the mount point.
+    /// Returns the directory of a cgroup. In a container the cgroup's path may be the host's, which is not mounted: the container's own cgroup is then at the mount point.
     fn directory_of(&self, cgroup: &Path) -> PathBuf {
         match cgroup.strip_prefix(&self.root) {
             Ok(relative) if !relative.starts_with("..") => self.point.join(relative),
@@ -165,7 +162,7 @@ fn names_memory(list: &str) -> bool {
     list.split(',').any(|name| name == "memory")
 }
 
-/// The number that follows a name at the start of a line.
+/// Parses the number that follows `name` at the start of a line.
 fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let mut words = line.split_whitespace();

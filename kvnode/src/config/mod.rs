@@ -1,9 +1,6 @@
-//! The configuration of a node: flags, environment and file, which are one thing in three forms.
+//! Node configuration, from flags, environment variables and a file.
 //!
-//! A setting is declared once, in [`declare`]; its flag, its `KVNODE_*` variable and its key in the
-//! file follow from its name. A flag outweighs the environment, that the file, that the default.
-//! Defaults for memory, threads and open files follow the [`Machine`].
-//! What is not known is refused by name. Secrets are never settings, only the files that hold them.
+//! Each setting is declared once, in [`declare`]. Its flag, its `KVNODE_*` variable and its key in the file derive from its name. The order of precedence is flag, environment, file, default. Defaults for memory, threads and open files depend on the [`Machine`]. Unknown flags and keys are rejected by name. A setting never holds a secret, only the path to one.
 
 mod declare;
 mod descriptors;

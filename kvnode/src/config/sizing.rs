@@ -1,7 +1,6 @@
-//! Defaults that follow the machine. `docs/sizing.md` has the same rules for operators.
+//! Defaults that depend on the machine. `docs/sizing.md` documents the same rules for operators.
 //!
-//! From 512 MiB on, the cache, the memtables and both HTTP budgets together take at most half of the memory. The rest
-//! is for the pools of [`crate::runtime::memory`] and for compactions.
+//! With 512 MiB or more, the cache, the memtables and both HTTP budgets together take at most half of the memory. The rest is for the pools of [`crate::runtime::memory`] and for compactions.
 
 use kvapi::batch::BATCH_BYTES_MAX;
 
@@ -10,7 +9,7 @@ use super::value::ByteSize;
 
 const MIB: usize = 1 << 20;
 
-/// The least memory that a node plans with. Below this the minimum budgets alone would not fit.
+/// Minimum memory budget. Below this, the minimum sizes of its parts would not fit.
 pub(super) const MEMORY_BYTES_MIN: usize = 128 * MIB;
 
 /// A node's share of the machine's memory.
@@ -23,7 +22,7 @@ pub(super) fn block_cache(memory: ByteSize) -> ByteSize {
     whole_mebibytes(memory.get() / 4)
 }
 
-/// Memtables larger than the largest write-ahead log would never fill.
+/// Capped because memtables larger than the largest write-ahead log would never fill.
 pub(super) fn memtables(memory: ByteSize) -> ByteSize {
     whole_mebibytes((memory.get() / 8).min(1024 * MIB))
 }
@@ -34,7 +33,7 @@ pub(super) fn write_ahead_log(memtables: ByteSize) -> ByteSize {
     whole_mebibytes((memtables.get() / 2).saturating_mul(3).clamp(64 * MIB, 1024 * MIB))
 }
 
-/// The budget for request bodies, and the one for responses. Each has room for two of the largest batches.
+/// Size of the request buffer and of the response buffer. Each holds at least two batches of the maximum size.
 pub(super) fn http_budget(memory: ByteSize) -> ByteSize {
     whole_mebibytes((memory.get() / 16).clamp(2 * BATCH_BYTES_MAX, 256 * MIB))
 }
@@ -63,8 +62,7 @@ pub(super) fn shards(cpus: usize, nodes: usize) -> usize {
     (cpus / nodes.max(1) / 4).clamp(1, 16)
 }
 
-/// Half of the descriptors that clients cannot take; the other half is for peers, snapshots and logs. Under a low limit
-/// the store still gets a quarter.
+/// Half of the descriptors that are not reserved for clients; the other half is for peers, snapshots and logs. Under a low limit the store still gets a quarter of the limit.
 pub(super) fn open_files(machine: &Machine, connections_max: usize) -> u16 {
     let left = machine.descriptors.saturating_sub(connections_max as u64);
     let files = (left / 2).max(machine.descriptors / 4).max(1);

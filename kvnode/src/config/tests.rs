@@ -18,7 +18,7 @@ const MACHINE: Machine = Machine {
     descriptors: 65_536,
 };
 
-/// Loads with flags, variables and a file named `node.toml`.
+/// Loads a configuration from flags, variables and a file named `node.toml`.
 fn load_from(
     flags: &[&str],
     variables: &[(&str, &str)],
@@ -43,7 +43,7 @@ fn load_from(
 fn config(flags: &[&str], variables: &[(&str, &str)], file: Option<&str>) -> Config {
     match load_from(flags, variables, file) {
         Ok(Invocation::Run(config)) => *config,
-        other => panic!("{other:?} is no configuration"),
+        other => panic!("{other:?} is not a configuration"),
     }
 }
 
@@ -193,10 +193,10 @@ fn what_is_wrong_is_named_in_one_line() {
     for (flags, variables, file, code, part) in table {
         let error = match load_from(flags, variables, *file) {
             Err(error) => error,
-            Ok(_) => panic!("{flags:?} {variables:?} {file:?} is taken"),
+            Ok(_) => panic!("{flags:?} {variables:?} {file:?} is accepted"),
         };
         let line = error.to_string();
-        assert!(line.contains(part), "{line:?} does not say {part:?}");
+        assert!(line.contains(part), "{line:?} does not contain {part:?}");
         assert!(!line.contains('\n'), "{line:?} is more than one line");
         assert_eq!(error.exit_code(), *code, "{line}");
     }

@@ -1,4 +1,4 @@
-//! The types of settings: how each is read from text and TOML, and written.
+//! The value types of settings, with parsing from text and TOML and formatting as TOML.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,28 +12,27 @@ use placement::{NodeName, Weight, Zone};
 use crate::observability::logging::LogFormat;
 use crate::redis::Pipeline;
 
-/// How often, and with what, a flag is given.
+/// How a flag takes its values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// Without a value, which then is `true`, or with one.
+    /// The value is optional and defaults to `true`.
     Switch,
-    /// Once, with a value.
+    /// A single value.
     One,
-    /// With values that are separated by commas, or several times.
+    /// Comma-separated values. The flag may be repeated.
     Many,
 }
 
-/// The type of a setting.
+/// The value type of a setting.
 pub trait Setting: Sized {
-    /// How it is given.
     const SHAPE: Shape = Shape::One;
-    /// What it takes, for people.
+    /// Description of the valid values, for error messages.
     const EXPECTED: &'static str;
 
-    /// Reads it from a flag or the environment.
+    /// Parses a flag or an environment variable.
     fn from_text(text: &str) -> Option<Self>;
 
-    /// Reads it from the file, where quotes around a number or a Boolean make no difference.
+    /// Parses a value from the file. Numbers and Booleans may be quoted.
     fn from_toml(value: &toml::Value) -> Option<Self> {
         match value {
             toml::Value::String(text) => Self::from_text(text),
@@ -44,7 +43,7 @@ pub trait Setting: Sized {
         }
     }
 
-    /// Writes it for the file; none for an absent value.
+    /// Formats the value for the file. Returns `None` if the setting is unset.
     fn to_toml(&self) -> Option<toml::Value>;
 }
 
@@ -55,19 +54,17 @@ pub struct ByteSize(usize);
 const UNITS: [(&str, u32); 3] = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
 
 impl ByteSize {
-    /// This many bytes.
     #[must_use]
     pub const fn of(bytes: usize) -> Self {
         Self(bytes)
     }
 
-    /// This many bytes; on a smaller machine the most that it can address.
+    /// Saturates at `usize::MAX`.
     #[must_use]
     pub fn of_u64(bytes: u64) -> Self {
         Self(usize::try_from(bytes).unwrap_or(usize::MAX))
     }
 
-    /// The number of bytes.
     #[must_use]
     pub const fn get(self) -> usize {
         self.0
@@ -88,7 +85,7 @@ impl Setting for ByteSize {
     const EXPECTED: &'static str = "a size such as `64KiB` or `1MiB`";
 
     fn from_text(text: &str) -> Option<Self> {
-        // Exact numbers of bytes may exceed what units reach.
+        // A plain byte count may exceed the range that `value::size` accepts.
         value::whole(text).ok().map(Self).or_else(|| value::size(text).ok().map(Self::of_u64))
     }
 
@@ -103,24 +100,21 @@ impl Setting for ByteSize {
     }
 }
 
-/// An address of a host or IP address and a port.
+/// A host name or IP address, with a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort(String);
 
 impl HostPort {
-    /// The port.
     #[must_use]
     pub fn port(&self) -> u16 {
         self.0.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default()
     }
 
-    /// The address as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The name or address without the port.
     #[must_use]
     pub fn host(&self) -> &str {
         self.0.rsplit_once(':').map_or(&self.0, |(host, _)| host)
@@ -152,7 +146,6 @@ impl Setting for HostPort {
 pub struct Origin(String);
 
 impl Origin {
-    /// The origin as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -178,7 +171,7 @@ impl Setting for Origin {
     }
 }
 
-/// Settings that take one of two words.
+/// Implements `Setting` for enums with two variants.
 macro_rules! choices {
     ($($kind:ty: $one:literal => $first:ident, $other:literal => $second:ident;)+) => {$(
         impl Setting for $kind {

@@ -20,18 +20,18 @@ use crate::rpc::messages::{Identity, PeerAnswer, PeerRequest};
 use crate::runtime::clock;
 use crate::transport::{AddressCallError, ConnectError, Peers};
 
-/// Time for a founder to say who it is.
+/// Timeout for an initial node to report its identity.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for a founder to accept a cluster, durably, and to create its replicas.
+/// Timeout for an initial node to persist the cluster state and create its replicas.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// That time grows by this for each founder, since they may share a machine.
+/// Added to that timeout for each initial node, because the nodes may share a machine.
 const ACCEPT_TIMEOUT_EACH: Duration = Duration::from_millis(250);
-/// Pause before a founder is dialled again.
+/// Pause before an initial node is dialed again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
-/// Time for the core to put an accepted view in force.
+/// Timeout for the core to publish an accepted view.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Founds a cluster of the nodes at these peer addresses.
+/// Bootstraps a cluster from the nodes at these peer addresses.
 pub(crate) async fn init(
     local: &LocalNode,
     peers: &Peers,
@@ -51,7 +51,7 @@ pub(crate) async fn init(
         Some(state) if accepted == candidates.len() => (state, FoundingStart::Complete),
         Some(state) => (state, FoundingStart::Resumed),
         None => {
-            // Zero stands for "no cluster" in frames.
+            // In frame headers, zero means "no cluster".
             let cluster = ClusterId(rand::random::<u128>().max(1));
             let seed = seeds.find_cluster().await;
             let state =
@@ -86,7 +86,7 @@ async fn identify(peers: &Peers, address: &str) -> Result<Identity, InitError> {
     Err(InitError::Unreachable { address: address.to_owned(), reason })
 }
 
-/// The newest feature level that a founder and this node support.
+/// Returns the newest feature level that both this node and the node at `address` support.
 async fn supported_level(peers: &Peers, address: &str) -> Result<Level, InitError> {
     let deadline = Instant::now() + IDENTIFY_TIMEOUT;
     match peers.call_address(address, PeerRequest::SupportedLevel, deadline).await {
@@ -97,7 +97,7 @@ async fn supported_level(peers: &Peers, address: &str) -> Result<Level, InitErro
     }
 }
 
-/// The founding that the node at an address accepted.
+/// Fetches the bootstrap state that the node at `address` has accepted.
 async fn founding_at(peers: &Peers, address: &str) -> Result<Option<ClusterState>, InitError> {
     let deadline = Instant::now() + IDENTIFY_TIMEOUT;
     let answer = peers.call_address(address, PeerRequest::FetchFounding, deadline).await;
@@ -110,7 +110,7 @@ async fn founding_at(peers: &Peers, address: &str) -> Result<Option<ClusterState
     Err(InitError::Unreachable { address: address.to_owned(), reason })
 }
 
-/// The epoch in force at an address.
+/// Fetches the current epoch of the node at `address`.
 async fn epoch_at(peers: &Peers, address: &str) -> Result<Epoch, InitError> {
     let deadline = Instant::now() + IDENTIFY_TIMEOUT;
     let request = PeerRequest::FetchView { newer_than: Revision(0) };
@@ -118,7 +118,7 @@ async fn epoch_at(peers: &Peers, address: &str) -> Result<Epoch, InitError> {
         Ok((_, PeerAnswer::View { newer, confirmed: _ })) => {
             return Ok(newer.map_or(Epoch::ZERO, |state| state.epoch()));
         }
-        // It accepted a cluster and has not come to use it.
+        // The node has accepted a cluster, but has not published its view yet.
         Ok((_, PeerAnswer::Refused(Rejection::NotInitialised))) => return Ok(Epoch::ZERO),
         Ok((_, PeerAnswer::Refused(refusal))) => refusal.to_string(),
         Ok(_) => "unexpected response".to_owned(),
@@ -127,8 +127,7 @@ async fn epoch_at(peers: &Peers, address: &str) -> Result<Epoch, InitError> {
     Err(InitError::Unreachable { address: address.to_owned(), reason })
 }
 
-/// Has the founders accept the state that have not yet. The first decides between rival attempts. The others follow
-/// together, because a node that has accepted keeps dialling those that have not.
+/// Sends the state to the initial nodes that have not accepted it yet. The first node goes alone, which decides between concurrent bootstraps. The others follow in parallel, because a node that has accepted keeps dialing the nodes that have not.
 async fn accept_at_all(
     peers: &Peers,
     candidates: &[Candidate],
@@ -151,7 +150,7 @@ async fn accept_at_all(
     Ok(())
 }
 
-/// Has one of so many founders accept the state.
+/// Sends the state to one initial node, and retries until the node responds or the timeout expires.
 async fn accept_at(
     peers: &Peers,
     candidate: &Candidate,
@@ -164,7 +163,7 @@ async fn accept_at(
     let response = loop {
         let request = PeerRequest::AcceptFounding(Box::new(state.clone()));
         match peers.call_address(&address, request, deadline).await {
-            // It was there a moment ago, and may be busy with the nodes that have accepted. Accepting is idempotent.
+            // The node has just responded, and may be busy with the nodes that have accepted. Accepting is idempotent.
             Err(
                 AddressCallError::Connect(
                     ConnectError::Silent { .. } | ConnectError::Protocol { .. },
@@ -193,7 +192,7 @@ async fn accept_at(
     Err(InitError::Interrupted { cluster, accepted: 0, founders, address, reason })
 }
 
-/// Lets this node accept a cluster, once for ever.
+/// Binds this node to a cluster, once and permanently.
 #[derive(Clone, Debug)]
 pub(crate) struct Acceptor {
     local: LocalNode,
@@ -207,14 +206,14 @@ impl Acceptor {
         Self { local, database, core, seeds }
     }
 
-    /// Accepts a founding that names this node; durable on return.
+    /// Accepts a bootstrap state that includes this node. The state is durable on return.
     pub async fn accept_founding(&self, state: ClusterState) -> Result<(), Rejection> {
         if let Some(cluster) = self.local.cluster()
             && cluster != state.cluster
         {
             return Err(Rejection::OtherCluster { cluster });
         }
-        // The seeds are asked again only if one belonged to another cluster the last time.
+        // Query the seeds again only if a seed belonged to another cluster the last time.
         let seed = match self.seeds.last_found() {
             Some(seed) if seed.cluster != state.cluster => self.seeds.find_cluster().await,
             Some(_) | None => None,
@@ -224,7 +223,7 @@ impl Acceptor {
         self.accept(state).await
     }
 
-    /// The founding that this node accepted, as an answer.
+    /// Returns a response with the bootstrap state that this node accepted.
     pub async fn founding(&self) -> PeerAnswer {
         let database = self.database.clone();
         match tokio::task::spawn_blocking(move || database.accepted_view()).await {
@@ -239,7 +238,7 @@ impl Acceptor {
         }
     }
 
-    /// Accepts the cluster that let this node in; durable on return.
+    /// Accepts the state of the cluster that admitted this node. The state is durable on return.
     pub async fn accept(&self, state: ClusterState) -> Result<(), Rejection> {
         state.check().map_err(|error| Rejection::BadFounding { reason: error.to_string() })?;
         let state = Arc::new(state);
@@ -258,12 +257,11 @@ impl Acceptor {
                 return Err(Rejection::Storage { reason: interrupted.to_string() });
             }
         }
-        // In this order: a founder is born from the view that it accepted, and messages of others,
-        // which pass once this node belongs to the cluster, may bring a later one.
+        // The order matters. An initial node creates its replicas from the view that it accepted. Once the cluster ID is set, messages from peers get through, and may carry a later view.
         let cluster = state.cluster;
         self.core.deliver(Event::AdoptView(state)).await;
         self.local.belongs_to(cluster);
-        // Accepted it is; that the view is in force soon is for the convenience of whoever asked.
+        // The state is already accepted. Waiting for the view is only a convenience for the caller.
         let in_force = self.local.view().wait_until(|_any| true);
         if timeout(ADOPT_TIMEOUT, in_force).await.is_err() {
             tracing::debug!("the core has not taken the accepted view yet");
@@ -299,7 +297,7 @@ mod tests {
                 || founder.listen(TcpListener::from_std(socket.try_clone().unwrap()).unwrap());
             let first = listen();
             wait_for("the request", || !founder.held.lock().unwrap().is_empty()).await;
-            // The request stays held: dropping it would refuse it, maybe before the connection has closed.
+            // Keep holding the request: dropping it would reject it, possibly before the connection has closed.
             drop(first);
             let listener = listen();
             wait_for("the request again", || founder.held.lock().unwrap().len() == 2).await;

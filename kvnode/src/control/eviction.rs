@@ -26,10 +26,10 @@ use crate::status::sizes::Shortage;
 use crate::status::words::all_of;
 use crate::view::{View, ViewHandle};
 
-/// Time for other nodes to tell what they hold, and for group 0 to answer.
+/// Timeout for node reports, and for group 0's response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What repairs need of the node.
+/// The task that evicts dead nodes and starts their repair.
 pub(crate) struct Evictor {
     pub view: ViewHandle,
     pub groups: GroupTable,
@@ -38,16 +38,16 @@ pub(crate) struct Evictor {
     pub alarms: Alarms,
 }
 
-/// Why dead nodes are not evicted.
+/// The reason why dead nodes cannot be evicted.
 struct Trouble {
     nodes: BTreeSet<NodeId>,
     reason: String,
-    /// The nodes that had too little disk space to replace one of them, at the last attempt.
+    /// The nodes that had too little disk space to replace a dead node, at the last attempt.
     shortages: Vec<Shortage>,
 }
 
 impl Evictor {
-    /// Looks after the cluster for as long as the node runs.
+    /// Checks for due evictions every second, until the node stops.
     pub async fn run(self) {
         let (mut timers, mut trouble) = (EvictionTimers::default(), None);
         let mut epoch = self.view.epoch();
@@ -55,7 +55,7 @@ impl Evictor {
             clock::next_second().await;
             let Some(view) = self.view.load() else { continue };
             if std::mem::replace(&mut epoch, view.epoch()) != view.epoch() {
-                // Its reason and its advice were for the previous ring.
+                // The reason and the advice applied to the previous ring.
                 trouble = None;
             }
             let now = clock::now();
@@ -68,7 +68,7 @@ impl Evictor {
             }
             if let Some(without) = timers.outdated_voters(&view.state, now) {
                 let command = ClusterCommand::ChooseGroup0 { without };
-                // It is looked at again a second later.
+                // A failure is retried a second later.
                 let _ = self.router.cluster(command, Instant::now() + ANSWER_TIMEOUT).await;
             }
             trouble = match timers.decide(&view.state, now) {
@@ -90,7 +90,7 @@ impl Evictor {
         }
     }
 
-    /// Applies the plan that restores the copies of nodes elsewhere.
+    /// Applies a plan that rebuilds the dead nodes' replicas on other nodes.
     async fn evict(
         &self,
         view: &Arc<View>,
@@ -121,7 +121,7 @@ impl Evictor {
         }
     }
 
-    /// Raises the alarm that copies are not restored, and logs it once; or ends it.
+    /// Raises and logs the alarm that a repair is blocked, or clears it. An unchanged alarm is not logged again.
     fn tell(&self, view: &View, trouble: Option<&Trouble>) {
         let Some(Trouble { nodes, reason, shortages }) = trouble else {
             self.alarms.set_standing(Standing::Unrepaired, None);
@@ -168,7 +168,7 @@ impl Evictor {
     }
 }
 
-/// Why a rule rejects an eviction, in terms of what the cluster lacks.
+/// Explains why a rule rejects an eviction, in terms of what the cluster lacks.
 fn explain(rule: &str, reason: String) -> String {
     match rule {
         "redundancy" | "zone-cover" => {
@@ -178,7 +178,7 @@ fn explain(rule: &str, reason: String) -> String {
     }
 }
 
-/// A spare that is up in a node's zone, has enough disk space, and is not there to replace another.
+/// Finds a spare in the node's zone that is up, has enough disk space, and is not another node's replacement.
 fn spare_beside(view: &View, node: NodeId, shortages: &[Shortage]) -> Option<NodeId> {
     let (state, zone) = (&view.state, &view.node(node)?.registration.zone);
     let is_spare =

@@ -16,13 +16,13 @@ use crate::service::AdminService;
 use crate::status::plans::name_of;
 use crate::view::View;
 
-/// How often a recovery is ordered again that group 0 does not see the reason for yet.
+/// Pause before a recovery is retried, while failure detection catches up.
 const SETTLE_POLL: Duration = Duration::from_millis(500);
 
-/// Asks all nodes what they have, and finds what has no majority.
+/// Collects reports from all nodes, and finds the groups that have no majority.
 ///
 /// # Errors
-/// [`CommandError`] before there is a cluster, or if a missing node is still reached by another one.
+/// Fails before the bootstrap, or if another node still reaches a missing node.
 pub async fn find(
     service: &dyn AdminService,
     deadline: Instant,
@@ -36,7 +36,7 @@ pub async fn find(
         let found = findings(&view.state, &reports);
         let name = |node| name_of(&view, node);
         let reached = |node: &NodeId| match at_seeds.contains(node) {
-            // It has moved, and the connections have yet to follow.
+            // The node has a new address, and the connections have not followed yet.
             true => Some((name(*node), service.node_name().to_string())),
             false => Some((name(*node), name(witness(&view.state, &reports, *node)?))),
         };
@@ -46,16 +46,15 @@ pub async fn find(
         if Instant::now() + SETTLE_POLL + REPORT_TIMEOUT >= deadline {
             return Err(CommandError::StillReached { node, witness });
         }
-        // It may have died just now.
+        // The node may have died just now.
         sleep(SETTLE_POLL).await;
     }
 }
 
-/// Has everything without a majority go on from what is left, if these are the nodes that are missing. Of the
-/// partitions without a replica, those in `restart_empty` restart without keys.
+/// Recovers every group without a majority from its surviving replicas, provided that exactly `lost_nodes` are missing. Of the partitions with no surviving replica, those in `restart_empty` restart without keys.
 ///
 /// # Errors
-/// [`CommandError`]; what was recovered until then stays so, and the order can be given again.
+/// Groups that were recovered before the error stay recovered, and the command can be repeated.
 pub async fn recover(
     service: &dyn AdminService,
     gone: &[NodeName],
@@ -81,7 +80,7 @@ pub async fn recover(
         shown(service, |state| state.revision > before).await;
     }
     let is_barred = |node: &NodeId| service.view().is_some_and(|view| view.state.is_barred(*node));
-    // A partition restarts empty on a node that the repair gives it, and the repair begins when the lost nodes are barred.
+    // A partition restarts empty on a node that the repair assigns, and the repair begins once the lost nodes are evicted.
     let needs_repair = !restart_empty.is_empty() && !found.gone.iter().all(is_barred);
     if needs_repair || found.partitions.values().any(Option::is_some) {
         let survivors = |now: &Findings| {
@@ -102,7 +101,7 @@ pub async fn recover(
     Ok((view, found))
 }
 
-/// Orders a recovery until group 0 sees the reason for it. Logs may grow while it waits, so each attempt looks again.
+/// Submits a recovery, and retries until group 0 agrees that it is needed. Logs may grow in the meantime, so each attempt collects fresh reports.
 async fn continue_from(
     service: &dyn AdminService,
     (reviewed, level): (&Findings, Level),
@@ -121,7 +120,7 @@ async fn continue_from(
             at_ms: 0,
         };
         let refusal = match order(service, recovery.command(level), deadline).await {
-            // Whoever leads group 0 has yet to notice which nodes live, and which do not.
+            // Group 0's leader has not detected yet which nodes are up and which are down.
             Err(CommandError::Cluster(
                 refusal @ (ClusterRefusal::NotDown { .. }
                 | ClusterRefusal::StillNeeded { .. }

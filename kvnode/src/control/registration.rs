@@ -19,45 +19,43 @@ use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::transport::{AddressCallError, Peers};
 use crate::view::View;
 
-/// Time for one attempt to register.
+/// Timeout for one registration attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after a first attempt that failed; doubled with each further one.
+/// Pause after the first failed attempt. It doubles with each further failure.
 const PAUSE_FIRST: Duration = Duration::from_millis(500);
 /// The longest pause between attempts.
 const PAUSE_LONGEST: Duration = Duration::from_secs(5);
 
-/// How far a node's registration has come.
+/// The progress of a node's registration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum RegistrationState {
-    /// No cluster is known and no seeds are given: the node waits to be founded.
+    /// The node has no cluster and no seeds, and waits for a bootstrap.
     #[default]
     Waiting,
-    /// A cluster is looked for or asked.
+    /// The node is looking for a cluster, or has requested registration.
     Asking,
-    /// The directory says of this node what it says of itself.
+    /// The cluster state has this node's current registration.
     Registered {
-        /// The epoch in which that was seen.
+        /// The epoch in which the registration was observed.
         epoch: Epoch,
     },
-    /// The node has left the cluster: it holds nothing any more and is about to stop.
+    /// The node has left the cluster. It holds no replicas and is about to stop.
     Departed {
-        /// Whether it was given up with its data.
+        /// Whether the node was evicted while it still had its data.
         is_lost: bool,
     },
-    /// The cluster refused this node; it is asked again, since a name may become free.
+    /// The cluster rejected this node. The node keeps retrying, because its name may become free.
     Refused(ClusterRefusal),
 }
 
-/// What a node is told whose identity was given up.
 const GIVEN_UP: &str = "this node was evicted or replaced: its data is out of date and is \
                         not served. To join as a new node, start it with a new, empty data directory. Keep the old \
                         directory until `kvctl check` passes";
 
-/// What a node says that belongs to no cluster and knows nobody to ask.
 const UNFOUNDED: &str = "this node belongs to no cluster: waiting for `kvctl init`; to join an existing \
                          cluster, start it with --seeds";
 
-/// Why what a node says of itself is refused, and what to do.
+/// Explains why the node's registration was rejected, and what to do.
 fn told_to(local: &LocalNode, refusal: &ClusterRefusal) -> String {
     let name = &local.registration().name;
     let known = local.view().load();
@@ -93,7 +91,7 @@ fn told_to(local: &LocalNode, refusal: &ClusterRefusal) -> String {
     }
 }
 
-/// Keeps the directory's line about this node true.
+/// The task that keeps this node's registration in the cluster state up to date.
 pub(crate) struct Registrar {
     pub local: LocalNode,
     pub peers: Peers,
@@ -107,7 +105,7 @@ pub(crate) struct Registrar {
 }
 
 impl Registrar {
-    /// Runs for as long as the node does: whenever view and node disagree, it asks for a change.
+    /// Registers again whenever the view and the local registration differ, until the node stops.
     pub async fn run(self) {
         let mut changes = self.local.view().changes();
         let mut pause = PAUSE_FIRST;
@@ -121,7 +119,7 @@ impl Registrar {
                 RegistrationState::Asking => self.ask().await,
                 settled => settled,
             };
-            // Nothing changes that refusal any more.
+            // An eviction is permanent.
             let next = match next {
                 RegistrationState::Refused(ClusterRefusal::Barred { .. }) => {
                     RegistrationState::Departed { is_lost: true }
@@ -142,17 +140,16 @@ impl Registrar {
                     return;
                 }
             } else {
-                // A founding or a view that comes in between ends the pause.
+                // A bootstrap or a new view ends the pause early.
                 let _ = timeout(pause, changes.changed()).await;
                 pause = (pause * 2).min(PAUSE_LONGEST);
             }
         }
     }
 
-    /// What follows from the view in force.
+    /// Derives the registration state from the current view.
     ///
-    /// A node that was in the directory while this process ran, and is no longer, has left. One that
-    /// starts after it has left asks to be let in again.
+    /// A node that was a member while this process ran, and is missing from the view, has left. A node that starts after it has left registers again.
     fn standing(&self, was_member: bool) -> RegistrationState {
         let local = &self.local;
         local.view().with(|view| match view {
@@ -184,10 +181,10 @@ impl Registrar {
                 return false;
             }
             match &next {
-                // Said at the start, which is the only time that a node comes to this.
+                // Logged at startup, which is the only time that a node enters this state.
                 RegistrationState::Waiting => {}
                 RegistrationState::Asking => tracing::info!("requesting registration"),
-                // The epoch alone is no news of this node.
+                // Only the epoch has changed.
                 RegistrationState::Registered { .. }
                     if matches!(state, RegistrationState::Registered { .. }) => {}
                 RegistrationState::Registered { epoch } => self.tell_registered(*epoch),
@@ -200,7 +197,7 @@ impl Registrar {
                 RegistrationState::Refused(refusal) => {
                     let told = refused.as_deref().unwrap_or_default();
                     match refusal {
-                        // What replaces a node meets this if it is quick, and waits.
+                        // Expected for a replacement that starts before its predecessor is marked down.
                         ClusterRefusal::NameTaken { .. } => {
                             tracing::info!("not registered: {told}")
                         }
@@ -232,7 +229,7 @@ impl Registrar {
             let deadline = Instant::now() + ATTEMPT_TIMEOUT;
             match self.router.cluster(command, deadline).await {
                 Ok(ClusterOutcome::Refused(refusal)) => return RegistrationState::Refused(refusal),
-                // The view will tell.
+                // The next view shows whether the registration was applied.
                 Ok(
                     ClusterOutcome::Done
                     | ClusterOutcome::Truncate(_)

@@ -19,22 +19,19 @@ use crate::status::plans::name_of;
 use crate::status::words::all_of;
 use crate::view::View;
 
-/// Stands for the range in which a replica differs that was set aside.
+/// The placeholder for the differing range of a replica that was set aside.
 const SET_ASIDE: &str = "the last row has another history";
 
-/// When all copies were last compared, and how they differ.
+/// Returns when all replicas were last compared, and how they differ.
 ///
 /// # Errors
-/// [`CommandError`] before there is a cluster.
+/// Fails before the bootstrap.
 pub async fn status(service: &dyn AdminService) -> Result<ScrubStatus, CommandError> {
     let (view, reports) = survey(service).await?;
     Ok(describe(&view, &reports))
 }
 
-/// Has all copies compared now. Returns once that is on record.
-///
-/// # Errors
-/// [`CommandError`].
+/// Starts a scrub. Returns once group 0 has recorded the command.
 pub async fn start(
     service: &dyn AdminService,
     deadline: Instant,
@@ -45,10 +42,10 @@ pub async fn start(
     status(service).await
 }
 
-/// Has the copies on these nodes that differ from others replaced by those. Returns the partitions.
+/// Replaces the divergent replicas on the named nodes with data from the other replicas. Returns the affected partitions.
 ///
 /// # Errors
-/// [`CommandError::Malformed`] if they have none, or if no other copy would be left.
+/// [`CommandError::Malformed`] if the nodes have no divergent replica, or if no other replica would be left.
 pub async fn repair(
     service: &dyn AdminService,
     names: &[NodeName],
@@ -73,7 +70,7 @@ async fn survey(service: &dyn AdminService) -> Result<(Arc<View>, Reports), Comm
     Ok((view, service.reports(true, Instant::now() + REPORT_TIMEOUT).await))
 }
 
-/// What the leader of each partition tells.
+/// Returns the report of each partition's leader. The highest term wins.
 fn leaders(reports: &Reports) -> BTreeMap<PartitionId, &RaftReport> {
     let mut leaders: BTreeMap<PartitionId, &RaftReport> = BTreeMap::new();
     let replicas = reports.values().flat_map(|report| &report.replicas);
@@ -86,7 +83,7 @@ fn leaders(reports: &Reports) -> BTreeMap<PartitionId, &RaftReport> {
     leaders
 }
 
-/// Replicas that were set aside differ from their leader's without a comparison.
+/// Lists the partitions whose replicas differ. A replica that was set aside counts as different without a comparison.
 fn differences(reports: &Reports) -> impl Iterator<Item = (PartitionId, Difference)> {
     let mut set_aside: BTreeMap<PartitionId, Vec<NodeId>> = BTreeMap::new();
     for (node, report) in reports {
@@ -130,7 +127,7 @@ fn describe(view: &View, reports: &Reports) -> ScrubStatus {
     }
 }
 
-/// The partitions that each of these nodes has to copy anew.
+/// Returns, for each node in `wrong`, the partitions whose replicas it must replace.
 fn copies_to_replace(
     view: &View,
     reports: &Reports,
@@ -139,7 +136,7 @@ fn copies_to_replace(
     let malformed = |reason| Err(CommandError::Malformed { reason });
     let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
     for (partition, Difference { alike, range }) in differences(reports) {
-        // The side with the leader cannot be replaced by replicas that serve nothing.
+        // Replicas that were set aside serve nothing, so they cannot replace the leader's side.
         if range == SET_ASIDE {
             for node in alike.iter().skip(1).flatten().filter(|node| wrong.contains(node)) {
                 wanted.entry(*node).or_default().push(partition);

@@ -49,7 +49,7 @@ impl Seeds {
         found
     }
 
-    /// The result of the last [`Seeds::find_cluster`].
+    /// Returns the result of the last [`Seeds::find_cluster`].
     pub fn last_found(&self) -> Option<SeedInCluster> {
         self.last_found.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

@@ -21,30 +21,30 @@ use crate::router::Router;
 use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::transport::Peers;
 
-/// How often the view is confirmed.
+/// Interval for confirming the view.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Time to ask one node.
+/// Timeout for querying one node.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Sightings of newer epochs that may wait; one is enough to fetch what all of them saw.
+/// Capacity of the hint queue. One hint is enough to fetch the view that all of them announce.
 const SIGHTINGS_MAX: usize = 8;
 
-/// A newer epoch in the header of a frame.
+/// A newer epoch that was seen in a frame header.
 #[derive(Debug)]
 struct Sighting {
     peer_address: String,
     epoch: Epoch,
 }
 
-/// Tells the keeper of newer epochs. Cheap to clone.
+/// Notifies the `ViewRefresher` of newer epochs. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct EpochWatch {
     sightings: mpsc::Sender<Sighting>,
 }
 
 impl EpochWatch {
-    /// Another node works under a newer epoch.
+    /// Reports that a peer uses a newer epoch.
     pub fn seen(&self, peer_address: &str, epoch: Epoch) {
-        // With a full queue the view is being fetched already.
+        // If the queue is full, the view is already being fetched.
         if self.sightings.capacity() > 0 {
             let peer_address = peer_address.to_owned();
             let _ = self.sightings.try_send(Sighting { peer_address, epoch });
@@ -52,7 +52,7 @@ impl EpochWatch {
     }
 }
 
-/// Where newer views come from. Cheap to clone.
+/// Fetches newer views from peers. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct ViewSource {
     pub local: LocalNode,
@@ -62,16 +62,16 @@ pub(crate) struct ViewSource {
     pub seeds: Arc<[String]>,
 }
 
-/// Keeps the view new, for as long as the node runs.
+/// The task that keeps the view up to date.
 pub(crate) struct ViewRefresher {
     source: ViewSource,
     sightings: mpsc::Receiver<Sighting>,
 }
 
-/// The way to a keeper that is made later, since whoever tells it of epochs is made earlier.
+/// The receiving end of the hint queue. It is a separate type because the notifier is needed before the refresher can be created.
 pub(crate) struct EpochSightings(mpsc::Receiver<Sighting>);
 
-/// Both ends of the queue of sightings.
+/// Creates the hint queue.
 pub(crate) fn epoch_watch() -> (EpochWatch, EpochSightings) {
     let (sender, receiver) = mpsc::channel(SIGHTINGS_MAX);
     (EpochWatch { sightings: sender }, EpochSightings(receiver))
@@ -98,20 +98,19 @@ impl ViewRefresher {
 }
 
 impl ViewSource {
-    /// Asks group 0's leader for a newer view, and waits until that is in force here. Returns whether the leader
-    /// responded in time.
+    /// Queries group 0's leader for a newer view, and waits until that view is published locally. Returns whether the leader responded in time.
     pub async fn refresh(&self, patience: Duration) -> bool {
         timeout(patience, self.confirm()).await.unwrap_or(false)
     }
 
-    /// Fetches the view of a node that works under a newer epoch.
+    /// Fetches the view of a peer that uses a newer epoch.
     async fn fetch(&self, sighting: Sighting) {
         if self.local.view().epoch() < sighting.epoch {
             self.ask_at(&sighting.peer_address).await;
         }
     }
 
-    /// Asks the nodes of group 0 for a newer view, until its leader has been among them; returns whether it has.
+    /// Queries the members of group 0 for a newer view until the leader responds. Returns whether it did.
     async fn confirm(&self) -> bool {
         let Some(view) = self.local.view().load() else { return false };
         let leader = self.router.known_leader(GroupId::CLUSTER);
@@ -129,15 +128,14 @@ impl ViewSource {
         false
     }
 
-    /// At the start: whoever was given up meanwhile learns it before it can have a part in anything.
+    /// Queries all nodes at startup, so that a node that was evicted while down finds out before it takes part in anything.
     async fn ask_all(&self) {
         let Some(view) = self.local.view().load() else { return };
         let others = view.state.nodes.keys().filter(|node| **node != self.local.id());
         join_all(others.map(|node| self.ask(*node, view.state.revision))).await;
     }
 
-    /// Asks one node after the other, whoever leads group 0: where the cluster was recovered without this node, only those
-    /// who took part in that know it.
+    /// Queries the next node in round-robin order, whichever node leads group 0. If the cluster was recovered without this node, only the nodes that took part have the new view.
     async fn ask_in_turn(&self, turn: usize) {
         let Some(view) = self.local.view().load() else { return };
         let others = view.state.nodes.keys().filter(|node| **node != self.local.id());
@@ -147,9 +145,9 @@ impl ViewSource {
         }
     }
 
-    /// Asks all seeds, and returns who has answered. They may be nodes that have moved, unknown to this node's directory.
+    /// Queries all seeds, and returns the nodes that responded. They may have moved to addresses that the local view lacks.
     pub async fn ask_seeds(&self) -> BTreeSet<NodeId> {
-        // The first view comes with the founding, or with the registration.
+        // The first view comes from the bootstrap or the registration.
         if self.local.view().load().is_none() {
             return BTreeSet::new();
         }
@@ -160,7 +158,7 @@ impl ViewSource {
             .collect()
     }
 
-    /// Asks one seed after the other while a node is missing: it may have recovered the cluster at another address.
+    /// Queries the next seed while any node is missing, because that node may have recovered the cluster at another address.
     async fn ask_seed_in_turn(&self, turn: usize) {
         let Some(view) = self.local.view().load() else { return };
         let is_one_missing = !self.peers.troubles().is_empty()
@@ -175,7 +173,7 @@ impl ViewSource {
         self.seeds.iter().filter(|seed| **seed != self.local.registration().peer_address)
     }
 
-    /// Asks whoever listens at an address, once this node has a cluster; returns who that is.
+    /// Queries the node at an address, and returns its ID. Does nothing until this node belongs to a cluster.
     async fn ask_at(&self, address: &str) -> Option<NodeId> {
         self.local.cluster()?;
         let request = PeerRequest::FetchView { newer_than: self.local.view().revision() };
@@ -189,7 +187,7 @@ impl ViewSource {
         Some(node)
     }
 
-    /// Asks one node; returns whether it knows what is newest.
+    /// Queries one node. Returns whether that node, as group 0's leader, confirmed the view.
     async fn ask(&self, node: NodeId, known: Revision) -> bool {
         let request = PeerRequest::FetchView { newer_than: known };
         let deadline = Instant::now() + ASK_TIMEOUT;
@@ -211,14 +209,14 @@ impl ViewSource {
         }
     }
 
-    /// Has the core take a view, if it is this cluster's, and waits until it or a later one is in force.
+    /// Passes a view of this cluster to the core, and waits until it or a later view is published.
     async fn adopt(&self, from: NodeId, state: ClusterState) {
         if Some(state.cluster) == self.local.cluster() {
             let revision = state.revision;
             let messages = vec![PeerMessage::View(Arc::new(state))];
             self.core.deliver(Event::Peer { from, messages }).await;
             let adopted = self.local.view().wait_until(|view| view.state.revision >= revision);
-            // The core may have refused it.
+            // The core may have rejected the view.
             let _ = timeout(ASK_TIMEOUT, adopted).await;
         }
     }

@@ -1,10 +1,8 @@
-//! How many bytes of commands may be on their way through the core: as many as are written within half a second. What
-//! comes on top is refused at once, since it would wait longer than its client does, and hold up all others.
+//! The write budget: limits the bytes of commands in flight through the core to what the node writes in half a second. A command beyond the limit is rejected immediately, because it would outlast its client's timeout and delay all other commands.
 //!
-//! How much that is shows by itself: what is on its way, divided by the time that it takes, is written per second.
+//! The limit adapts to the measured throughput: by Little's law, bytes in flight divided by latency is bytes written per second.
 //!
-//! Only commands that were written count as throughput. One partition may take half of the budget, so a partition that
-//! has lost its majority leaves the rest to the others until the core gives its writes up.
+//! Only commands that were written count as throughput. One partition may take about half of the budget, so a partition that has lost its majority leaves the rest to the others until the core abandons its writes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,22 +15,22 @@ use crate::pacer::Pacer;
 use crate::runtime::clock;
 use crate::runtime::memory::{Permit, Pool};
 
-/// The longest that a command should be on its way.
+/// Target for the longest time that a command is in flight.
 const WAIT_MAX: Duration = Duration::from_millis(500);
-/// How often it is looked how much is written.
+/// How often the limit is adjusted to the throughput.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Bytes that may always be on their way, however slow the disk is.
+/// Lower bound of the limit, however slow the disk is.
 const BYTES_MIN: usize = 4 << 20;
-/// Bytes that may be on their way while nothing shows that the disk is slow.
+/// The initial limit. The limit is at least this high while no write is slow.
 const BYTES_INITIAL: usize = 16 << 20;
-/// Commands of more bytes than this may not take the last quarter of the room, which is left to small ones.
+/// Larger commands cannot use the last quarter of the budget, which is reserved for small commands.
 const SMALL_BYTES_MAX: usize = 64 << 10;
-/// A partition with nothing in progress may always begin a command of this size, whatever the others hold.
+/// A partition with nothing in flight may always start a command of up to this size, even if the budget is exhausted.
 const TINY_BYTES_MAX: usize = 4 << 10;
-/// As many as a cluster can have partitions.
+/// The maximum number of partitions in a cluster.
 const PARTITION_SLOTS: usize = 4096;
 
-/// Bytes that requests on their way through the core may hold together. Cheap to clone.
+/// Limits the total bytes of the commands in flight through the core. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Budget {
     shared: Arc<Shared>,
@@ -41,12 +39,12 @@ pub struct Budget {
 #[derive(Debug)]
 struct Shared {
     used: AtomicUsize,
-    /// Bytes that were given back since the last look.
+    /// Bytes written since the last adjustment.
     done: AtomicUsize,
-    /// Whether a command that was written since the last look took half of [`WAIT_MAX`].
+    /// Whether a write completed since the last adjustment took at least half of [`WAIT_MAX`].
     was_slow: AtomicBool,
     allowed: AtomicUsize,
-    /// When to look again, on the core's clock.
+    /// Time of the next adjustment, on the core's clock.
     look_at: AtomicU64,
     pace: Mutex<Pace>,
     pacer: Pacer,
@@ -57,25 +55,23 @@ struct Shared {
 #[derive(Debug, Default)]
 struct PartitionUse {
     used: AtomicUsize,
-    /// Whether a command was rejected at the partition's own limit. That shows a slow disk only if the partition
-    /// completes another.
+    /// Whether a command was rejected at the partition's own limit. This indicates a slow disk only if the partition then completes another command.
     was_full: AtomicBool,
 }
 
-/// A part of the budget, given back when it is dropped.
+/// A share of the budget, released on drop.
 #[derive(Debug)]
 pub struct Reservation {
     shared: Arc<Shared>,
     slot: usize,
     memory: Permit,
-    /// What of them takes room from others: half of it at most, so that a huge command finds a place sometimes, and
-    /// small ones beside it.
+    /// Bytes counted against the limit. Capped at half of the limit, so that a huge command is admitted occasionally and small commands still fit beside it.
     counted: usize,
     since: Time,
 }
 
 impl Budget {
-    /// A budget of which nothing is used, and never more than the pool has.
+    /// Creates an empty budget whose limit never exceeds the pool's.
     #[must_use]
     pub fn new(pool: Pool) -> Self {
         let bytes_max = pool.limit();
@@ -99,12 +95,12 @@ impl Budget {
         Self { shared: Arc::new(shared) }
     }
 
-    /// The pacer that hears how long each reservation was held.
+    /// Returns the pacer, which receives the latency of each completed write.
     pub(super) fn pacer(&self) -> &Pacer {
         &self.shared.pacer
     }
 
-    /// Takes a part of the budget for a command whose client waits for so long; none if it would wait longer.
+    /// Reserves budget for a command whose client waits for `timeout`. Returns `None` if the command would have to wait longer.
     #[must_use]
     pub fn reserve(
         &self,
@@ -137,12 +133,12 @@ impl Budget {
     }
 }
 
-/// What a partition may hold before its next command is rejected. Small commands pass beside one that is huge.
+/// Returns the usage at which a partition's next command is rejected. The limit is higher for small commands, so that they fit beside a huge command.
 fn partition_limit(allowed: usize, bytes: usize) -> usize {
     if bytes > SMALL_BYTES_MAX { allowed / 2 } else { allowed / 8 * 5 }
 }
 
-/// How much of what is allowed a command may fill.
+/// Returns how much of `allowed` a command may fill. Large commands and short timeouts get less.
 fn room(allowed: usize, bytes: usize, timeout: Duration) -> usize {
     let room = if bytes > SMALL_BYTES_MAX { allowed / 4 * 3 } else { allowed };
     if timeout >= WAIT_MAX {
@@ -153,7 +149,7 @@ fn room(allowed: usize, bytes: usize, timeout: Duration) -> usize {
 }
 
 impl Shared {
-    /// Looks how much was written, if it is time to.
+    /// Adjusts the limit to the measured throughput, if an adjustment is due.
     fn look(&self, now: Time) {
         if now.as_nanos() < self.look_at.load(Ordering::Relaxed) {
             return;
@@ -177,7 +173,7 @@ impl Shared {
 }
 
 impl Reservation {
-    /// The command was written, so it counts toward the node's throughput and latency.
+    /// Records that the command was written, so it counts toward the node's throughput and latency.
     pub(super) fn complete(self) {
         let shared = &self.shared;
         shared.done.fetch_add(self.memory.bytes(), Ordering::Relaxed);
@@ -201,31 +197,30 @@ impl Drop for Reservation {
     }
 }
 
-/// How much may be on its way, by how much was written lately.
+/// The limit on bytes in flight, derived from recent throughput.
 #[derive(Debug)]
 struct Pace {
     allowed: usize,
     bytes_max: usize,
-    /// The last look.
     since: Time,
-    /// Whether something was refused since then: only then has all been written that could be.
+    /// Whether a command was rejected since the last update. Only then was the disk saturated, so that throughput shows its capacity.
     was_full: bool,
 }
 
 impl Pace {
-    /// No write has been slow. So a burst or a partition without a majority caused any rejection, and not the disk.
+    /// Restores at least the initial limit. Called when no write was slow: any rejection was then caused by a burst or by a partition without a majority, not by the disk.
     fn keeps_up(&mut self) {
         self.allowed = self.allowed.max(BYTES_INITIAL);
         self.was_full = false;
     }
 
-    /// What is allowed after so many bytes were written since the last look.
+    /// Updates and returns the limit, given the bytes written since the last update.
     fn after(&mut self, done: usize, now: Time) -> usize {
         let millis = now.since(self.since).as_millis().max(1);
         let within_wait = done as u128 * WAIT_MAX.as_millis() / millis;
         let within_wait = usize::try_from(within_wait).unwrap_or(usize::MAX);
         let next = match self.was_full {
-            // Half way: one look may have met a pause of the disk.
+            // Move only halfway, because a single sample may include a disk stall.
             true => self.allowed / 2 + within_wait.min(self.allowed.saturating_mul(3)) / 2,
             false => self.allowed.max(within_wait),
         };
@@ -244,7 +239,7 @@ mod tests {
     const ONE: PartitionId = PartitionId::new(1);
     const OTHER: PartitionId = PartitionId::new(2);
 
-    /// What is allowed after a while of more requests than a disk of this speed can take.
+    /// Returns the limit after sustained overload of a disk with this throughput.
     fn settled(bytes_per_second: usize) -> usize {
         let mut now = Time::from_nanos(1);
         let mut pace =
@@ -286,11 +281,16 @@ mod tests {
     #[test]
     fn a_huge_command_passes_beside_small_ones_and_they_beside_it() {
         let (budget, long) = (Budget::new(Pool::new(16 * MIB)), Duration::from_secs(5));
-        let small = budget.reserve(ONE, 100, long).expect("there is room");
-        let huge = budget.reserve(ONE, 30 * MIB, long).expect("it takes half of the room");
+        let small = budget.reserve(ONE, 100, long).expect("the budget is empty");
+        let huge = budget
+            .reserve(ONE, 30 * MIB, long)
+            .expect("a huge command counts as half of the limit");
         let others: Vec<_> = (0..100).map(|_| budget.reserve(ONE, 10_000, long)).collect();
         assert!(others.iter().all(Option::is_some));
-        assert!(budget.reserve(ONE, 30 * MIB, long).is_none(), "there is one already");
+        assert!(
+            budget.reserve(ONE, 30 * MIB, long).is_none(),
+            "a huge command is already in flight"
+        );
         drop((small, huge));
         assert!(budget.reserve(ONE, 30 * MIB, long).is_some());
     }
@@ -298,8 +298,9 @@ mod tests {
     #[test]
     fn a_command_passes_when_nothing_else_is_on_its_way() {
         let budget = Budget::new(Pool::new(MIB));
-        let large =
-            budget.reserve(ONE, 16 * MIB, Duration::from_secs(5)).expect("it is the only one");
+        let large = budget
+            .reserve(ONE, 16 * MIB, Duration::from_secs(5))
+            .expect("nothing else is in flight");
         assert!(budget.reserve(ONE, MIB, Duration::from_secs(5)).is_none());
         drop(large);
         assert!(budget.reserve(ONE, MIB / 2, Duration::from_secs(5)).is_some());

@@ -1,7 +1,6 @@
-//! What the node knows of each group, for readers outside the core: the local gate and the leader.
+//! The table of Raft groups for readers outside the core: each group's local read gate and leader.
 //!
-//! The core's threads are the only writers. They change a copy while they carry out the effects of a turn, and publish
-//! the whole table once, if anything changed.
+//! The core threads are the only writers. They modify a private table while they execute a turn's effects, then publish the whole table once if anything changed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -12,40 +11,39 @@ use kvcore::read_gate::ReadGate;
 use placement::{NodeId, PartitionId};
 use tokio::sync::broadcast;
 
-/// Notifications that a subscriber may fall behind by. Beyond that, it checks all of its replicas.
+/// Number of notifications that a subscriber may lag by. A subscriber that lags further checks all of its replicas.
 const APPLIED_BACKLOG_MAX: usize = 1024;
 
-/// One group as this node knows it.
+/// This node's state of one Raft group.
 #[derive(Clone, Debug, Default)]
 pub struct Group {
-    /// The replica on this node, if there is one.
     pub replica: Option<LocalReplica>,
-    /// The node that leads, as far as the local replica knows.
+    /// The leader according to the local replica.
     pub leader: Option<NodeId>,
-    /// Whether this node leads.
+    /// Whether this node is the leader.
     pub leads_here: bool,
 }
 
-/// A replica on this node, as readers see it.
+/// A reader's handle to a local replica.
 #[derive(Clone, Debug)]
 pub struct LocalReplica {
-    /// The gate through which reads pass without the core.
+    /// The gate through which reads bypass the core.
     pub gate: Arc<ReadGate>,
     activity: Arc<Activity>,
 }
 
-/// What has happened at a replica. Each is one atomic, as each request counts.
+/// Request counters of a replica. Each is a single atomic, because every request updates one.
 #[derive(Debug, Default)]
 struct Activity {
-    /// Reads served here.
+    /// Reads served by this replica.
     reads: AtomicU64,
-    /// Clients' writes taken here while this node led.
+    /// Client writes accepted while this node was the leader.
     writes: AtomicU64,
-    /// Reads that wait for the leader's answer.
+    /// Reads currently waiting for the leader's response.
     waiting: AtomicU64,
 }
 
-/// A read that waits for the leader's answer.
+/// A guard that counts a read as waiting for the leader's response.
 #[derive(Debug)]
 pub(crate) struct WaitingForLeader {
     activity: Arc<Activity>,
@@ -53,7 +51,7 @@ pub(crate) struct WaitingForLeader {
 }
 
 impl WaitingForLeader {
-    /// Whether others waited when it came.
+    /// Whether other reads were already waiting when this read arrived.
     pub(crate) fn is_joined(&self) -> bool {
         self.others > 0
     }
@@ -70,57 +68,53 @@ impl LocalReplica {
         Self { gate, activity: Arc::default() }
     }
 
-    /// Reads served and writes taken here since the replica was created.
+    /// Returns the number of reads served and writes accepted since the replica was created.
     #[must_use]
     pub fn served(&self) -> (u64, u64) {
         let Activity { reads, writes, waiting: _ } = &*self.activity;
         (reads.load(Ordering::Relaxed), writes.load(Ordering::Relaxed))
     }
 
-    /// Counts a read that was served here.
     pub(crate) fn note_read(&self) {
         self.activity.reads.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a read as long as it waits for the leader.
+    /// Counts a read as waiting for the leader until the returned guard is dropped.
     pub(crate) fn wait_for_leader(&self) -> WaitingForLeader {
         let others = self.activity.waiting.fetch_add(1, Ordering::Relaxed);
         WaitingForLeader { activity: Arc::clone(&self.activity), others }
     }
 
-    /// Counts a write that was taken here.
     pub(crate) fn note_write(&self) {
         self.activity.writes.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// All groups, by number.
+/// All groups, indexed by group ID.
 #[derive(Clone, Debug, Default)]
 pub struct Groups {
     groups: Vec<Group>,
 }
 
 impl Groups {
-    /// What is known of a group.
     #[must_use]
     pub fn get(&self, group: GroupId) -> Option<&Group> {
         self.groups.get(group.get() as usize)
     }
 
-    /// What is known of a partition's group.
     #[must_use]
     pub fn of_partition(&self, partition: PartitionId) -> Option<&Group> {
         self.get(GroupId::of_partition(partition))
     }
 
-    /// The groups that have a replica here.
+    /// Returns the groups that have a replica on this node.
     pub fn local(&self) -> impl Iterator<Item = (GroupId, &Group, &LocalReplica)> {
         (0u32..).zip(&self.groups).filter_map(|(number, group)| {
             group.replica.as_ref().map(|replica| (GroupId::from_raw(number), group, replica))
         })
     }
 
-    /// How many groups this node leads.
+    /// Returns the number of groups that this node leads.
     #[must_use]
     pub fn led_here(&self) -> usize {
         self.groups.iter().filter(|group| group.leads_here).count()
@@ -143,25 +137,25 @@ pub struct GroupTable {
 }
 
 impl GroupTable {
-    /// Reports the replicas that advance after [`ReadGate::watch_applied`].
+    /// Subscribes to the partitions whose applied index advances after a call to [`ReadGate::watch_applied`].
     pub(crate) fn subscribe_applied(&self) -> broadcast::Receiver<PartitionId> {
         self.applied.get_or_init(|| broadcast::Sender::new(APPLIED_BACKLOG_MAX)).subscribe()
     }
 
-    /// The table as last published.
+    /// Returns the last published table.
     #[must_use]
     pub fn load(&self) -> Guard<Arc<Groups>> {
         self.current.load()
     }
 
-    /// The same, to be held for longer.
+    /// Like `load`, for callers that hold the table for longer.
     #[must_use]
     pub fn load_full(&self) -> Arc<Groups> {
         self.current.load_full()
     }
 }
 
-/// A core thread's side of the table. Each has a clone.
+/// The write side of the table. Each core thread has a clone.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupWriter {
     groups: Arc<Mutex<Groups>>,
@@ -170,7 +164,6 @@ pub(crate) struct GroupWriter {
 }
 
 impl GroupWriter {
-    /// The writer of an empty table.
     pub(crate) fn new(table: GroupTable) -> Self {
         Self { groups: Arc::default(), changed: false, table }
     }
@@ -198,15 +191,15 @@ impl GroupWriter {
 
     pub(crate) fn applied(&self, partition: PartitionId) {
         if let Some(applied) = self.table.applied.get() {
-            // The watch may have ended.
+            // There may be no subscriber left.
             let _ = applied.send(partition);
         }
     }
 
-    /// Shows the table to readers, if it changed.
+    /// Publishes the table to readers if it changed.
     pub(crate) fn publish(&mut self) {
         if std::mem::take(&mut self.changed) {
-            // Under the lock, so that no older table replaces a newer one.
+            // Publish under the lock, so that an older table cannot replace a newer table.
             let groups = self.lock();
             self.table.current.store(Arc::new(groups.clone()));
         }

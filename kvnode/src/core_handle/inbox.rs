@@ -1,7 +1,6 @@
-//! The queue of one shard's thread.
+//! The input queue of a shard's thread.
 //!
-//! Waking a thread costs about as much as handling a write. So the thread takes all that waits at once, is woken once,
-//! and does not spin before it sleeps.
+//! Waking a thread costs about as much as handling a write. So the thread drains the queue in batches, is woken only once per sleep, and does not spin before it sleeps.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -9,7 +8,7 @@ use std::time::Instant;
 
 use super::Input;
 
-/// Inputs that wait for a shard.
+/// A bounded queue of inputs for one shard.
 #[derive(Debug, Default)]
 pub struct Inbox {
     state: Mutex<State>,
@@ -20,9 +19,9 @@ pub struct Inbox {
 #[derive(Debug, Default)]
 struct State {
     inputs: VecDeque<Input>,
-    /// Whether the thread sleeps and nobody has woken it yet.
+    /// Whether the shard's thread is asleep and has not been notified yet.
     is_asleep: bool,
-    /// Threads that wait for room.
+    /// Number of producers blocked on a full queue.
     blocked: usize,
     is_closed: bool,
 }
@@ -32,7 +31,7 @@ impl Inbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds an input, or returns it if so many wait already or the thread has ended.
+    /// Enqueues an input. Returns it instead if the queue holds `inputs_max` inputs or is closed.
     pub(super) fn offer(&self, input: Input, inputs_max: usize) -> Option<Input> {
         let state = self.lock();
         if state.is_closed || state.inputs.len() >= inputs_max {
@@ -42,7 +41,7 @@ impl Inbox {
         None
     }
 
-    /// Adds an input once fewer than so many wait, unless the thread ends first.
+    /// Blocks until the queue holds fewer than `inputs_max` inputs, then enqueues the input. Drops it if the queue is closed.
     pub(super) fn put(&self, input: Input, inputs_max: usize) {
         let mut state = self.lock();
         while !state.is_closed && state.inputs.len() >= inputs_max {
@@ -63,12 +62,12 @@ impl Inbox {
         }
     }
 
-    /// Whether the thread has ended.
+    /// Whether the shard's thread has exited.
     pub(super) fn is_closed(&self) -> bool {
         self.lock().is_closed
     }
 
-    /// Waits for an input until a deadline, then takes at most so many of the inputs.
+    /// Waits for an input until `until`, then moves up to `count_max` inputs to `into`.
     pub fn take(&self, until: Instant, count_max: usize, into: &mut Vec<Input>) {
         let mut state = self.lock();
         while state.inputs.is_empty()
@@ -86,7 +85,7 @@ impl Inbox {
         }
     }
 
-    /// The thread has ended: drops what waits, and rejects all that comes.
+    /// Closes the queue when its thread exits. Drops the queued inputs and rejects further inputs.
     pub fn close(&self) {
         let mut state = self.lock();
         state.is_closed = true;

@@ -1,7 +1,6 @@
-//! The way into the core: one bounded queue for each shard.
+//! The entry point to the core: one bounded queue per shard.
 //!
-//! Clients' requests are refused while the queue is half full, so that the other half is left to
-//! what keeps groups alive: messages of peers, completed syncs, fetched entries.
+//! Client requests are rejected while a queue is at least half full. The other half is reserved for the events that keep Raft groups alive: peer messages, completed syncs and fetched entries.
 
 mod budget;
 pub mod groups;
@@ -33,44 +32,44 @@ pub use inbox::Inbox;
 use peer_input::PeerInput;
 pub use reply::{Answered, ReplyTo};
 
-/// Inputs that may wait for a shard.
+/// Capacity of a shard's queue.
 const INPUTS_MAX: usize = 16 << 10;
-/// Inputs that may wait for a shard before a client's request is refused.
+/// Queue length at which client requests are rejected.
 const INPUTS_BEFORE_CLIENTS_MAX: usize = INPUTS_MAX / 2;
-/// Pause between attempts to hand over an event that must not be lost.
+/// Delay between attempts to enqueue an event that must not be lost.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
-/// What a shard's thread takes from its queue.
+/// An item in a shard's queue.
 #[derive(Debug)]
 pub enum Input {
-    /// Something that happened.
+    /// An event for the core.
     Event(Event<ReplyTo>),
-    /// Messages of a peer, with the memory of their entries.
+    /// Peer messages, with the memory permit for their entries.
     Entries(Event<ReplyTo>, Permit),
-    /// Somebody wants to know how the replicas are.
+    /// A query for the summaries of the shard's replicas.
     Summaries(oneshot::Sender<Vec<GroupSummary>>),
-    /// Somebody wants to know what the shard is doing.
+    /// A query for the shard's activity.
     Activity(oneshot::Sender<Activity>),
-    /// Somebody wants to know how the copies are to replicas of groups that are led here.
+    /// A query for the snapshot transfers of the groups that this node leads.
     Copies(oneshot::Sender<Vec<(GroupId, ReplicaId, CopyState)>>),
-    /// Somebody wants to know what the core has measured.
+    /// A query for the core's statistics.
     Vitals(oneshot::Sender<Vitals>),
-    /// The thread is to end.
+    /// Stops the thread.
     Stop,
 }
 
-/// What the core is doing.
+/// Counters of the core's activity.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Activity {
-    /// Turns that have driven a group.
+    /// Number of turns that drove at least one group.
     pub busy_turns: u64,
-    /// Replicas that are awake.
+    /// Number of replicas that are awake.
     pub awake: usize,
-    /// Bytes of log that are kept on disk for replicas that are behind.
+    /// Bytes of log retained on disk for lagging replicas.
     pub retained_log_bytes: u64,
 }
 
-/// Hands events to the core. Cheap to clone.
+/// Sends events to the core. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct CoreHandle {
     shards: Shards,
@@ -83,7 +82,6 @@ pub struct CoreHandle {
 }
 
 impl CoreHandle {
-    /// A handle for a node with so many shards.
     #[must_use]
     pub fn new(shards: Shards, memory: Memory) -> Self {
         Self {
@@ -97,25 +95,24 @@ impl CoreHandle {
         }
     }
 
-    /// How many shards the node has.
     #[must_use]
     pub fn shards(&self) -> Shards {
         self.shards
     }
 
-    /// The node's memory budget.
+    /// Returns the node's memory budget.
     #[must_use]
     pub fn memory(&self) -> &Memory {
         &self.memory
     }
 
-    /// The queue from which a shard's thread takes.
+    /// Returns the queue that a shard's thread reads.
     #[must_use]
     pub fn inbox(&self, shard: ShardId) -> &Inbox {
         &self.inboxes[usize::from(shard)]
     }
 
-    /// Offers an event to the shards that it concerns, and passes on what they have no room for.
+    /// Routes an event to its shards without blocking. Calls `rejected` for each shard whose queue is full or closed.
     fn offer(
         &self,
         event: Event<ReplyTo>,
@@ -131,45 +128,45 @@ impl CoreHandle {
         });
     }
 
-    /// The memory that commands may hold.
+    /// Returns the budget for in-flight writes.
     #[must_use]
     pub fn budget(&self) -> &Budget {
         &self.budget
     }
 
-    /// The pacer, which learns how long the core takes for clients' writes.
+    /// Returns the pacer, which tracks the latency of client writes.
     #[must_use]
     pub fn pacer(&self) -> &Pacer {
         self.budget.pacer()
     }
 
-    /// Hands over a client's command. If there is no room, `reply` says so at once.
+    /// Submits a client write. If the queue is full, `reply` immediately receives `Overloaded`.
     pub fn write(&self, partition: PartitionId, command: Command, reply: ReplyTo) {
         self.request(Event::Write { partition, command, reply });
     }
 
-    /// Hands over a linearizable read. If there is no room, `reply` says so at once.
+    /// Submits a linearizable read. If the queue is full, `reply` immediately receives `Overloaded`.
     pub fn read(&self, partition: PartitionId, reply: ReplyTo) {
         self.request(Event::Read { partition, reply });
     }
 
-    /// Hands over a command for group 0. If there is no room, `reply` says so at once.
+    /// Submits a command for group 0. If the queue is full, `reply` immediately receives `Overloaded`.
     pub fn cluster(&self, command: ClusterCommand, reply: ReplyTo) {
         self.request(Event::Cluster { command, reply });
     }
 
-    /// Hands over any request with a reply. If there is no room, the reply says so at once.
+    /// Submits any event that has a reply channel. If the queue is full, the channel immediately receives `Overloaded`.
     pub fn request(&self, event: Event<ReplyTo>) {
         self.offer(event, INPUTS_BEFORE_CLIENTS_MAX, |_, event| {
             self.refused.increment(1);
             if let Some(reply) = into_reply(event) {
-                // The epoch matters to answers that name a leader only.
+                // Only `NotLeader` and `NoReplica` responses carry the epoch.
                 reply.answer(Reply::Refused(Rejection::Overloaded), None);
             }
         });
     }
 
-    /// Hands over messages of another node's core; they are dropped if there is no room.
+    /// Submits messages from another node's core. Drops them if the queue is full.
     pub fn messages(&self, from: NodeId, messages: Vec<PeerMessage>) {
         self.shards.route(Event::Peer { from, messages }, |shard, mut event| {
             let Event::Peer { from: _, messages } = &mut event else { return };
@@ -184,19 +181,18 @@ impl CoreHandle {
         });
     }
 
-    /// Hands over an event that may be lost.
+    /// Submits an event on a best-effort basis. Drops it if the queue is full.
     pub fn hint(&self, event: Event<ReplyTo>) {
-        // Without room the core has other things to do.
         self.offer(event, INPUTS_MAX, |_, _| {});
     }
 
-    /// Hands over an event that must not be lost, waiting for room. For threads of their own only.
+    /// Submits an event that must not be lost. Blocks while the queue is full, so call it only from a dedicated thread.
     pub fn tell(&self, event: Event<ReplyTo>) {
         self.shards
             .route(event, |shard, event| self.inbox(shard).put(Input::Event(event), INPUTS_MAX));
     }
 
-    /// As [`CoreHandle::tell`], for tasks.
+    /// Like [`CoreHandle::deliver_blocking`], for async tasks.
     pub async fn deliver(&self, event: Event<ReplyTo>) {
         let mut waiting = Vec::new();
         self.offer(event, INPUTS_MAX, |shard, event| waiting.push((shard, event)));
@@ -211,20 +207,19 @@ impl CoreHandle {
         }
     }
 
-    /// Hands over mail from another shard, even to a full queue: shards never wait for each other, and send a few
-    /// pieces with each tick.
+    /// Submits a message from another shard, even if the queue is full. Shards must never block on each other, and they send only a few messages per tick.
     pub(crate) fn post(&self, shard: ShardId, message: ShardMessage) {
         self.inbox(shard).put(Input::Event(Event::ShardMessage { shard, message }), usize::MAX);
     }
 
-    /// The replicas at a glance; empty if the core has stopped or is overloaded.
+    /// Returns a summary of each replica. Empty if the core has stopped or is overloaded.
     pub async fn summaries(&self) -> Vec<GroupSummary> {
         let mut all: Vec<_> = self.ask(Input::Summaries).await.into_iter().flatten().collect();
         all.sort_by_key(|summary| summary.group);
         all
     }
 
-    /// What all shards are doing.
+    /// Returns the activity summed over all shards.
     pub async fn activity(&self) -> Activity {
         let all = self.ask(Input::Activity).await.into_iter();
         all.fold(Activity::default(), |sum, it| Activity {
@@ -234,23 +229,23 @@ impl CoreHandle {
         })
     }
 
-    /// The copies to replicas of groups that are led here; empty if the core has stopped.
+    /// Returns the snapshot transfers of the groups that this node leads. Empty if the core has stopped or is overloaded.
     pub async fn copies(&self) -> Vec<(GroupId, ReplicaId, CopyState)> {
         let mut all: Vec<_> = self.ask(Input::Copies).await.into_iter().flatten().collect();
         all.sort_by_key(|(group, ..)| *group);
         all
     }
 
-    /// What the core has measured; nothing if it has stopped.
+    /// Returns the core's statistics. Empty if the core has stopped or is overloaded.
     pub async fn vitals(&self) -> Vitals {
         Vitals::of_shards(self.ask(Input::Vitals).await)
     }
 
-    /// The answers of all shards; none unless all answer.
+    /// Queries all shards. The result is empty unless every shard responds.
     async fn ask<T>(&self, input: fn(oneshot::Sender<T>) -> Input) -> Vec<T> {
         let ask = |inbox: &Inbox| {
             let (sender, receiver) = oneshot::channel();
-            // With a full queue, the sender is dropped.
+            // If the queue is full, this drops the sender, so the receiver fails.
             drop(inbox.offer(input(sender), INPUTS_MAX));
             receiver
         };
@@ -258,7 +253,7 @@ impl CoreHandle {
         answers.into_iter().collect::<Result<_, _>>().unwrap_or_default()
     }
 
-    /// Ends the core's threads when they come to this.
+    /// Stops the core threads once they have dequeued all earlier inputs.
     pub(crate) fn stop(&self) {
         self.inboxes.iter().for_each(|inbox| inbox.put(Input::Stop, usize::MAX));
     }
@@ -270,12 +265,12 @@ impl CoreInbox for CoreHandle {
     }
 
     fn fence(&self) {
-        // The process is about to exit in any case.
+        // Best effort is enough: the process is about to exit anyway.
         self.hint(Event::Fence);
     }
 }
 
-/// Ends the core's threads with whoever owns this, also where nobody waits for it.
+/// Stops the core threads when dropped, even if the owner never joins them.
 #[derive(Debug)]
 pub(crate) struct EndOnDrop(pub CoreHandle);
 

@@ -1,7 +1,6 @@
-//! Bounds the bytes of peers' messages that wait for the core.
+//! Bounds the bytes of peer messages queued for the core.
 //!
-//! The connection is always read, because votes and acknowledgements share it with appends. An append that does not fit
-//! loses its entries instead, and its leader sends them again.
+//! Backpressure is not an option, because votes and acknowledgements share the connection with appends. Instead, an append that does not fit is stripped of its entries, and the leader resends them.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -12,11 +11,11 @@ use metrics::{Counter, counter};
 
 use crate::runtime::memory::{Permit, Pool};
 
-/// Admits the messages of all peers.
+/// Admission control for the messages of all peers.
 #[derive(Clone, Debug)]
 pub(super) struct PeerInput {
     pool: Pool,
-    /// Bytes of the last large append, which may have crossed the limit.
+    /// Size of the last large append, which may have exceeded the limit.
     large_bytes: Arc<AtomicUsize>,
     dropped: Counter,
 }
@@ -27,13 +26,13 @@ impl PeerInput {
         Self { pool, large_bytes: Arc::default(), dropped }
     }
 
-    /// Drops the entries that there is no memory for, and returns the memory of the others.
+    /// Strips the entries that do not fit in the pool, and returns a permit for the remaining entries.
     pub fn admit(&self, messages: &mut [PeerMessage]) -> Option<Permit> {
         let (used, limit) = (self.pool.used(), self.pool.limit());
         let mut admitted = 0;
         for append in messages.iter_mut().filter_map(PeerMessage::as_data_append) {
             let bytes = entries_memory(append);
-            // One append of any size may cross its limit. The last quarter is left to small appends even then.
+            // One append of any size may exceed its limit. Even then, the last quarter is reserved for small appends.
             let is_large = bytes > LARGE_APPEND_BYTES;
             let allowed =
                 if is_large { limit / 4 * 3 } else { limit + self.large_bytes.load(Relaxed) };
@@ -60,7 +59,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Which of these appends keep their entries.
+    /// Returns whether each append keeps its entries.
     fn admitted(group: GroupId, sizes: &[usize]) -> Vec<bool> {
         let append = |bytes: &usize| {
             let entry = Entry { data: vec![0; *bytes].into(), ..Entry::default() };

@@ -1,4 +1,4 @@
-//! Whom the core answers.
+//! Reply channels for requests to the core.
 
 use kvcore::Reply;
 use tokio::sync::oneshot;
@@ -8,7 +8,7 @@ use crate::rpc::messages::PeerAnswer;
 use crate::rpc::timings::WriteTimings;
 use crate::transport::Answerer;
 
-/// The handle that goes into the core with a request and comes back with the answer.
+/// A reply channel. It enters the core with a request and comes back with the reply.
 #[derive(Debug)]
 pub struct ReplyTo {
     destination: Destination,
@@ -17,24 +17,24 @@ pub struct ReplyTo {
 
 #[derive(Debug)]
 enum Destination {
-    /// A task of this node.
+    /// A task on this node.
     Task(oneshot::Sender<Answered>),
-    /// Another node: the core's thread answers it without a task in between.
+    /// Another node. The response is sent without a per-request task.
     Peer(Answerer),
 }
 
-/// What a task of this node gets: the core's answer and, of a slow write, where its time went.
+/// The core's reply to a local task, with the timings if it was a slow write.
 pub type Answered = (Reply, Option<WriteTimings>);
 
 impl ReplyTo {
-    /// A handle for a task of this node, and the end at which the task waits.
+    /// Creates a reply channel for a local task, and the receiver that the task awaits.
     #[must_use]
     pub fn task(reservation: Option<Reservation>) -> (Self, oneshot::Receiver<Answered>) {
         let (sender, receiver) = oneshot::channel();
         (Self { destination: Destination::Task(sender), reservation }, receiver)
     }
 
-    /// A handle for another node.
+    /// Creates a reply channel for a request from another node.
     #[must_use]
     pub fn peer(answerer: Answerer, reservation: Reservation) -> Self {
         Self { destination: Destination::Peer(answerer), reservation: Some(reservation) }
@@ -42,13 +42,13 @@ impl ReplyTo {
 
     /// Delivers the reply, and releases the request's reservation.
     pub fn answer(self, reply: Reply, spent: Option<WriteTimings>) {
-        // Who hears of the end may send the next one at once.
+        // Release the budget first, because the client may send its next write as soon as it has the reply.
         match self.reservation {
             Some(reservation) if matches!(reply, Reply::Written(_)) => reservation.complete(),
             unwritten => drop(unwritten),
         }
         match self.destination {
-            // A task that gave up does not mind.
+            // The task may have timed out.
             Destination::Task(sender) => drop(sender.send((reply, spent))),
             Destination::Peer(answerer) => answerer.answer(match (reply, spent) {
                 (Reply::Written(outcome), Some(spent)) => {
@@ -60,7 +60,7 @@ impl ReplyTo {
     }
 }
 
-/// The core's answer as another node understands it.
+/// Converts the core's reply to an RPC response.
 fn peer_answer(reply: Reply) -> PeerAnswer {
     match reply {
         Reply::Written(outcome) => PeerAnswer::Written(outcome),

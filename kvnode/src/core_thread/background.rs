@@ -1,10 +1,16 @@
-//! Threads for the work of the core that may wait for the disk: short reads on one, measuring snapshots and
-//! sweeps on another, digests on a third and those that nothing waits for on a fourth, so that a follower that
-//! lags does not wait behind a copy, nor a move behind a scrub. Two more start the compactions that RocksDB does
-//! not start automatically, of the data and of the Raft logs. The pacer limits the long work.
+//! Background threads for core work that may block on the disk.
 //!
-//! The queues need no bound of their own: the core has at most one fetch and one build under way for
-//! each group, one sweep for each generation that ends, and of digests only each group's newest counts.
+//! Each kind of work has its own thread, so that a lagging follower does not wait behind a snapshot, nor a move behind a scrub:
+//!
+//! - `log-reader`: short reads.
+//! - `bulk`: measuring snapshots, sweeping old generations and reclaiming space.
+//! - `verify`: digests that something is waiting for.
+//! - `scrub`: deferred digests.
+//! - `compactor` and `log-compactor`: the compactions of data and of Raft logs that RocksDB does not start automatically.
+//!
+//! The pacer throttles the long jobs.
+//!
+//! The job queues need no bound. The core has at most one fetch and one snapshot build in progress per group, and one sweep per obsolete generation. Only each group's newest digest is computed.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -26,7 +32,7 @@ use crate::core_handle::CoreHandle;
 use crate::observability::log_once::LogOnce;
 use crate::runtime::fatal::AbortOnPanic;
 
-/// Work that may wait for the disk.
+/// Work that may block on the disk.
 #[derive(Debug)]
 pub(super) enum Job {
     FetchEntries { group: GroupId, low: LogIndex, high: LogIndex, bytes_max: u64 },
@@ -38,7 +44,7 @@ pub(super) enum Job {
     ComputeDigest(Box<WantedDigest>),
 }
 
-/// A digest of a replica's state at one applied index, with the store as it was then.
+/// A request for a replica's digest at one applied index, with a read point taken at that index.
 #[derive(Debug)]
 pub(super) struct WantedDigest {
     pub group: GroupId,
@@ -46,14 +52,14 @@ pub(super) struct WantedDigest {
     pub partition: PartitionId,
     pub generation: Generation,
     pub state: PartitionState,
-    /// None without a view, and then there is no digest.
+    /// `None` if the node has no view. No digest is computed then.
     pub bits: Option<PartitionBits>,
     pub point: ReadPoint,
-    /// Whether nothing waits for it.
+    /// Whether the digest is low priority, because nothing is waiting for it.
     pub at_leisure: bool,
 }
 
-/// The threads. Dropping it stops what can be stopped and lets them finish the rest.
+/// The background threads. Dropping this cancels the work that can be canceled, and waits for the rest.
 #[derive(Debug)]
 pub(super) struct Background {
     stopping: Arc<AtomicBool>,
@@ -61,16 +67,16 @@ pub(super) struct Background {
     bulk: Lane,
     verify: Lane,
     scrub: Lane,
-    /// They take no jobs.
+    /// These workers take no jobs.
     _compactors: [Lane; 2],
     database: Database,
     newest_digests: NewestDigests,
 }
 
-/// The index of the last digest asked for in each group: nobody waits for those before any more.
+/// The index of the last digest requested for each group. Earlier requests are obsolete.
 type NewestDigests = Arc<Mutex<HashMap<GroupId, LogIndex>>>;
 
-/// What the threads work with.
+/// State shared by the background threads.
 #[derive(Clone, Debug)]
 pub(super) struct Workshop {
     pub node: NodeId,
@@ -78,24 +84,23 @@ pub(super) struct Workshop {
     pub snapshots: Snapshots,
     pub core: CoreHandle,
     pub disk: Arc<DiskGuard>,
-    /// A fault of tests: digests say that one sub-range differs.
+    /// Fault injection for tests: corrupts one sub-range of each digest.
     pub corrupt_digest: bool,
     pub stopping: Arc<AtomicBool>,
     pub newest_digests: NewestDigests,
-    /// Snapshots that cannot be built.
+    /// Deduplicates the log lines of failed snapshot builds.
     pub builds: LogOnce<()>,
 }
 
-/// The space of deleted data is given back when nothing was deleted, nor anything else to do, for this
-/// long: partitions that leave one after the other share table files, and each is rewritten once.
+/// The space of deleted data is reclaimed once the thread has been idle for this long. Partitions that are removed in succession share SST files, so the delay avoids rewriting a file several times.
 const TIDY_AFTER: Duration = Duration::from_secs(2);
-/// It waits at the most this long.
+/// The longest that reclamation is delayed.
 const TIDY_WITHIN: Duration = Duration::from_secs(30);
-/// The same two times on a disk that is short of space, where the next snapshot may need the space.
+/// The same two delays when the disk is low on space, which the next snapshot may need.
 const SHORT_TIDY_AFTER: Duration = Duration::from_millis(200);
 const SHORT_TIDY_WITHIN: Duration = Duration::from_secs(1);
 
-/// How often it is checked whether a compaction is due, and the same while the store does not change.
+/// How often to check whether a compaction is due. `IDLE_POLL` applies while the store does not change.
 const COMPACTOR_POLL: Duration = Duration::from_millis(250);
 const IDLE_POLL: Duration = Duration::from_secs(1);
 
@@ -173,7 +178,7 @@ impl Lane {
 
     fn start(&self, job: Job) {
         if let Some(jobs) = &self.jobs {
-            jobs.send(job).expect("the thread ends after this end of the queue is gone");
+            jobs.send(job).expect("the worker outlives the queue's sender");
         }
     }
 }
@@ -182,7 +187,7 @@ impl Drop for Lane {
     fn drop(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
-            // A panic there has ended the process.
+            // A panic in the thread would already have aborted the process.
             let _ = thread.join();
         }
     }
@@ -197,7 +202,7 @@ impl Workshop {
         }
     }
 
-    /// As [`Workshop::work`], and gives back the space of what was deleted.
+    /// Like [`WorkerContext::work`], but also reclaims the space of deleted data.
     fn work_and_tidy(&self, jobs: &Receiver<Job>) {
         let mut deleted_at = None;
         loop {
@@ -244,7 +249,7 @@ impl Workshop {
         self.poll(jobs, || compactor.step(Instant::now()));
     }
 
-    /// Calls `step` regularly, until the queue is closed.
+    /// Calls `step` periodically until the queue is closed.
     fn poll(&self, jobs: &Receiver<Job>, mut step: impl FnMut()) {
         let (mut pause, mut changes) = (COMPACTOR_POLL, 0);
         while let Err(RecvTimeoutError::Timeout) = jobs.recv_timeout(pause) {
@@ -292,12 +297,11 @@ impl Workshop {
         }
     }
 
-    /// Damage to the data of one replica ends its verification, not the node: it may be repaired by
-    /// a fresh copy.
+    /// Computes a digest. Corrupt data fails this replica's verification but does not stop the node, because a snapshot can repair the replica.
     fn digest(&self, wanted: &WantedDigest) {
         let WantedDigest { group, index, partition, generation, ref state, bits, .. } = *wanted;
         let digest = match bits {
-            // Nobody waits for it any more.
+            // A newer request has superseded this digest.
             Some(_) if !self.is_digest_wanted(wanted) => return,
             Some(bits) => {
                 let is_wanted = || !self.is_stopping() && self.is_digest_wanted(wanted);
@@ -356,7 +360,7 @@ impl Workshop {
         }
     }
 
-    /// Tells of a snapshot that cannot be built, once for all that fail alike.
+    /// Logs a failed snapshot build, once per distinct reason. `None` records a success.
     fn tell_build(&self, group: GroupId, trouble: Option<&str>) {
         let Some(trouble) = trouble else {
             self.builds.succeeded(&());

@@ -1,7 +1,6 @@
-//! Carrying out what a turn of the core decided, in the order in which it was decided.
+//! Executes the effects of a core turn, in order.
 //!
-//! Nothing here waits: messages go to outboxes, replies to whoever waits for them, and what may
-//! touch the disk to other threads.
+//! Nothing here blocks: messages go to outboxes, replies go to their channels, and disk work goes to other threads.
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
@@ -30,7 +29,7 @@ use crate::snapshot::{CopyControl, SnapshotReceiver};
 use crate::transport::Peers;
 use crate::view::ViewHandle;
 
-/// Carries out effects. Each shard's thread has one.
+/// Executes effects. Each core thread has its own executor.
 pub(super) struct Executor {
     pub view: ViewHandle,
     pub groups: GroupWriter,
@@ -47,14 +46,14 @@ pub(super) struct Executor {
     pub admissions: Admissions,
     pub copies: CopyControl,
     pub database: Database,
-    /// Messages of the turn, by receiver: they leave together. Receivers stay, their lists go.
+    /// The turn's outgoing messages, batched by recipient. Sending empties the lists but keeps the keys.
     pub outgoing: HashMap<NodeId, Vec<PeerMessage>>,
-    /// Nodes whose messages were refused, and for what.
+    /// Deduplicates the log lines of rejected messages, by sender and reason.
     pub refused: LogOnce<(NodeId, Discriminant<Implausible>)>,
 }
 
 impl Executor {
-    /// An executor for another shard.
+    /// Creates an executor for another shard.
     pub fn another(&self) -> Self {
         Self {
             view: self.view.clone(),
@@ -80,7 +79,7 @@ impl Executor {
         for effect in effects.drain(..) {
             self.one(effect, store);
         }
-        // Whoever is answered may look at the tables at once.
+        // Publish first, because the recipient of a reply may read the group table immediately.
         self.groups.publish();
         for (to, messages) in &mut self.outgoing {
             if !messages.is_empty() {
@@ -104,7 +103,7 @@ impl Executor {
                     LoadReport::rejected(limit);
                 }
                 let spent = steps.and_then(|steps| WriteTimings::of(&steps, clock::now()));
-                // Nodes of an earlier version would not understand it.
+                // Nodes below feature level 2 cannot decode timings.
                 let spent = spent.filter(|_| self.level() >= Level::DETAILED_REPORTS);
                 self.replies.add(to, reply, spent);
             }
@@ -136,7 +135,7 @@ impl Executor {
                 self.background.start(Job::FindExpired { group, generation, times_ms });
             }
             Effect::ComputeDigest { group, index, generation, state, at_leisure } => {
-                // Here and not on the other thread: the store is now at exactly this index.
+                // Take the read point on this thread, while the store is at exactly this index.
                 let point = self.database.read_point();
                 let bits = self.view.load().map(|view| view.state.ring.partition_bits());
                 let partition = group.partition().expect("group 0 is not verified this way");
@@ -189,7 +188,7 @@ impl Executor {
             }
             Effect::MessageRefused { from, group, why } => {
                 counter!("ringkv_peer_messages_refused_total").increment(1);
-                // A node that is old, faulty or taken over says it again and again.
+                // An outdated, faulty or compromised node repeats the message, so log it only once.
                 if self.refused.failed((from, discriminant(&why)), "") {
                     let (partition, node) = (group.label(), self.peers.name_of(from));
                     tracing::error!(%node, %partition, "rejected a message from another node: {why}");

@@ -1,17 +1,17 @@
-//! What flow control does on this node, in metrics and in the log.
+//! Reports this node's flow control state in metrics and in the log.
 
 use std::time::{Duration, Instant};
 
 use kvcore::flow::{Limit, Load, Pace};
 use metrics::{counter, gauge};
 
-/// Pressure comes and goes under a heavy load; it is logged at most this often.
+/// Write pressure fluctuates under heavy load, so it is logged at most this often.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// Reports the node's load.
 #[derive(Debug)]
 pub(super) struct LoadReport {
-    /// The pace of which the log told last, and when.
+    /// The last pace that was logged, and when.
     logged: (Pace, Option<Instant>),
 }
 
@@ -51,7 +51,7 @@ impl LoadReport {
         self.logged = (load.pace, Some(Instant::now()));
     }
 
-    /// A write was rejected.
+    /// Counts a throttled write.
     pub fn rejected(limit: Limit) {
         counter!("ringkv_writes_throttled_total", "limit" => limit.name()).increment(1);
     }

@@ -1,5 +1,6 @@
-//! The threads that own the core, one for each shard. Each takes what happened, makes a turn, and carries out what the
-//! turn decided. They share the store, the sync thread and the background threads.
+//! The threads that drive the core, one per shard.
+//!
+//! Each thread drains its queue, runs a turn and executes the turn's effects. All shards share the store, the sync thread and the background threads.
 
 mod background;
 mod effects;
@@ -34,7 +35,7 @@ use prefetch::Prefetcher;
 use replies::Replies;
 use runner::Runner;
 
-/// What the core's threads are started with.
+/// Everything needed to start the core threads.
 pub(crate) struct CoreThread {
     pub config: CoreConfig,
     pub boot: Boot,
@@ -54,23 +55,22 @@ pub(crate) struct CoreThread {
 /// The running threads.
 pub(crate) struct Started {
     pub threads: Vec<JoinHandle<()>>,
-    /// Told when the first turn is over, and with it the view of a founding that was interrupted is current.
+    /// Fires after the first turn. By then, the view of an interrupted bootstrap has been published.
     pub booted: oneshot::Receiver<()>,
     pub syncs: SyncWatch,
-    /// Changes with every sync.
+    /// Notified after every sync.
     pub synced: watch::Receiver<()>,
 }
 
 impl CoreThread {
-    /// Starts the threads, and those that make writes durable and read the disk for them.
+    /// Starts the core threads, the sync thread and the background threads.
     ///
     /// # Errors
-    /// When the system starts no thread.
+    /// If a thread cannot be spawned, or the accepted view cannot be read.
     pub fn spawn(self) -> std::io::Result<Started> {
         let Self { config, boot, database, handle, view, groups, peers, alarms, .. } = self;
         let Self { disk, copies, copy_threads: threads, admissions, snapshots, .. } = self;
-        // A node that stopped between accepting a cluster and creating its replicas has accepted a
-        // view and none in force: the core is given it again, before any message.
+        // A node that stopped between accepting a bootstrap and creating its replicas has an accepted view but no current view. Submit the accepted view to the core again, before any message.
         let accepted = match &boot.view {
             Some(_) => None,
             None => database.accepted_view().map_err(std::io::Error::other)?,

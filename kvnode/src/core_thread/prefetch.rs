@@ -1,9 +1,6 @@
-//! Reads rows from the disk for partitions that cannot apply their next entry without them, and warms the cache for
-//! entries that are still to be committed.
+//! Reads rows from disk for partitions that need them to apply their next entry, and warms the cache for entries that are not committed yet.
 //!
-//! A cloud disk takes a millisecond for a read but serves many at a time, so rows are read side by side. Threads are
-//! started when they are needed and end when they are idle. Requests need no bound: the core has at most one for each
-//! partition.
+//! A cloud disk takes about a millisecond per read but serves many reads at a time, so rows are read in parallel. Threads start on demand and exit when idle. Requests need no bound, because the core has at most one per partition.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,23 +18,23 @@ use crate::core_handle::CoreHandle;
 use crate::runtime::fatal::AbortOnPanic;
 use crate::runtime::threads::never_preempt;
 
-/// Reads in progress on a node: for requests, for one of them, and to warm the cache.
+/// Limits on concurrent reads: for all prefetch requests of the node, for one request, and for cache warming.
 const READS_MAX: usize = 64;
 const READS_PER_REQUEST_MAX: usize = 16;
 const WARMERS_MAX: usize = 32;
-/// Rows that may wait for each thread that warms the cache before another is woken. Waking one costs as much as a read.
+/// Queued rows per warming thread before another thread is woken. Waking a thread costs as much as a read.
 const ROWS_PER_WARMER: usize = 8;
-/// Beyond this, rows to warm are dropped: their entries would be committed before they are read.
+/// Rows beyond this queue length are not warmed, because their entries would commit before the rows are read.
 const WARM_ROWS_MAX: usize = 512;
 
-/// A shard's access to the threads. Dropping the last clone lets them finish what they have begun.
+/// A shard's handle to the prefetch threads. Reads in progress still finish after the last clone is dropped.
 #[derive(Clone)]
 pub(super) struct Prefetcher {
     threads: Arc<Pool>,
     database: Database,
     core: CoreHandle,
     warming: Arc<Mutex<Warming>>,
-    /// Whether the turn has added rows to warm.
+    /// Whether the current turn has queued rows to warm.
     has_news: bool,
     requests: Counter,
     rows: Counter,
@@ -46,23 +43,23 @@ pub(super) struct Prefetcher {
 /// Only the runtime's pool of blocking threads is used.
 struct Pool(Option<Runtime>);
 
-/// Rows that wait to be read into the cache, and how many threads do that.
+/// The rows queued for cache warming, and the number of threads reading them.
 #[derive(Default)]
 struct Warming {
     rows: VecDeque<WarmRead>,
     threads: usize,
 }
 
-/// A request that several threads work on.
+/// A prefetch request shared by several threads.
 struct Job {
     request: Prefetch,
     database: Database,
     core: CoreHandle,
-    /// The index of the next row that nobody reads yet.
+    /// Index of the next unclaimed row.
     next: AtomicUsize,
-    /// Bytes read of rows that are needed whole.
+    /// Bytes read so far for rows that are needed in full.
     bytes: AtomicUsize,
-    /// The rows read, and how many threads have yet to add theirs.
+    /// The rows read so far, and the number of threads still reading.
     done: Mutex<(Vec<FetchedRow>, usize)>,
 }
 
@@ -103,7 +100,7 @@ impl Prefetcher {
         }
     }
 
-    /// Queues rows to be read into the cache; [`Prefetcher::end_turn`] starts that.
+    /// Queues rows to be read into the cache. [`Prefetcher::end_turn`] starts the reads.
     pub fn warm(
         &mut self,
         store: &mut StoreHandle,
@@ -120,7 +117,7 @@ impl Prefetcher {
         }
     }
 
-    /// Wakes as many threads as the queued rows call for.
+    /// Wakes as many warming threads as the queued rows need.
     pub fn end_turn(&mut self) {
         let (true, Some(threads)) = (std::mem::take(&mut self.has_news), &self.threads.0) else {
             return;
@@ -145,7 +142,7 @@ impl Drop for Prefetcher {
 
 impl Drop for Pool {
     fn drop(&mut self) {
-        // Without waiting: a node that fails to start drops this within an asynchronous task.
+        // Do not block: if the node fails to start, this is dropped inside an async task.
         if let Some(threads) = self.0.take() {
             threads.shutdown_background();
         }
@@ -153,7 +150,7 @@ impl Drop for Pool {
 }
 
 impl Job {
-    /// Reads rows until none is left. The last thread to finish answers the core.
+    /// Reads rows until none is left. The last thread to finish sends the result to the core.
     fn work(&self) {
         let _abort = AbortOnPanic("a prefetch thread");
         let places = std::iter::repeat_with(|| self.next.fetch_add(1, Ordering::Relaxed));
@@ -169,7 +166,7 @@ impl Job {
         }
     }
 
-    /// One row; none if it is left out for its size.
+    /// Reads one row. Returns `None` if it would exceed the request's byte limit.
     fn read(&self, place: usize) -> Option<FetchedRow> {
         let Prefetch { ticket, rows, bytes_max } = &self.request;
         let wanted = &rows[place];
@@ -189,7 +186,7 @@ impl Job {
     }
 }
 
-/// Reads rows into the cache until none is queued.
+/// Reads queued rows into the cache until the queue is empty.
 fn warm(warming: &Mutex<Warming>, database: &Database) {
     let _abort = AbortOnPanic("a prefetch thread");
     loop {

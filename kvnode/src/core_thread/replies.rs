@@ -1,7 +1,6 @@
-//! The replies of a turn, handed to the network threads together.
+//! Passes the replies of a turn to the network threads in one batch.
 //!
-//! A task that is woken from outside its runtime costs a system call and often a context switch. One that is woken from
-//! inside costs neither.
+//! Waking a task from outside its runtime costs a system call and often a context switch. Waking it from inside costs neither.
 
 use kvcore::Reply;
 use tokio::runtime::Handle;
@@ -9,14 +8,14 @@ use tokio::runtime::Handle;
 use crate::core_handle::ReplyTo;
 use crate::rpc::timings::WriteTimings;
 
-/// Replies that wait for the end of the turn.
+/// Replies buffered until the end of the turn.
 pub(super) struct Replies {
     runtime: Handle,
     waiting: Vec<(ReplyTo, Reply, Option<WriteTimings>)>,
 }
 
 impl Replies {
-    /// It must be made within the runtime of the network threads.
+    /// Must be called inside the runtime of the network threads.
     pub fn new() -> Self {
         Self { runtime: Handle::current(), waiting: Vec::new() }
     }

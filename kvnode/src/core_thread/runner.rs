@@ -1,4 +1,4 @@
-//! The loop of one shard's thread.
+//! The event loop of a shard's thread.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -14,17 +14,17 @@ use crate::runtime::clock;
 use crate::runtime::fatal::AbortOnPanic;
 use crate::runtime::memory::{Permit, Purpose};
 
-/// Inputs handled in one turn: enough to share a sync widely, few enough that no turn is long.
+/// Maximum inputs per turn: enough for many writes to share a sync, but few enough to keep turns short.
 const INPUTS_PER_TURN_MAX: usize = 4096;
-/// The wall clock is read at most this often. Until a step back is noticed, new absolute expiry times are wrong.
+/// The wall clock is read at most this often. Until a backward step is noticed, new absolute expiry times are wrong.
 const READ_CLOCK_EVERY: Duration = Duration::from_millis(50);
 
-/// What lives on a shard's thread.
+/// The state owned by a shard's thread.
 pub(super) struct Runner {
     pub shard: ShardId,
     pub core: Core<ReplyTo>,
     pub executor: Executor,
-    /// Told after the first turn.
+    /// Fired after the first turn.
     pub booted: Option<oneshot::Sender<()>>,
 }
 
@@ -56,7 +56,7 @@ impl Runner {
             if let Err(error) = self.core.turn(began, &mut events, &mut store, &mut effects) {
                 store.fail(&error);
             }
-            // A shard that is paused has left its events for later.
+            // A paused shard leaves its events for a later turn, so their permits must be kept.
             if events.is_empty() {
                 permits.clear();
             }
@@ -66,17 +66,16 @@ impl Runner {
                 self.executor.sync.check_in(self.shard);
             }
             if let Some(booted) = self.booted.take() {
-                // Whoever started the node may have given up.
+                // The caller that started the node may have stopped waiting.
                 let _ = booted.send(());
             }
             turn_seconds.record(clock::now().since(began).as_secs_f64());
         }
-        // The threads that feed the core must not wait for room any more.
+        // Unblock the threads that are waiting for space in the queue.
         self.executor.core.inbox(self.shard).close();
     }
 
-    /// Waits until something happened or the core wants a turn, and takes what there is; `false` when the thread is to
-    /// end.
+    /// Waits for input or for the core's next timer, then drains the queue. Returns `false` if the thread must stop.
     fn gather(
         &self,
         inputs: &mut Vec<Input>,
@@ -94,7 +93,7 @@ impl Runner {
                     events.push(event);
                     permits.push(permit);
                 }
-                // Whoever asked and left does not mind.
+                // The caller may have stopped waiting.
                 Input::Summaries(reply) => drop(reply.send(core.summaries())),
                 Input::Activity(reply) => drop(reply.send(Activity {
                     busy_turns: core.busy_turns(),

@@ -1,4 +1,4 @@
-//! Accepts client connections, and stops accepting them.
+//! Helpers for the frontends' accept loops: the TLS handshake, backoff after errors, and shutdown.
 
 use std::io;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::observability::log_once::LogOnce;
 use crate::observability::metrics::Closed;
 use crate::tls::Entrance;
 
-/// Pause after the system refused to give a connection, most likely for want of descriptors.
+/// Backoff after `accept` fails, most likely because the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Lets a new connection in: encrypted, where the node has credentials. None if that does not come about in time.
+/// Performs the TLS handshake if the node has credentials. Returns `None` if the handshake fails or times out.
 pub(crate) async fn enter(stream: TcpStream, frontend: &Frontend) -> Option<(Stream, Entrance)> {
     let Some(credentials) = frontend.credentials() else {
         return Some((Stream::Plain(stream), Entrance::Open));
@@ -35,7 +35,7 @@ pub(crate) async fn enter(stream: TcpStream, frontend: &Frontend) -> Option<(Str
     }
 }
 
-/// Waits after a connection could not be taken, unless that concerns it alone.
+/// Backs off after an `accept` error, unless the error affects only one connection.
 pub(crate) async fn pause_after(error: &io::Error, accepts: &LogOnce<()>) {
     let concerns_one_connection = matches!(
         error.kind(),
@@ -52,12 +52,12 @@ pub(crate) async fn pause_after(error: &io::Error, accepts: &LogOnce<()>) {
     }
 }
 
-/// Waits until a signal holds true. A sender that is gone cannot say so any more; nobody needs the server then.
+/// Waits until `signal` is true. Also returns if the sender is dropped, because nothing needs the server then.
 pub(crate) async fn raised(mut signal: watch::Receiver<bool>) {
     let _ = signal.wait_for(|signal| *signal).await;
 }
 
-/// Ends when no more connections are to be taken: a while after `stop` came to hold true.
+/// Returns when the listener should close: `SHUTDOWN_GRACE` after `stop` becomes true.
 pub(crate) async fn farewell(stop: watch::Receiver<bool>) {
     raised(stop).await;
     sleep(FAREWELL).await;

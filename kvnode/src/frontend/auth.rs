@@ -1,4 +1,4 @@
-//! Checks tokens and their scopes, for both frontends.
+//! Authentication and authorization for both frontends: checks tokens and their scopes.
 
 use std::sync::Arc;
 
@@ -11,63 +11,63 @@ use super::state::Frontend;
 use crate::tls::Credentials;
 use crate::view::View;
 
-/// Who sent a request.
+/// The identity of a request's sender.
 #[derive(Clone, Debug, Default)]
 pub enum Caller {
-    /// Somebody who showed nothing, although something is needed for most calls.
+    /// A client without a token, on a node that requires one for most requests.
     #[default]
     Nobody,
-    /// Anybody, at a node without credentials: everything is allowed.
+    /// Any client of a node without credentials. Everything is allowed.
     Anybody,
-    /// An operator with the authority's key, or with the first token as long as the cluster has not taken it over.
+    /// An operator who holds the CA's key, or who sent the initial admin token before the cluster has imported it.
     Operator,
-    /// Whoever has this token of the view.
+    /// A client with a token, which is stored in the view under this ID.
     Holder(Arc<View>, AccessTokenId),
 }
 
-/// What a request needs.
+/// The permission that a request requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need<'a> {
-    /// Nothing.
+    /// No token is required.
     Nothing,
-    /// Any token.
+    /// Any valid token.
     Token,
-    /// To read all keys that begin with this.
+    /// Read access to all keys with this prefix.
     Read(&'a [u8]),
-    /// To write all keys that begin with this.
+    /// Write access to all keys with this prefix.
     Write(&'a [u8]),
-    /// To read the numbers for Prometheus.
+    /// Read access to the Prometheus metrics.
     Metrics,
-    /// To look at the cluster.
+    /// Read access to the cluster's state.
     View,
-    /// Everything.
+    /// Full access.
     Admin,
 }
 
 impl Caller {
-    /// Who has a token.
+    /// Authenticates a token.
     ///
     /// # Errors
-    /// A refusal, if it is not valid.
+    /// 401 if the token is unknown, revoked or expired.
     pub async fn of_token(frontend: &Frontend, token: &Token) -> Result<Self, ApiError> {
         match Self::known(frontend, token)? {
             Some(caller) => Ok(caller),
-            // Boxed: nearly all are known, and need none of its room.
+            // Boxed to keep the future small: nearly all tokens are in the local view.
             None => Box::pin(Self::found_later(frontend, token)).await,
         }
     }
 
-    /// Who has a token that this node does not know: it may have been made a moment ago.
+    /// Refreshes the view and looks the token up again, because the token may have just been created.
     async fn found_later(frontend: &Frontend, token: &Token) -> Result<Self, ApiError> {
         frontend.catch_up().await;
         Self::known(frontend, token)?
             .ok_or_else(|| unauthenticated("the token is unknown or was revoked"))
     }
 
-    /// Who has a token, as far as this node knows.
+    /// Looks a token up in the local view, without contacting other nodes.
     ///
     /// # Errors
-    /// A refusal, if it has expired.
+    /// 401 if the token has expired.
     pub fn known(frontend: &Frontend, token: &Token) -> Result<Option<Self>, ApiError> {
         let (id, hash) = (AccessTokenId(token.id), token.hash());
         let view = frontend.service().view();
@@ -85,10 +85,10 @@ impl Caller {
         Ok((!is_set_up && first == Some((id, hash))).then_some(Self::Operator))
     }
 
-    /// Lets the caller do something, or refuses.
+    /// Checks that the caller has a permission.
     ///
     /// # Errors
-    /// 401 for somebody who showed nothing, and 403 for others.
+    /// 401 if the caller has no token, and 403 if the token lacks the scope.
     pub fn require(&self, need: Need<'_>) -> Result<(), ApiError> {
         let scopes = match self {
             Self::Anybody | Self::Operator => return Ok(()),
@@ -118,7 +118,7 @@ impl Caller {
         ))
     }
 
-    /// Whether the caller may still do something: its token may have been revoked since, or have expired.
+    /// Checks a permission again against the current view. The token may have been revoked or have expired since the request started.
     pub fn may_still(&self, frontend: &Frontend, need: Need<'_>) -> bool {
         let Self::Holder(_, id) = self else { return true };
         let Some(view) = frontend.service().view() else { return false };
@@ -127,7 +127,7 @@ impl Caller {
         is_valid && Self::Holder(view, *id).require(need).is_ok()
     }
 
-    /// Id of the token that the caller showed, if it is one of the cluster's.
+    /// Returns the ID of the caller's token, if the cluster stores that token.
     pub fn token_id(&self) -> Option<AccessTokenId> {
         match self {
             Self::Holder(_, id) => Some(*id),
@@ -135,7 +135,7 @@ impl Caller {
         }
     }
 
-    /// The token that the caller showed, if it is one of the cluster's.
+    /// Returns the caller's token, if the cluster stores that token.
     pub fn token(&self) -> Option<(AccessTokenId, &AccessToken)> {
         match self {
             Self::Holder(view, id) => Some((*id, view.state.access_tokens.by_id.get(id)?)),
@@ -144,7 +144,7 @@ impl Caller {
     }
 }
 
-/// A request without a valid token.
+/// Returns the 401 rejection for a request without a valid token.
 pub fn unauthenticated(detail: &str) -> ApiError {
     refuse(ProblemCode::Unauthenticated, detail)
 }

@@ -4,58 +4,54 @@ use std::time::Duration;
 
 use kvapi::VALUE_BYTES_MAX_DEFAULT;
 
-/// Longest request line and headers together. The longest key takes 12 KiB when every byte of it is
-/// escaped; the rest is room for headers that proxies add.
+/// Maximum size of the request line and headers together. The longest key takes 12 KiB when fully percent-encoded. The rest is headroom for headers that proxies add.
 pub const HEAD_BYTES_MAX: usize = 64 << 10;
-/// The most headers of a request. They take several times the memory of their bytes.
+/// Maximum number of headers in a request. A parsed header takes several times its size in memory.
 pub const HEADERS_MAX: usize = 100;
-/// Longest JSON body of an operator's order.
+/// Maximum size of the JSON body of an admin request.
 pub const JSON_BYTES_MAX: usize = 1 << 20;
-/// Bytes of an unwanted body that are read and dropped, so that a client that sends before it listens
-/// gets to see the refusal instead of a broken pipe.
+/// Maximum bytes of a rejected request's body that are read and discarded. A client that sends the whole body before reading then sees the rejection instead of a broken pipe.
 pub const DRAIN_BYTES_MAX: u64 = 64 << 20;
-/// Time in which they are.
+/// Maximum time spent discarding a rejected request's body.
 pub const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
-/// Longest wait of a long poll; a longer wish is cut to this.
+/// Maximum duration of a long poll. A longer `wait` is capped at this value.
 pub const POLL_WAIT_MAX: Duration = Duration::from_secs(60);
-/// Requests under way on one HTTP/2 connection.
+/// Maximum number of concurrent requests on one HTTP/2 connection.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 256;
-/// Connections over the limit that are answered at a time; more are closed without a word.
+/// Maximum number of connections over the limit that are being sent an error at the same time. Further connections are closed without a response.
 pub const REFUSALS_AT_ONCE_MAX: usize = 64;
 
-/// Time for which a node that is about to stop goes on taking requests. Each answer then closes its
-/// connection, so that busy clients leave without a request cut off on its way; who sent nothing for
-/// that long has none.
+/// How long a stopping node keeps accepting requests. Each response in this period closes its connection, so busy clients disconnect without losing a request in flight. A client that has been silent for this long has no request in flight.
 pub const FAREWELL: Duration = Duration::from_millis(500);
 
-/// What a node's configuration says about its HTTP face.
+/// The configurable limits on clients.
 #[derive(Clone, Debug)]
 pub struct ClientLimits {
-    /// Longest value.
+    /// Maximum size of a value.
     pub value_bytes_max: usize,
-    /// Bytes of all request bodies in memory together.
+    /// Maximum total size of the request bodies in memory.
     pub bodies_bytes_max: usize,
-    /// Bytes of all large values together that wait for their clients to take them.
+    /// Maximum total size of the large values that clients have yet to read.
     pub answers_bytes_max: usize,
-    /// Client connections at a time.
+    /// Maximum number of open client connections.
     pub connections_max: usize,
-    /// Long polls at a time.
+    /// Maximum number of concurrent long polls.
     pub waiters_max: usize,
-    /// Watchers at a time. One that has gone is noticed after some seconds.
+    /// Maximum number of concurrent watches. Detecting that a watcher has disconnected takes a few seconds.
     pub watchers_max: usize,
-    /// Time from a complete request to its answer.
+    /// Maximum time from receiving a complete request to its response.
     pub request_timeout: Duration,
-    /// A request for a key that takes longer than this leaves a line in the log.
+    /// A key request that takes longer than this is logged.
     pub slow_request: Duration,
-    /// Time from the first byte of a request, or from a new connection, to complete headers.
+    /// Maximum time from a new connection, or the first byte of a request, to the end of the headers.
     pub head_timeout: Duration,
-    /// Time a connection may stay open between two requests.
+    /// Maximum time that a connection stays open between two requests.
     pub idle_timeout: Duration,
-    /// Longest pause between two pieces of a body, in either direction.
+    /// Maximum pause between two chunks of a request or response body.
     pub body_pause_max: Duration,
-    /// Time for a whole request body.
+    /// Maximum time to receive a whole request body.
     pub body_timeout: Duration,
-    /// Time that requests under way get when the node stops.
+    /// Time that in-flight requests get to finish when the node stops.
     pub drain_timeout: Duration,
 }
 
@@ -79,6 +75,5 @@ impl Default for ClientLimits {
     }
 }
 
-/// Values from this size on count against the memory for answers. Smaller ones are bounded by the
-/// number of connections, and not worth the counting.
+/// Values of at least this size count against the response buffer. Smaller values are bounded by the number of connections, and are not worth tracking.
 pub const LARGE_ANSWER_BYTES: usize = 32 << 10;

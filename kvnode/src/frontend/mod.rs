@@ -1,4 +1,4 @@
-//! What the HTTP and Redis frontends share: accepting connections, tokens, limits and quotas.
+//! Code that the HTTP and Redis frontends share: accepting connections, authentication, limits and quotas.
 
 pub(crate) mod accept;
 pub(crate) mod auth;

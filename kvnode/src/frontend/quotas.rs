@@ -1,8 +1,8 @@
-//! Quotas for client requests, mainly of memory: the node's total, and each client's share.
+//! Quotas for client requests, mainly for memory.
 //!
-//! Only a request that holds no memory waits for memory, in arrival order, so requests cannot deadlock. A request that
-//! already holds memory, or has already taken effect, may overdraw the quota by half. Small requests do not wait behind
-//! large ones. Requests that are [read ahead](ReadAhead) use only memory that is free.
+//! Quotas are nested: the node's quota contains one for each token, which contains one for each connection. Usage of a child counts against its parent too.
+//!
+//! Only a request that holds no memory waits for memory, in arrival order, so requests cannot deadlock. A request that already holds memory, or has already taken effect, may overdraw the quota by half. Small requests do not wait behind large ones. Requests that are [read ahead](ReadAhead) use only memory that is free.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,19 +16,19 @@ use tokio::time::timeout_at;
 
 use super::limits::{ClientLimits, LARGE_ANSWER_BYTES};
 
-/// Whoever has one token uses at most this part of what there is, so that nobody alone keeps the others out.
+/// A token gets the node's quota divided by this, so that a single client cannot starve the others.
 const PART_OF_TOKEN: usize = 2;
-/// One connection uses at most this part.
+/// A connection gets the node's quota divided by this.
 const PART_OF_CONNECTION: usize = 8;
 
-/// A number of things that may be in use together.
+/// A limit on the concurrent use of a resource, such as bytes of memory or slots for watches.
 #[derive(Debug)]
 pub struct Quota {
     used: AtomicUsize,
-    /// Bytes of all [`ReadAhead`]s. They are not in `used`, so that a request of any size is still admitted alone.
+    /// Total bytes of all [`ReadAhead`]s. Kept out of `used`, so that a request of any size is still admitted if it is the only one.
     read_ahead: AtomicUsize,
     max: usize,
-    /// What is used here is used there as well.
+    /// The enclosing quota, which is also charged for everything used here.
     whole: Option<Arc<Quota>>,
     /// The number of requests in the queue.
     waiting: AtomicUsize,
@@ -42,13 +42,13 @@ pub struct Quota {
 enum Admission {
     /// Within the limit.
     Strict,
-    /// As `Head`, if the queue is empty.
+    /// Like `Head`, but only if the queue is empty.
     InOrder,
-    /// Within the limit, or any size if the quota is almost unused.
+    /// For the head of the queue: within the limit, or any size if the quota is almost unused.
     Head,
-    /// Up to half above the limit.
+    /// Up to 50% above the limit.
     Overdraft,
-    /// A little more than an overdraft, so that large requests cannot block small ones.
+    /// Slightly more than `Overdraft`, so that large requests cannot block small ones.
     Small,
 }
 
@@ -58,22 +58,21 @@ impl Admission {
     }
 }
 
-/// A part of a [`Quota`], given back when dropped.
+/// A reserved part of a [`Quota`]. Released when dropped.
 #[derive(Debug)]
-#[must_use = "the share is given back when it is dropped"]
+#[must_use = "the share is released when it is dropped"]
 pub struct Share {
     quota: Arc<Quota>,
     count: usize,
 }
 
 impl Quota {
-    /// A quota of this many.
     #[must_use]
     pub fn new(max: usize) -> Arc<Self> {
         Self::within(None, max)
     }
 
-    /// A quota within this one.
+    /// Creates a quota nested in this one.
     fn part(self: &Arc<Self>, max: usize) -> Arc<Self> {
         Self::within(Some(Arc::clone(self)), max)
     }
@@ -130,42 +129,42 @@ impl Quota {
         }
     }
 
-    /// Whether a request waits for this quota, or for a quota that contains it.
+    /// Returns whether a request is waiting for this quota or one of its ancestors.
     #[must_use]
     pub fn is_contended(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
             || self.whole.as_ref().is_some_and(|whole| whole.is_contended())
     }
 
-    /// How many are in use.
+    /// Returns the amount in use, including read-ahead.
     #[must_use]
     pub fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed) + self.read_ahead.load(Ordering::Relaxed)
     }
 
-    /// Takes a share; none if it does not fit.
+    /// Takes a share strictly within the limit. Returns `None` if it does not fit.
     pub fn take(self: &Arc<Self>, count: usize) -> Option<Share> {
         let mut share = self.empty_share();
         share.grow(count).then_some(share)
     }
 
-    /// A share of nothing, which can grow.
+    /// Returns a share of size zero, to be grown later.
     pub fn empty_share(self: &Arc<Self>) -> Share {
         Share { quota: Arc::clone(self), count: 0 }
     }
 
-    /// An empty [`ReadAhead`].
+    /// Returns an empty [`ReadAhead`].
     pub fn read_ahead(self: &Arc<Self>) -> ReadAhead {
         ReadAhead { quota: Arc::clone(self), bytes: 0 }
     }
 
-    /// Reserves memory if that needs no waiting.
+    /// Reserves memory if that is possible without waiting.
     pub fn try_reserve(self: &Arc<Self>, bytes: usize) -> Option<Share> {
         let mut share = self.empty_share();
         share.try_resize(bytes).then_some(share)
     }
 
-    /// Reserves memory, and waits for it until the deadline. The caller must hold no other large share of this quota.
+    /// Reserves memory, waiting until the deadline if necessary. The caller must hold no other large share of this quota.
     pub async fn reserve(self: &Arc<Self>, bytes: usize, deadline: Instant) -> Option<Share> {
         if let Some(share) = self.try_reserve(bytes) {
             return Some(share);
@@ -173,7 +172,7 @@ impl Quota {
         Box::pin(timeout_at(deadline.into(), self.wait(bytes))).await.ok()
     }
 
-    /// Queues at the smallest quota first, so that a client at its own limit does not block the others.
+    /// Queues at the innermost quota first, so that a client at its own limit does not block other clients.
     async fn wait(self: &Arc<Self>, bytes: usize) -> Share {
         let mut partials = Vec::new();
         let mut next: Option<&Self> = Some(&**self);
@@ -203,7 +202,7 @@ impl Quota {
     }
 }
 
-/// Counts a request until it leaves a queue.
+/// A guard that counts a request in `Quota::waiting` until it leaves the queue.
 struct Waiting<'a>(&'a Quota);
 
 impl Drop for Waiting<'_> {
@@ -212,7 +211,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Bytes of one quota, held by a request that still waits for the quota that contains it.
+/// Bytes reserved in a child quota by a request that still waits for the parent. Released if the wait is canceled.
 struct Partial<'a> {
     quota: &'a Quota,
     bytes: usize,
@@ -225,34 +224,33 @@ impl Drop for Partial<'_> {
 }
 
 impl Share {
-    /// Its size.
     #[must_use]
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// Whether another request waits for its quota.
+    /// Returns whether another request is waiting for this share's quota.
     #[must_use]
     pub fn is_contended(&self) -> bool {
         self.quota.is_contended()
     }
 
-    /// Makes the share larger; false, and unchanged, if that does not fit.
+    /// Grows the share by `count`. Returns false, and changes nothing, if that would exceed the limit.
     pub fn grow(&mut self, count: usize) -> bool {
         self.resize(self.count.saturating_add(count), Admission::Strict)
     }
 
-    /// Changes its size if that needs no waiting.
+    /// Resizes the share if that is possible without waiting.
     pub fn try_resize(&mut self, bytes: usize) -> bool {
         self.resize(bytes, Admission::InOrder.unless_small(bytes))
     }
 
-    /// Changes its size, ahead of the queue and up to half above the limit.
+    /// Resizes the share, bypassing the queue and overdrawing the quota by up to half.
     pub fn overdraw_to(&mut self, bytes: usize) -> bool {
         self.resize(bytes, Admission::Overdraft.unless_small(bytes))
     }
 
-    /// Releases what it holds beyond this size.
+    /// Releases everything beyond `count`.
     pub fn shrink_to(&mut self, count: usize) {
         if count < self.count {
             self.quota.subtract(self.count - count);
@@ -276,7 +274,7 @@ impl Drop for Share {
     }
 }
 
-/// The memory of a connection's pipelined requests that wait for their turn. Released when dropped.
+/// The memory of a connection's pipelined requests that have been read but not yet executed. Released when dropped.
 #[derive(Debug)]
 pub struct ReadAhead {
     quota: Arc<Quota>,
@@ -284,8 +282,9 @@ pub struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// The size to which it may grow now. A quarter of each quota stays free, and so does a third of what the others
-    /// leave of the rest. A single connection therefore gets half of a quota, and the next one always gets some.
+    /// Returns the size to which this reservation may currently grow.
+    ///
+    /// The limit is 2/3 of what other users leave of 3/4 of the quota. A single connection therefore gets half of a quota, and the next connection always gets some.
     #[must_use]
     pub fn limit(&self) -> usize {
         let limit = |quota: &Quota| {
@@ -295,7 +294,7 @@ impl ReadAhead {
         self.quotas().map(limit).min().unwrap_or(0)
     }
 
-    /// Changes its size, even beyond the limit.
+    /// Sets the size, even beyond the limit.
     pub fn resize(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         for quota in self.quotas() {
@@ -319,16 +318,16 @@ impl Drop for ReadAhead {
     }
 }
 
-/// What there is, for all clients or for some.
+/// The quotas of a node, a token or a connection.
 #[derive(Debug)]
 pub struct Quotas {
     /// Bytes of request bodies in memory.
     pub bodies: Arc<Quota>,
-    /// Bytes of values that wait for their clients to take them.
+    /// Bytes of values that clients have yet to read.
     pub answers: Arc<Quota>,
-    /// Long polls under way.
+    /// Long polls in progress.
     pub waiters: Arc<Quota>,
-    /// Watches under way.
+    /// Open watches.
     pub watchers: Arc<Quota>,
 }
 
@@ -342,7 +341,7 @@ impl Quotas {
         })
     }
 
-    /// One part in so many of what the node has; always enough for the longest request.
+    /// Creates child quotas of `1 / divisor` of the node's limits. They always fit at least the largest request.
     fn part(&self, limits: &ClientLimits, parts: usize) -> Arc<Self> {
         let bytes = |max: usize| (max / parts).max(BATCH_BYTES_MAX);
         let places = |max: usize| (max / parts).max(1);
@@ -354,32 +353,32 @@ impl Quotas {
         })
     }
 
-    /// Whether somebody has a part of them, or a share.
+    /// Returns whether anything else holds these quotas, a child of them, or a share.
     fn are_in_use(self: &Arc<Self>) -> bool {
         let quotas = [&self.bodies, &self.answers, &self.waiters, &self.watchers];
         Arc::strong_count(self) > 1 || quotas.iter().any(|quota| Arc::strong_count(quota) > 1)
     }
 }
 
-/// The part of one connection. It is taken from that of the token which comes first on it.
+/// The quotas of one connection. They are children of the quotas of the first token used on the connection.
 #[derive(Debug, Default)]
 pub struct ConnectionQuotas(OnceLock<(Option<AccessTokenId>, Arc<Quotas>)>);
 
 impl ConnectionQuotas {
-    /// The connection's own quotas, if it has any.
+    /// Returns the connection's own quotas, if it has any.
     #[must_use]
     pub fn get(&self) -> Option<&Quotas> {
         self.0.get().map(|(_, quotas)| &**quotas)
     }
 
-    /// The bytes of responses that count against the connection's own quota.
+    /// Returns the response bytes that count against the connection's own quota.
     #[must_use]
     pub fn response_bytes(&self) -> usize {
         self.get().map_or(0, |quotas| quotas.answers.used())
     }
 }
 
-/// What there is, and who uses which part.
+/// The node's quotas, and the quotas of each token in use.
 #[derive(Debug)]
 pub struct ClientQuotas {
     limits: ClientLimits,
@@ -388,19 +387,18 @@ pub struct ClientQuotas {
 }
 
 impl ClientQuotas {
-    /// What a node with these limits has.
     #[must_use]
     pub fn new(limits: &ClientLimits) -> Self {
         Self { limits: limits.clone(), whole: Quotas::of_node(limits), by_token: Mutex::default() }
     }
 
-    /// All that there is.
+    /// Returns the quotas that all clients share.
     #[must_use]
     pub fn whole(&self) -> &Arc<Quotas> {
         &self.whole
     }
 
-    /// What there is for a request with this token, if it has one, on this connection.
+    /// Returns the quotas for a request: the connection's if `token` was the first one used on it, otherwise the token's.
     pub fn of_request(
         &self,
         connection: &ConnectionQuotas,
@@ -411,7 +409,7 @@ impl ClientQuotas {
         if *owner == token { Arc::clone(part) } else { self.of_token(token) }
     }
 
-    /// The quotas of all connections with this token, or without any.
+    /// Returns the quotas that all connections with this token share. Without a token, returns the node's quotas.
     pub fn of_token(&self, token: Option<AccessTokenId>) -> Arc<Quotas> {
         let Some(token) = token else { return Arc::clone(&self.whole) };
         let mut by_token = self.by_token.lock().unwrap_or_else(PoisonError::into_inner);

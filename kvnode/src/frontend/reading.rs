@@ -1,4 +1,4 @@
-//! Timeouts for a request or response that is transferred in pieces.
+//! Timeouts for a request or response that is transferred in chunks.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -9,25 +9,22 @@ use tokio::time::timeout_at;
 use super::limits::ClientLimits;
 use super::quotas::Share;
 
-/// Bytes per second that a body must arrive with, beside the longest pause.
+/// Minimum average rate of a request body, after an initial allowance of `body_pause_max`.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 10;
 
-/// Why a body was not taken. The request has changed nothing.
+/// An error reading a request body. The request has had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum BodyError {
-    /// It is longer than allowed; found out by its declared length or while reading.
+    /// The declared length, or the length read so far, exceeds the limit.
     #[error("the request body exceeds the limit of {bytes_max} bytes")]
-    TooLarge {
-        /// The most allowed.
-        bytes_max: usize,
-    },
-    /// The bodies of all requests together take too much memory.
+    TooLarge { bytes_max: usize },
+    /// The request buffer, which all request bodies share, is full.
     #[error("the request buffer is full (request_buffer_bytes): retry later")]
     Overloaded,
-    /// It did not arrive in time.
+    /// The body did not arrive in time.
     #[error("timed out reading the request body")]
     TooSlow,
-    /// The connection ended before the body did, or its framing is wrong.
+    /// The connection closed before the end of the body, or the framing is invalid.
     #[error("the request body is truncated or malformed")]
     Broken,
 }
@@ -42,22 +39,22 @@ pub struct Progress {
 impl Progress {
     /// The interval between calls of [`Progress::is_stalled`].
     pub const CHECK_EVERY: Duration = Duration::from_millis(500);
-    /// An interval with fewer bytes is slow.
+    /// An interval that transfers fewer bytes than this is slow.
     const BYTES_MIN: u64 = 32 << 10;
 
-    /// For a transfer whose byte counter has this value.
+    /// Starts tracking a transfer whose byte counter is currently `bytes`.
     pub fn starting_at(bytes: u64) -> Self {
         Self { bytes, was_slow: false }
     }
 
-    /// Whether the last two intervals were slow. A single slow interval may be a pause of this process.
+    /// Returns whether the last two intervals were slow. A single slow interval may be due to a pause of this process.
     pub fn is_stalled(&mut self, bytes: u64) -> bool {
         let is_slow = bytes - std::mem::replace(&mut self.bytes, bytes) < Self::BYTES_MIN;
         std::mem::replace(&mut self.was_slow, is_slow) && is_slow
     }
 }
 
-/// What arrives piece by piece, within the time limits.
+/// Enforces the time limits on a body that arrives in chunks.
 #[derive(Debug)]
 pub struct Pieces {
     started: Instant,
@@ -69,7 +66,7 @@ pub struct Pieces {
 }
 
 impl Pieces {
-    /// Begins now.
+    /// Starts the timer.
     pub fn new(limits: &ClientLimits) -> Self {
         let started = Instant::now();
         Self {
@@ -82,14 +79,13 @@ impl Pieces {
         }
     }
 
-    /// When the next piece must be there: a body that arrives drop by drop is as good as none.
+    /// Returns the deadline for the next chunk. It grows with the bytes received, so that a body that only trickles in times out.
     fn due_at(&self) -> Instant {
         let earned = Duration::from_millis(self.bytes * 1000 / BYTES_PER_SECOND_MIN);
         self.deadline.min(self.started + self.pause_max + earned)
     }
 
-    /// Waits for the next piece. Returns none if the piece is late, or if the transfer has stalled while other requests
-    /// wait for its `memory`.
+    /// Waits for the next chunk. Returns `None` if the chunk is late, or if the transfer has stalled while other requests wait for its `memory`.
     pub async fn next_piece<T>(
         &mut self,
         piece: impl Future<Output = T>,
@@ -109,7 +105,7 @@ impl Pieces {
         }
     }
 
-    /// Notes a piece that has arrived.
+    /// Records the arrival of a chunk.
     pub fn note(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
     }

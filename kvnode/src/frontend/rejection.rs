@@ -1,4 +1,4 @@
-//! Rejected requests: the problem codes of the errors that both frontends return.
+//! Rejected requests: maps the errors that both frontends return to problem codes.
 
 use std::ops::Deref;
 
@@ -11,12 +11,11 @@ use crate::status;
 use crate::status::plans;
 use crate::view::View;
 
-/// A refused call. Boxed, since a problem has many fields and refusals are the rare case.
+/// A rejected request. Boxed because a `Problem` is large and rejections are rare.
 #[derive(Clone, Debug)]
 pub struct ApiError(Box<Problem>);
 
 impl ApiError {
-    /// The problem.
     #[must_use]
     pub fn into_problem(self) -> Problem {
         *self.0
@@ -37,13 +36,13 @@ impl Deref for ApiError {
     }
 }
 
-/// A refusal with its code's defaults.
+/// Returns a rejection with the default status, outcome and retry advice of `code`.
 #[must_use]
 pub fn refuse(code: ProblemCode, detail: impl Into<String>) -> ApiError {
     Problem::new(code, detail).into()
 }
 
-/// For every call that needs a cluster before there is one.
+/// Returns the rejection for a request that arrives before the cluster is bootstrapped.
 #[must_use]
 pub fn not_initialised() -> ApiError {
     let problem = Problem::new(
@@ -53,7 +52,7 @@ pub fn not_initialised() -> ApiError {
     problem.with_hint("kvctl init").into()
 }
 
-/// Maps the errors of data requests. The view puts names and addresses to the nodes.
+/// Maps an error of a data request. The view resolves node IDs to names and addresses.
 #[must_use]
 pub fn of_request(error: RequestError, view: Option<&View>) -> ApiError {
     let detail = error.to_string();
@@ -98,7 +97,7 @@ pub fn of_request(error: RequestError, view: Option<&View>) -> ApiError {
     })
 }
 
-/// Maps the errors of reading a body.
+/// Maps an error from reading a request body.
 #[must_use]
 pub fn of_body(error: BodyError) -> ApiError {
     let code = match error {
@@ -110,14 +109,14 @@ pub fn of_body(error: BodyError) -> ApiError {
     refuse(code, error.to_string())
 }
 
-/// The refusal of a request for which there is no memory.
+/// Returns the rejection for a response that does not fit in the response buffer.
 #[must_use]
 pub fn too_many() -> ApiError {
     let detail = "the response buffer is full (response_buffer_bytes): retry later";
     refuse(ProblemCode::Overloaded, detail)
 }
 
-/// An error with its sources, in one line.
+/// Formats an error and its sources as one line.
 #[must_use]
 pub fn chain(error: &dyn std::error::Error) -> String {
     match error.source() {

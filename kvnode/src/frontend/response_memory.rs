@@ -1,7 +1,6 @@
 //! Admits the values of one response to the response buffer.
 //!
-//! A value's size is known only after it has been read. A value that does not fit is dropped, and read again once there
-//! is memory for it. So a request that waits holds no value.
+//! A value's size is known only after it has been read. A value that does not fit is dropped, and read again once memory is available. A waiting request therefore holds no value.
 //!
 //! A response that holds memory abandons its stalled reads while other requests wait for memory.
 
@@ -16,7 +15,7 @@ use tokio::time::sleep;
 use super::limits::{ClientLimits, LARGE_ANSWER_BYTES};
 use super::quotas::{Quota, Share};
 
-/// How often a read is retried when another node has no memory to send the value, and after which pause.
+/// Maximum number of retries of a read when another node has no memory to send the value.
 const RETRIES_MAX: usize = 4;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// A response has stalled if it holds memory and no value has arrived for this long.
@@ -39,16 +38,16 @@ pub struct ResponseMemory<'a> {
 
 #[derive(Debug, Default)]
 struct State {
-    /// None while the response is small.
+    /// `None` while the response is small.
     share: Option<Share>,
-    /// When it got its share, or the last value after that.
+    /// When the response got its share, or last added a value after that.
     progress_at: Option<Instant>,
     bytes: usize,
     values: usize,
 }
 
 impl<'a> ResponseMemory<'a> {
-    /// For a response with this number of values.
+    /// Creates the state for a response with `values` values.
     pub fn new(
         quota: &'a Arc<Quota>,
         limits: &ClientLimits,
@@ -59,8 +58,9 @@ impl<'a> ResponseMemory<'a> {
         Self { quota, value_bytes_max: limits.value_bytes_max, deadline, values, state, waited }
     }
 
-    /// Reads a value and counts its `size`, which is none if the read was rejected as overloaded. Returns none if
-    /// there is no memory for the value before the deadline, or if the read was abandoned.
+    /// Reads a value and reserves memory for it.
+    ///
+    /// `size` returns the value's size, or `None` if the read was rejected as overloaded and should be retried. This function returns `None` if no memory is available before the deadline, or if the read was abandoned.
     pub async fn read<T, F: Future<Output = T>>(
         &self,
         read: impl Fn() -> F,
@@ -96,12 +96,12 @@ impl<'a> ResponseMemory<'a> {
         }
     }
 
-    /// The bytes of the values so far.
+    /// Returns the total size of the values read so far.
     pub fn bytes(&self) -> usize {
         self.lock().bytes
     }
 
-    /// The memory that the values take; none for a small response.
+    /// Returns the memory reserved for the values, or `None` for a small response.
     pub fn into_share(self) -> Option<Share> {
         let State { share, bytes, .. } =
             self.state.into_inner().unwrap_or_else(PoisonError::into_inner);
@@ -110,8 +110,7 @@ impl<'a> ResponseMemory<'a> {
         Some(share)
     }
 
-    /// Returns once the response has stalled on memory that other requests wait for, as with a key of an unavailable
-    /// partition.
+    /// Returns once the response has stalled while holding memory that other requests wait for, for example on a key of an unavailable partition.
     async fn stalled(&self) {
         if self.values <= 1 {
             return pending().await;
@@ -148,7 +147,7 @@ impl<'a> ResponseMemory<'a> {
         true
     }
 
-    /// Waits for memory, unless the response has some. Returns whether it has some now.
+    /// Waits for a share, unless the response already has one. Returns whether the response has a share afterward.
     async fn wait(&self, bytes: usize) -> bool {
         self.waited.get_or_init(|| self.reserve(bytes)).await;
         self.lock().share.is_some()
@@ -167,7 +166,7 @@ impl<'a> ResponseMemory<'a> {
         }
     }
 
-    /// The size of the whole response, if the other values are like the next one and those before it.
+    /// Estimates the size of the whole response from the average size of the values so far, including the next one.
     fn estimate(&self, state: &State, next_bytes: usize) -> usize {
         let total = state.bytes + next_bytes;
         let average = total.div_ceil(state.values + 1);

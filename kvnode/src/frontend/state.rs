@@ -16,7 +16,7 @@ use crate::runtime::memory::{Memory, Pool, Purpose};
 use crate::service::KeyService;
 use crate::tls::Credentials;
 
-/// What a frontend needs to serve keys.
+/// Everything that a frontend needs to serve keys.
 #[derive(Debug)]
 pub struct Frontend {
     service: Arc<dyn KeyService>,
@@ -26,12 +26,12 @@ pub struct Frontend {
     memory: Memory,
     stopping: watch::Receiver<bool>,
     credentials: Option<Credentials>,
-    /// When the cluster was last asked for news because of a token that nobody knows here.
+    /// When an unknown token last caused a refresh of the view.
     asked_at: Mutex<Option<Instant>>,
 }
 
 impl Frontend {
-    /// A frontend at which everybody may do everything. Once `stopping` is true, long polls end and `/readyz` fails.
+    /// Creates a frontend without authentication. Once `stopping` is true, long polls end and `/readyz` fails.
     pub fn new(
         service: Arc<dyn KeyService>,
         limits: ClientLimits,
@@ -43,24 +43,24 @@ impl Frontend {
         Self { service, limits, metrics, quotas, memory, stopping, credentials: None, asked_at }
     }
 
-    /// The same frontend, with a node's memory pools.
+    /// Sets the node's memory pools.
     #[must_use]
     pub fn with_memory(self, memory: Memory) -> Self {
         Self { memory, ..self }
     }
 
-    /// The pool for the large read buffers of HTTP connections.
+    /// Returns the pool for the large read buffers of HTTP connections.
     pub fn read_buffers(&self) -> &Pool {
         self.memory.pool(Purpose::Connections)
     }
 
-    /// The same frontend, with TLS and tokens if there are credentials.
+    /// Enables TLS and tokens if `credentials` is set.
     #[must_use]
     pub fn with_credentials(self, credentials: Option<Credentials>) -> Self {
         Self { credentials, ..self }
     }
 
-    /// Asks the cluster for news, unless that was done a moment ago: whoever sends wrong tokens costs it no more.
+    /// Refreshes the view from group 0's leader. Rate-limited, so that clients with invalid tokens cannot overload the cluster.
     pub async fn catch_up(&self) {
         const EVERY: Duration = Duration::from_millis(100);
         let mut asked_at = self.asked_at.lock().await;
@@ -70,32 +70,28 @@ impl Frontend {
         }
     }
 
-    /// The node's credentials, if it has any.
     pub fn credentials(&self) -> Option<&Credentials> {
         self.credentials.as_ref()
     }
 
-    /// The node behind.
     pub fn service(&self) -> &dyn KeyService {
         &*self.service
     }
 
-    /// The limits in force.
     pub fn limits(&self) -> &ClientLimits {
         &self.limits
     }
 
-    /// The counters.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.metrics
     }
 
-    /// What there is for all clients together.
+    /// Returns the quotas that all clients share.
     pub fn quotas(&self) -> &Quotas {
         self.quotas.whole()
     }
 
-    /// What there is for a client with this token, if it has one, on this connection.
+    /// Returns the quotas for a request with this token on this connection.
     pub fn quotas_of_client(
         &self,
         connection: &ConnectionQuotas,
@@ -104,12 +100,12 @@ impl Frontend {
         self.quotas.of_request(connection, token)
     }
 
-    /// Memory for the pipelined requests of a client with this token, if it has one.
+    /// Returns an empty reservation for the pipelined requests of a client with this token.
     pub fn read_ahead(&self, token: Option<AccessTokenId>) -> ReadAhead {
         self.quotas.of_token(token).bodies.read_ahead()
     }
 
-    /// Whether the node is about to stop, and when it will be.
+    /// Returns a signal that becomes true when the node starts to shut down.
     pub fn stopping(&self) -> watch::Receiver<bool> {
         self.stopping.clone()
     }

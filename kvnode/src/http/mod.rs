@@ -1,12 +1,11 @@
 //! The HTTP frontend: parses each request once, calls the [service](crate::service), and formats the response.
 //!
-//! Each connection passes its requests to the [`HttpServer`]. Single-key requests are recognised by their raw path, and
-//! all others by `server::routes`.
+//! `server::connections` accepts connections and passes their requests to the [`HttpServer`], which authenticates the caller. Single-key requests, such as a put, are recognized by their raw path and handled in `kv::keys`. All other requests go through `server::routes`.
 //!
 //! Invariants:
-//! - a key is the percent-decoded bytes of the path, with no other normalisation;
-//! - a rejected or malformed request has changed nothing, and its response says so;
-//! - an unauthorised request is rejected before its body is read;
+//! - a key is the percent-decoded bytes of the path, with no other normalization;
+//! - a rejected or malformed request has had no effect, and its response reports that;
+//! - an unauthorized request is rejected before its body is read;
 //! - a part of the API that this version does not support is rejected, never ignored;
 //! - every queue, body, header, wait and connection has a limit.
 

@@ -1,7 +1,6 @@
-//! Which incarnation of each peer this node admits, and whether this node may run.
+//! Tracks which incarnation of each peer this node admits, and whether this node is fenced.
 //!
-//! `kvcore::identity` decides. This module keeps the records, closes connections and raises alarms. The exchange on a
-//! new connection is in `transport/admission.rs`.
+//! The decisions are in `kvcore::identity`. This module stores the records, closes connections and raises alarms. The exchange on a new connection is in `transport/admission.rs`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,15 +23,15 @@ pub use super::fenced::{Fenced, describe_recovery};
 use crate::observability::alarms::{Alarms, Notice};
 use crate::view::{View, ViewHandle};
 
-/// A dial that timed out counts as a probe for this long, which is until the next one has ended.
+/// How long a dial that timed out counts as a failed probe. This lasts until the next dial has ended.
 const SILENCE_COUNTS: Duration = Duration::from_secs(2);
 
-/// What the core has to know of admissions.
+/// Notifies the core of admissions and fences.
 pub(crate) trait CoreInbox: std::fmt::Debug + Send + Sync {
-    /// Another incarnation of a peer was admitted. May block.
+    /// Reports that a new incarnation of a peer was admitted. May block.
     fn peer_admitted(&self, node: NodeId, incarnation: Incarnation);
 
-    /// The node is fenced. Does not block.
+    /// Reports that this node is fenced. Does not block.
     fn fence(&self);
 }
 
@@ -47,7 +46,7 @@ pub(crate) struct Starts {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Admitted {
     pub incarnation: Incarnation,
-    /// Where that incarnation is probed.
+    /// The address at which that incarnation is probed.
     pub address: String,
 }
 
@@ -57,15 +56,15 @@ pub struct Admissions(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    /// None in tests of the transport alone.
+    /// `None` in tests of the transport alone.
     home: Option<Home>,
     starts: Starts,
     incarnation: Incarnation,
     is_durable: OnceCell<()>,
     peers: Mutex<Peers>,
-    /// Held while a peer is admitted, so that the core hears of it before any of its messages.
+    /// Held while a peer is being admitted, so that the core is notified before it receives any of the peer's messages.
     admitting: Mutex<()>,
-    /// What `PEERS` holds. Locked while it is written.
+    /// The contents of `PEERS`. Locked while the file is written.
     saved: Mutex<BTreeMap<NodeId, Admitted>>,
     alarms: Alarms,
     fence: watch::Sender<Option<Fenced>>,
@@ -86,7 +85,7 @@ struct Peers {
     silent: BTreeMap<NodeId, Instant>,
 }
 
-/// Lets one connection stay open.
+/// Allows one connection to stay open until the permit is revoked.
 #[derive(Debug)]
 pub(crate) struct Pass(watch::Receiver<()>);
 
@@ -98,7 +97,7 @@ impl Pass {
     }
 }
 
-/// Reads a note. Peers reject a node whose `STARTS` is lost, so a damaged one can count as missing.
+/// Reads a note file. Peers reject a node that has lost its `STARTS`, so a corrupt file can be treated as missing.
 pub(crate) fn read_note<T: DeserializeOwned + Default>(
     note: Note,
     directory: &Path,
@@ -113,14 +112,14 @@ pub(crate) fn read_note<T: DeserializeOwned + Default>(
 }
 
 impl Default for Admissions {
-    /// A first start that stores nothing.
+    /// Creates a first incarnation that persists nothing.
     fn default() -> Self {
         Self::new(None, Starts::default(), BTreeMap::new(), Alarms::default())
     }
 }
 
 impl Admissions {
-    /// A new start of a locked data directory.
+    /// Loads the records of a locked data directory, and begins a new incarnation.
     pub(crate) fn open(
         directory: &Path,
         core: Box<dyn CoreInbox>,
@@ -155,7 +154,7 @@ impl Admissions {
         }))
     }
 
-    /// What the core starts with.
+    /// Returns the incarnations and operator decisions that the core starts with.
     pub(crate) fn provenance(&self) -> Provenance {
         let admitted =
             self.peers().admitted.iter().map(|(node, it)| (*node, it.incarnation)).collect();
@@ -166,14 +165,14 @@ impl Admissions {
         }
     }
 
-    /// Records this start, unless that was done. No peer may hear of it before.
+    /// Persists this incarnation, at most once. This must complete before the incarnation is sent to any peer.
     pub(crate) async fn make_durable(&self) -> io::Result<()> {
         let shared = Arc::clone(&self.0);
         let write = move || match &shared.home {
             Some(home) => Note::Starts.write(&home.directory, &shared.starts),
             None => Ok(()),
         };
-        // Detached, because the connection that waits for it may be given up while the file is being written.
+        // Detached, because the connection that waits for the write may be dropped while the file is being written.
         let this = self.clone();
         let written = tokio::spawn(async move {
             let write = async || tokio::task::spawn_blocking(write).await?;
@@ -182,7 +181,7 @@ impl Admissions {
         written.await?
     }
 
-    /// What this node tells a peer, and what it has on record about that peer.
+    /// Returns the introduction to send to a peer, and the record of that peer's admitted incarnation.
     pub(crate) fn introduction(
         &self,
         here: NodeId,
@@ -203,12 +202,12 @@ impl Admissions {
         (introduction, admitted)
     }
 
-    /// Whether an incarnation is one of this directory's starts.
+    /// Returns whether an incarnation is one of this data directory's starts.
     pub(crate) fn includes(&self, incarnation: Incarnation) -> bool {
         self.0.starts.lineage.includes(incarnation)
     }
 
-    /// Admits a peer that was judged against `before`. Returns `None` if yet another incarnation was admitted since.
+    /// Admits a peer that was checked against `before`. Returns `None` if another incarnation was admitted in the meantime.
     pub(crate) async fn admit(
         &self,
         node: NodeId,
@@ -217,7 +216,7 @@ impl Admissions {
         view: &ViewHandle,
     ) -> Option<Pass> {
         let (this, view, (admitted, pass)) = (self.clone(), view.load(), oneshot::channel());
-        // On a thread, which runs to its end: the core must hear of what is recorded, whatever becomes of the connection.
+        // A blocking task cannot be canceled. The core must be notified of every recorded admission, even if the connection is dropped.
         tokio::task::spawn_blocking(move || {
             let alone = this.0.admitting.lock();
             let incarnation = peer.incarnation;
@@ -233,7 +232,7 @@ impl Admissions {
         pass.await.ok()
     }
 
-    /// Returns whether the record has changed.
+    /// Records the peer's incarnation. Returns whether the record has changed, or `None` if it does not match `before`.
     fn record(
         &self,
         node: NodeId,
@@ -253,14 +252,14 @@ impl Admissions {
         if current.is_some() {
             peers.connections.remove(&node);
         }
-        // Strangers take no room. A node is recorded once it is in the directory, when this node dials it.
+        // Unknown nodes are not stored. A node is recorded once it is registered, when this node dials it.
         let Some(state) = view.map(|view| &view.state) else { return Some(false) };
         peers.admitted.insert(node, peer);
         peers.admitted.retain(|node, _| state.nodes.contains_key(node) || state.is_barred(*node));
         Some(peers.admitted.contains_key(&node))
     }
 
-    /// Nobody waits for this. After a crash, the peer is judged against one of its earlier starts.
+    /// Writes `PEERS`. No connection waits for this: after a crash, the peer is checked against one of its earlier incarnations.
     fn save(&self, directory: &Path) {
         let mut saved = self.0.saved.lock().unwrap_or_else(PoisonError::into_inner);
         let admitted = self.peers().admitted.clone();
@@ -274,14 +273,14 @@ impl Admissions {
         }
     }
 
-    /// A pass for a connection to a peer.
+    /// Issues a permit for a connection to a peer.
     pub(crate) fn pass(&self, node: NodeId) -> Pass {
         let connections = &mut self.peers().connections;
         connections.retain(|_, open| !open.is_closed());
         Pass(connections.entry(node).or_default().subscribe())
     }
 
-    /// A dial to a peer at this address has timed out.
+    /// Records that a dial to a peer at this address has timed out.
     pub(crate) fn note_silence(&self, node: NodeId, address: &str) {
         let mut peers = self.peers();
         if peers.admitted.get(&node).is_some_and(|admitted| admitted.address == address) {
@@ -289,8 +288,7 @@ impl Admissions {
         }
     }
 
-    /// Whether the admitted incarnation has just failed to answer, so that a node which has moved need not wait for a
-    /// probe.
+    /// Returns whether a dial to the admitted incarnation has just timed out. A node that has moved then need not wait for a probe.
     pub(crate) fn is_silent(&self, node: NodeId) -> bool {
         self.peers().silent.get(&node).is_some_and(|at| at.elapsed() < SILENCE_COUNTS)
     }
@@ -309,7 +307,7 @@ impl Admissions {
         self.0.alarms.notice(Notice::DuplicateNode, detail);
     }
 
-    /// A peer has stopped. This node stops too if it belongs to the same rival history.
+    /// Handles a peer's notice that it was fenced. This node is fenced too if it belongs to the same rival history.
     pub(crate) fn peer_fenced(&self, fence: Fence, peer: &str, view: &ViewHandle) {
         let Some(state) = view.load().map(|view| Arc::clone(&view.state)) else { return };
         if self.0.starts.decisions.shares(&fence, &state.refoundings()) {
@@ -330,7 +328,7 @@ impl Admissions {
         self.0.alarms.notice(Notice::RecoveryIgnored, detail);
     }
 
-    /// Stops this node. `peer` names who made that known.
+    /// Fences this node. `peer` names the node that revealed the reason.
     pub(crate) fn fence(&self, fence: Fence, peer: &str, view: &ViewHandle) {
         if let Some(home) = &self.0.home {
             home.core.fence();
@@ -342,12 +340,11 @@ impl Admissions {
         });
     }
 
-    /// Whether this node must stop.
     pub(crate) fn is_fenced(&self) -> bool {
         self.0.fence.borrow().is_some()
     }
 
-    /// Waits until this node must stop.
+    /// Waits until this node is fenced.
     pub(crate) async fn fenced(&self) -> Fenced {
         let mut fence = self.0.fence.subscribe();
         let fenced = fence.wait_for(Option::is_some).await.map(|it| it.clone());

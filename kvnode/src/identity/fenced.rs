@@ -1,4 +1,4 @@
-//! A fence as it is recorded in the data directory, and as operators are told of it.
+//! The fence record in the data directory, and its messages for operators.
 
 use std::io;
 use std::path::Path;
@@ -16,9 +16,8 @@ use crate::view::ViewHandle;
 /// The contents of the file `FENCED`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fenced {
-    /// Why the node must not run.
     pub fence: Fence,
-    /// The same in words, with the names that were known then.
+    /// The reason as text, with the node names that were known at the time.
     pub reason: String,
 }
 
@@ -69,10 +68,7 @@ impl Fenced {
         Self { fence, reason }
     }
 
-    /// Why a data directory must not be started, if that is so. A damaged record still fences it.
-    ///
-    /// # Errors
-    /// The system's error.
+    /// Reads the fence of a data directory, if it has one. A corrupt record still fences the directory.
     pub fn read(directory: &Path) -> io::Result<Option<Self>> {
         match Note::Fenced.read(directory) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -86,7 +82,7 @@ impl Fenced {
         }
     }
 
-    /// The reason, and what an operator can do.
+    /// Formats the reason, and what an operator can do.
     #[must_use]
     pub fn explain(&self, directory: &Path) -> String {
         let directory = directory.display();
@@ -125,7 +121,7 @@ impl Fenced {
     }
 }
 
-/// A recovery in words.
+/// Describes a recovery for operators.
 #[must_use]
 pub fn describe_recovery(recovery: &RecoveryName, view: &ViewHandle) -> String {
     let name = |node| {
@@ -136,7 +132,7 @@ pub fn describe_recovery(recovery: &RecoveryName, view: &ViewHandle) -> String {
     format!("the recovery{on} at {}", utc(recovery.at_ms))
 }
 
-/// The alarm about a peer that has to stop.
+/// Builds the alarm about a peer that must stop.
 pub(crate) fn of_peer(fence: &Fence, peer: &str, view: &ViewHandle) -> (Notice, String) {
     let duplicate = |why| (Notice::DuplicateNode, format!("rejected {peer}: {why}"));
     match fence {

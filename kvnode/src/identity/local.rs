@@ -1,4 +1,4 @@
-//! Who this node is, as everything in the process that speaks to others needs it.
+//! This node's identity, shared by every component that talks to peers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -13,7 +13,7 @@ use crate::runtime::memory::Memory;
 use crate::tls::Credentials;
 use crate::view::ViewHandle;
 
-/// This node: what it says of itself, the cluster it belongs to, and its view.
+/// This node's registration, cluster ID and view.
 #[derive(Clone, Debug)]
 pub struct LocalNode {
     shared: Arc<Shared>,
@@ -27,14 +27,14 @@ pub struct LocalNode {
 struct Shared {
     registration: Registration,
     cluster: OnceLock<ClusterId>,
-    /// The addresses that members have greeted with.
+    /// The addresses that members have announced in their handshakes.
     claimed: Mutex<BTreeMap<NodeId, String>>,
     /// Changes when a peer connects to this node. Only peers that this node dials have an entry.
     greetings: Mutex<BTreeMap<NodeId, watch::Sender<()>>>,
 }
 
 impl LocalNode {
-    /// A node as it starts: `cluster` is what its disk says.
+    /// Creates the node at startup. `cluster` is the cluster ID on its disk.
     #[must_use]
     pub fn new(registration: Registration, cluster: Option<ClusterId>, view: ViewHandle) -> Self {
         let (claimed, greetings) = Default::default();
@@ -52,67 +52,61 @@ impl LocalNode {
         local
     }
 
-    /// The same node, which proves to others who it is.
     #[must_use]
     pub fn with_credentials(self, credentials: Option<Credentials>) -> Self {
         Self { credentials, ..self }
     }
 
-    /// The same node, with the records of its data directory.
     #[must_use]
     pub fn with_admissions(self, admissions: Admissions) -> Self {
         Self { admissions, ..self }
     }
 
-    /// The same node, with this memory budget.
     #[must_use]
     pub fn with_memory(self, memory: Memory) -> Self {
         Self { memory, ..self }
     }
 
-    /// The node's memory budget.
     #[must_use]
     pub fn memory(&self) -> &Memory {
         &self.memory
     }
 
-    /// Its incarnation, and those of its peers.
+    /// Returns this node's incarnation and those of its peers.
     #[must_use]
     pub fn admissions(&self) -> &Admissions {
         &self.admissions
     }
 
-    /// How the node proves who it is; none if it need not.
+    /// Returns the TLS credentials, or `None` if TLS is disabled.
     #[must_use]
     pub fn credentials(&self) -> Option<&Credentials> {
         self.credentials.as_ref()
     }
 
-    /// The node's identity.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.shared.registration.id
     }
 
-    /// What the node says of itself.
     #[must_use]
     pub fn registration(&self) -> &Registration {
         &self.shared.registration
     }
 
-    /// The cluster the node belongs to, for ever; none before it accepted one.
+    /// Returns the cluster ID, or `None` until the node has accepted a cluster. Once set, it never changes.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.shared.cluster.get().copied()
     }
 
-    /// Notes the cluster that the node has accepted, durably.
+    /// Sets the cluster ID. The caller has already persisted it.
     pub(crate) fn belongs_to(&self, cluster: ClusterId) {
         let noted = self.shared.cluster.get_or_init(|| cluster);
-        assert_eq!(*noted, cluster, "the disk lets a node accept one cluster");
+        assert_eq!(*noted, cluster, "a node accepts only one cluster");
     }
 
-    /// Notes where a member says that it is reached. The directory cannot follow while a majority of group 0 has moved.
+    /// Records the address that a member has announced. The cluster state cannot be updated while a majority of group 0 has moved.
     pub(crate) fn note_address(&self, node: NodeId, address: &str) {
         let Some(view) = self.view.load() else { return };
         let mut claimed = self.shared.claimed.lock().unwrap_or_else(PoisonError::into_inner);
@@ -122,7 +116,7 @@ impl LocalNode {
         });
     }
 
-    /// Where a member has said that it is reached, if the directory had another address then.
+    /// Returns the address that a member has announced, if it differed from the registered address at the time.
     pub(crate) fn claimed_address(&self, node: NodeId) -> Option<String> {
         self.shared.claimed.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }
@@ -135,14 +129,13 @@ impl LocalNode {
         }
     }
 
-    /// Subscribes to the connections that a peer makes to this node from now on.
+    /// Subscribes to a peer's future connections to this node.
     pub(crate) fn greetings_of(&self, node: NodeId) -> watch::Receiver<()> {
         let mut greetings = self.shared.greetings.lock().unwrap_or_else(PoisonError::into_inner);
         greetings.retain(|_, greeting| !greeting.is_closed());
         greetings.entry(node).or_default().subscribe()
     }
 
-    /// The view in force.
     #[must_use]
     pub fn view(&self) -> &ViewHandle {
         &self.view

@@ -1,4 +1,4 @@
-//! Who this node is, and which incarnation of each peer it admits.
+//! This node's identity, and the admitted incarnation of each peer.
 
 pub mod admission;
 mod fenced;

@@ -9,10 +9,10 @@ use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
 impl Node {
-    /// Executes a call on this node or another one. The caller has checked the feature level.
+    /// Executes a compaction call on `node`, which may be this node. The caller has checked the feature level.
     ///
     /// # Errors
-    /// Why there is no report, for the operator.
+    /// Returns a message for the operator.
     pub async fn compaction(
         &self,
         node: NodeId,

@@ -1,4 +1,4 @@
-//! Keeps credentials current: reads the files again, and tells before they expire.
+//! Reloads the TLS credentials, and warns before they expire.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,18 +13,18 @@ use crate::router::Router;
 use crate::tls::Credentials;
 use crate::view::{View, ViewHandle};
 
-/// How often the files are looked at.
+/// Interval for checking the files.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Time before the end of a certificate from which on an alarm stands.
+/// An alarm is raised when the certificate expires within this time.
 const EXPIRY_WARNING: Duration = Duration::from_secs(60 * 24 * 3600);
-/// Time for group 0 to take over the operators' first token.
+/// Timeout for storing the initial admin token in group 0.
 const SET_UP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause before it is asked again.
+/// Pause before that is retried.
 const SET_UP_PAUSE: Duration = Duration::from_secs(1);
-/// Name of that token.
+/// The name of the initial admin token.
 const FIRST_TOKEN_NAME: &str = "admin";
 
-/// Runs for as long as the node does.
+/// Reloads the credentials and sets up the admin token. Runs until the node stops.
 pub(super) async fn keep_credentials(
     credentials: Credentials,
     alarms: Alarms,
@@ -34,7 +34,7 @@ pub(super) async fn keep_credentials(
     tokio::join!(renew(&credentials, &alarms), set_up_tokens(&credentials, &view, &router));
 }
 
-/// Takes new files into use.
+/// Reloads the files periodically and on SIGHUP.
 async fn renew(credentials: &Credentials, alarms: &Alarms) {
     if credentials.is_optional() {
         let reason = "this node accepts plaintext connections: once all nodes and clients have \
@@ -62,7 +62,7 @@ async fn renew(credentials: &Credentials, alarms: &Alarms) {
                     );
                 }
             }
-            // The files are replaced one after the other: those of now may not belong together.
+            // The files are replaced one at a time, so they may not match yet.
             Err(_) if !has_failed && !is_asked => has_failed = true,
             Err(error) => {
                 let reason = format!("the previous credentials stay in use: {error}");
@@ -88,7 +88,7 @@ fn warn_of_expiry(credentials: &Credentials, alarms: &Alarms) {
     }
 }
 
-/// Has the cluster take over the operators' first token, so that it can be revoked.
+/// Stores the initial admin token in the cluster state, so that it can be revoked.
 async fn set_up_tokens(credentials: &Credentials, view: &ViewHandle, router: &Router) {
     let is_due = |view: &View| {
         view.state.level >= Level::WATCHES_AND_TOKENS && !view.state.access_tokens.is_set_up
@@ -103,7 +103,7 @@ async fn set_up_tokens(credentials: &Credentials, view: &ViewHandle, router: &Ro
         if let Err(error) = router.cluster(command, Instant::now() + SET_UP_TIMEOUT).await {
             tracing::debug!(%error, "the cluster has not taken over the operators' token yet");
         }
-        // This node's view shows it soon; if it failed, it is tried again.
+        // Wait for the local view to show the token. If the command failed, the loop retries it.
         sleep(SET_UP_PAUSE).await;
     }
 }

@@ -1,4 +1,4 @@
-//! A node's start and end as far as its identity goes: a fenced directory does not start, and a fenced node stops.
+//! Fencing at startup and at run time: a fenced data directory does not start, and a fenced node stops.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::identity::admission::{Admissions, Fenced};
 use crate::observability::alarms::{Alarms, Notice};
 use crate::rpc::messages::PeerRequest;
 
-/// Time to tell the other nodes why this one stops.
+/// Timeout for notifying other nodes that this node is fenced.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn unreadable(directory: &Path) -> impl FnOnce(std::io::Error) -> StartError {
@@ -41,7 +41,7 @@ pub(super) fn admissions(
         .map_err(unreadable(directory))
 }
 
-/// Records the start of a member, and raises the alarm if it has a new name.
+/// Persists a member's new incarnation, and raises an alarm if the member has a new name.
 pub(super) async fn announce_start(
     admissions: &Admissions,
     view: Option<&ClusterState>,
@@ -66,12 +66,12 @@ pub(super) async fn announce_start(
 }
 
 impl Node {
-    /// Waits until the node is fenced. It serves nothing then.
+    /// Waits until the node is fenced. A fenced node serves nothing.
     pub async fn fenced(&self) -> Fenced {
         self.local.admissions().fenced().await
     }
 
-    /// Records the fence, so that the directory does not start again, and tells the nodes that it concerns.
+    /// Persists the fence, so that the data directory does not start again, and notifies the affected nodes.
     pub async fn record_fence(&self, fenced: &Fenced) {
         self.router.close();
         if let Err(error) = Note::Fenced.write(self.database.path(), fenced) {

@@ -1,4 +1,4 @@
-//! What a node looks after from time to time.
+//! A node's periodic background tasks.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,16 +21,16 @@ use crate::runtime::memory::{Memory, Purpose};
 use crate::snapshot::SnapshotSource;
 use crate::status::node_report::{Reporter, ReporterParts};
 
-/// How often store and replicas are looked at.
+/// Interval for checking the store and the replicas.
 const HOUSEKEEPING: Duration = Duration::from_secs(1);
-/// Thousands of replicas are summarised only this often while none has work.
+/// While all replicas are idle, they are summarized only this often. A node may have thousands.
 const SUMMARIES_AGE_MAX: Duration = Duration::from_secs(10);
-/// How often it is looked how full the disk is: a fast one takes a hundred MiB in that time.
+/// Interval for checking the free disk space. A fast disk writes 100 MiB in this time.
 const DISK_POLL: Duration = Duration::from_millis(100);
-/// The core hears of the free space again when it has changed by this part.
+/// The free space is reported to the core again when it has changed by more than 1/32.
 const HEADROOM_STEP_ONE_IN: u64 = 32;
 
-/// Notices when the node is first ready, also if nobody probes it then.
+/// Polls readiness, so that the node records when it first becomes ready even if no probe arrives.
 pub(super) async fn await_readiness(router: Arc<Router>) {
     while router.ready().is_err() {
         tokio::time::sleep(HOUSEKEEPING).await;
@@ -108,7 +108,7 @@ async fn report_headroom(headroom: DiskHeadroom, reported: &mut Option<u64>, cor
     }
 }
 
-/// Tells the core how close the store is to stalling writes, and paces the reclaiming of space while all is well.
+/// Reports to the core how close the store is to stalling writes. Paces space reclamation while there is no write or disk pressure.
 pub(super) async fn watch_pressure(
     disk: Arc<DiskGuard>,
     database: Database,
@@ -131,7 +131,7 @@ pub(super) async fn watch_pressure(
         };
         let Ok((pressure, paced)) = tokio::task::spawn_blocking(look).await else { return };
         if paced > 0 {
-            // The store has done the waiting.
+            // The store has already throttled itself.
             let _ = core.pacer().charge(paced);
         }
         if std::mem::replace(&mut told, pressure) != pressure {
@@ -141,7 +141,7 @@ pub(super) async fn watch_pressure(
     }
 }
 
-/// Waits for the next look at the store: up to a second while all is well and nothing is written.
+/// Waits until the next check of the store: up to a second while the store is healthy and nothing is written.
 async fn pause(synced: &mut watch::Receiver<()>, is_well: bool) {
     if is_well && synced.has_changed().is_ok_and(|has_changed| !has_changed) {
         tokio::select! {
@@ -153,7 +153,7 @@ async fn pause(synced: &mut watch::Receiver<()>, is_well: bool) {
     tokio::time::sleep(DISK_POLL).await;
 }
 
-/// Looks at store and replicas from time to time.
+/// Publishes metrics, refreshes replica summaries and expires idle transfers and listings, once a second.
 pub(super) async fn keep_house(router: Arc<Router>, reporter: Reporter, snapshots: SnapshotSource) {
     let ReporterParts { core, database, .. } = reporter.parts().clone();
     let mut noted = (None, Instant::now());
@@ -186,7 +186,7 @@ fn publish_memory(memory: &Memory) {
     }
 }
 
-/// Takes over what is limited, and this node's shares of the limits.
+/// Updates the limiter with the cluster's rate limits and this node's shares of them.
 pub(super) async fn share_rate_limits(limiter: Limiter, router: Arc<Router>) {
     loop {
         if let Some(view) = router.view() {
@@ -194,18 +194,18 @@ pub(super) async fn share_rate_limits(limiter: Limiter, router: Arc<Router>) {
         }
         next_second().await;
         let Some(asked) = limiter.asked() else { continue };
-        // Without an answer the last shares hold.
+        // Without a response, the previous shares stay in effect.
         if let Ok(shares) = router.rate_shares(asked, Instant::now() + HOUSEKEEPING).await {
             limiter.take_shares(&shares);
         }
     }
 }
 
-/// How often the file is looked at that says where plans are held back.
+/// Interval for reading the hold file.
 #[cfg(feature = "faults")]
 const HOLD_POLL: Duration = Duration::from_millis(20);
 
-/// Holds plans back where a test's file says, as long as it says so.
+/// Holds plans at the stage that a test's file names, for as long as the file names it.
 #[cfg(feature = "faults")]
 pub(super) async fn follow_hold(core: CoreHandle, file: std::path::PathBuf) {
     let mut last = None;

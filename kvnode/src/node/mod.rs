@@ -66,29 +66,27 @@ use housekeeping::{keep_house, share_rate_limits, watch_disk, watch_pressure};
 use peer_service::PeerCalls;
 pub use start::{NodeConfig, StartError};
 
-/// Time to give leaderships away before the node stops all the same.
+/// Timeout for transferring leaderships. The node then stops regardless.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for the core's thread and those around it to end.
+/// Timeout for the core threads and their helper threads to exit.
 const END_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time for others to let go of the store once the core's thread has ended.
+/// Timeout for other tasks to release the store after the core threads have exited.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
-/// How often it is checked whether leaderships are gone.
+/// Interval for checking whether all leaderships have been transferred.
 const HAND_OVER_POLL: Duration = Duration::from_millis(20);
 
-/// What a node says of itself.
+/// A node's own status.
 #[derive(Clone, Debug)]
 pub struct NodeInfo {
-    /// Identity, name, zone, weight and addresses.
     pub registration: Registration,
-    /// The cluster it belongs to, for ever; none before it was founded or registered.
+    /// `None` until the node is bootstrapped or registered. Once set, it never changes.
     pub cluster: Option<ClusterId>,
-    /// How far its registration has come.
     pub registration_state: RegistrationState,
-    /// Time since its view was last confirmed; none without a view.
+    /// Time since the view was last confirmed, or `None` without a view.
     pub view_age: Option<Duration>,
-    /// What an operator should know, newest last.
+    /// Alarms for operators, newest last.
     pub alarms: Vec<Alarm>,
-    /// The peers that cannot be reached now, and why.
+    /// The currently unreachable peers, each with the reason.
     pub unreachable: BTreeMap<NodeId, String>,
 }
 
@@ -118,7 +116,7 @@ pub struct Node {
     _end: EndOnDrop,
 }
 
-/// Tasks that end with the node.
+/// Tasks that are aborted when the node is dropped.
 #[derive(Debug, Default)]
 struct Tasks(Vec<AbortHandle>);
 
@@ -137,10 +135,10 @@ impl Drop for Tasks {
 }
 
 impl Node {
-    /// Starts a node. It must be called within a tokio runtime of several threads.
+    /// Starts a node. Must be called within a multi-threaded tokio runtime.
     ///
     /// # Errors
-    /// [`StartError`] when the node cannot run; nothing is left running then.
+    /// After an error, nothing is left running.
     pub async fn start(config: NodeConfig) -> Result<Self, StartError> {
         let address = config.peer_listen;
         let listen_failed = |source| StartError::Listen { address, source };
@@ -198,7 +196,7 @@ impl Node {
             core: core.clone(),
             database: database.clone(),
             value_bytes_max: config.value_bytes_max,
-            // Late enough that few renewals are for nothing, early enough for a slow round.
+            // Late enough that few renewals are wasted, and early enough for a slow round trip.
             renew_within: lease / 3,
             counters: Default::default(),
             hot_keys: HotKeys::default(),
@@ -270,7 +268,7 @@ impl Node {
         }
         .spawn()
         .map_err(StartError::Thread)?;
-        // Before the tables are filled, a member would say that it knows no cluster.
+        // Until the core has filled its tables, a member would respond that it has no cluster.
         let _ = booted.await;
         let socket = listen::listen(socket).map_err(listen_failed)?;
         let listener =
@@ -362,31 +360,29 @@ impl Node {
         })
     }
 
-    /// The node's identity.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.local.id()
     }
 
-    /// Gives back the disk space of what was deleted here.
+    /// Reclaims the disk space of deleted data.
     pub async fn give_space_back(&self) {
         let database = self.database.clone();
         let reclaimed = tokio::task::spawn_blocking(move || database.give_all_space_back());
-        // A panic there has ended the process.
+        // A panic in that task has already aborted the process.
         let _ = reclaimed.await;
     }
 
-    /// Waits until the node has left the cluster for which it was started.
+    /// Waits until the node has left its cluster.
     pub async fn departed(&self) {
         let mut state = self.registration.clone();
         let left = |state: &RegistrationState| matches!(state, RegistrationState::Departed { .. });
         if state.wait_for(left).await.is_err() {
-            // The registrar ends with the node alone.
+            // The registrar exits only when the node stops.
             std::future::pending::<()>().await;
         }
     }
 
-    /// What the node says of itself now.
     #[must_use]
     pub fn info(&self) -> NodeInfo {
         NodeInfo {
@@ -399,114 +395,107 @@ impl Node {
         }
     }
 
-    /// Why the cluster does not take what the node says of itself, if that is so.
+    /// Returns the reason why the cluster rejects this node's registration, if it does.
     #[must_use]
     pub fn refusal(&self) -> Option<String> {
         self.alarms.standing().remove(&Standing::RegistrationRefused)
     }
 
-    /// The replicas on this node, as they were at most a second or two ago.
+    /// Returns cached summaries of the local replicas, at most a second or two out of date.
     #[must_use]
     pub fn summaries(&self) -> Arc<Vec<GroupSummary>> {
         self.reporter.summaries()
     }
 
-    /// The replicas on this node, now.
+    /// Fetches current summaries of the local replicas from the core.
     pub async fn fresh_summaries(&self) -> Vec<GroupSummary> {
         self.core.summaries().await
     }
 
-    /// The address at which the node listens for others.
+    /// Returns the address on which the node listens for peers.
     #[must_use]
     pub fn peer_address(&self) -> SocketAddr {
         self.listener.address()
     }
 
-    /// Executes clients' requests.
     #[must_use]
     pub fn router(&self) -> &Arc<Router> {
         &self.router
     }
 
-    /// Keeps clients to the rate limits.
     #[must_use]
     pub fn limiter(&self) -> &Limiter {
         &self.limiter
     }
 
-    /// How many requests of clients were answered lately.
+    /// Returns the recent counts of client requests.
     #[must_use]
     pub fn traffic(&self) -> &Traffic {
         &self.traffic
     }
 
-    /// Those who watch keys here.
     #[must_use]
     pub fn watches(&self) -> &Watches {
         &self.watches
     }
 
-    /// The view in force.
     #[must_use]
     pub fn view(&self) -> &ViewHandle {
         self.local.view()
     }
 
-    /// What the node knows of each group.
     #[must_use]
     pub fn groups(&self) -> &GroupTable {
         &self.groups
     }
 
-    /// The node's store, for status and measurements.
+    /// Returns the store, for status and metrics.
     #[must_use]
     pub fn database(&self) -> &Database {
         &self.database
     }
 
-    /// Whether the disk has room.
     #[must_use]
     pub fn disk(&self) -> &DiskGuard {
         &self.disk
     }
 
-    /// Asks group 0's leader for a newer view; returns whether it responded in time.
+    /// Queries group 0's leader for a newer view. Returns whether the leader responded in time.
     pub async fn refresh_view(&self, patience: Duration) -> bool {
         self.views.refresh(patience).await
     }
 
-    /// The nodes that answer at the addresses of the seeds.
+    /// Returns the nodes that respond at the seed addresses.
     pub async fn nodes_at_seeds(&self) -> BTreeSet<NodeId> {
         self.views.ask_seeds().await
     }
 
-    /// A seed that belonged to a cluster when this node last tried to register.
+    /// Returns a seed that belonged to a cluster when this node last tried to register.
     #[must_use]
     pub fn seed_in_cluster(&self) -> Option<SeedInCluster> {
         self.seeds.last_found()
     }
 
-    /// What this node tells of itself.
     pub async fn own_report(&self) -> NodeReport {
         self.reporter.own().await
     }
 
-    /// Sets how much of the node copies may use.
+    /// Returns the handle that sets the limits of snapshot transfers.
     #[must_use]
     pub fn copies(&self) -> &CopyControl {
         &self.copies
     }
 
-    /// The way into the core, for orders that are nobody's request.
+    /// Returns the core's handle, for events that are not client requests.
     #[must_use]
     pub fn core(&self) -> &CoreHandle {
         &self.core
     }
 
-    /// Founds a cluster of the nodes at these peer addresses.
+    /// Bootstraps a cluster from the nodes at these peer addresses.
     ///
     /// # Errors
-    /// [`InitError`]; unless it says otherwise, nothing was changed.
+    /// Nothing was changed, unless the [`InitError`] states otherwise.
     pub async fn init(
         &self,
         founders: Vec<String>,
@@ -515,7 +504,7 @@ impl Node {
         bootstrap::init(&self.local, &self.peers, &self.seeds, founders, options).await
     }
 
-    /// Gives every leadership away, makes everything durable and stops, within ten seconds.
+    /// Transfers all leaderships, syncs the store and stops, within ten seconds.
     pub async fn stop(self) {
         self.core.deliver(Event::HandOver).await;
         let give_up = Instant::now() + HAND_OVER_TIMEOUT;
@@ -535,12 +524,12 @@ impl Node {
         drop((listener, tasks, router, views, reporter, watches));
         core.stop();
         let end = tokio::task::spawn_blocking(move || {
-            // A panic there has ended the process.
+            // A panic in one of these threads has already aborted the process.
             threads.into_iter().for_each(|thread| drop(thread.join()));
             if let Err(error) = database.sync() {
                 tracing::error!(%error, "the final sync failed");
             }
-            // Tasks that were told to end let go of the store a moment later.
+            // Aborted tasks release the store shortly afterward.
             if !database.close(CLOSE_PATIENCE) {
                 tracing::warn!("the store is still in use");
             }
@@ -550,7 +539,7 @@ impl Node {
         }
     }
 
-    /// Whether this node leads a group that has members elsewhere.
+    /// Returns whether this node leads a group that has other members.
     fn leads_what_others_could(&self) -> bool {
         let Some(view) = self.local.view().load() else { return false };
         let groups = self.groups.load();

@@ -1,4 +1,4 @@
-//! What a node asks of the others, one by one or all at once.
+//! Requests from this node to one peer or to all peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -17,8 +17,7 @@ use crate::runtime::clock;
 use crate::transport::CallError;
 
 impl Node {
-    /// What the nodes that answer in time tell of their disks and replicas; only this one's unless
-    /// `others` are asked.
+    /// Collects the disk and replica reports of the nodes that respond in time. Without `others`, returns only this node's report.
     pub async fn reports(&self, others: bool, deadline: Instant) -> BTreeMap<NodeId, NodeReport> {
         match self.local.view().load() {
             Some(view) if others => self.reporter.all(&view, deadline).await,
@@ -26,7 +25,7 @@ impl Node {
         }
     }
 
-    /// The hottest keys of the nodes that answer in time; only this one's unless `others` are asked.
+    /// Collects the hottest keys of the nodes that respond in time. Without `others`, returns only this node's keys.
     pub async fn hot_keys(&self, others: bool, deadline: Instant) -> BTreeMap<NodeId, HottestKeys> {
         let own = (self.id(), self.router.store().hot_keys.hottest());
         let view = self
@@ -48,7 +47,7 @@ impl Node {
         answers.into_iter().flatten().chain([own]).collect()
     }
 
-    /// What all nodes answered lately; of those that do not answer in time, what they told before.
+    /// Sums the recent request counts of all nodes. For a node that does not respond in time, uses the counts that it reported earlier.
     pub async fn answered_lately(&self, deadline: Instant) -> Lately {
         let view = self.local.view().load();
         let nodes = view.iter().flat_map(|view| view.state.nodes.keys().copied());
@@ -70,7 +69,7 @@ impl Node {
         Lately { steps: self.traffic.add_up(clock::wall_ms()), silent }
     }
 
-    /// The newest feature level that each node supports, of those that answer in time.
+    /// Collects the newest feature level that each node supports, from the nodes that respond in time.
     pub async fn supported_levels(&self, deadline: Instant) -> BTreeMap<NodeId, Level> {
         let Some(view) = self.local.view().load() else { return BTreeMap::new() };
         let ask = async |node: NodeId| {
@@ -84,7 +83,7 @@ impl Node {
         answers.into_iter().flatten().collect()
     }
 
-    /// Has group 0, which has lost its majority, go on from one node alone.
+    /// Recovers group 0, which has lost its majority, from the replica on `node` alone.
     pub(crate) async fn recover_group0(
         &self,
         node: NodeId,
@@ -103,7 +102,7 @@ impl Node {
         }
     }
 
-    /// Has a node replace its data of these partitions by that of other nodes.
+    /// Makes a node replace its replicas of these partitions with data from other nodes.
     pub(crate) async fn replace_data(
         &self,
         node: NodeId,
@@ -114,12 +113,12 @@ impl Node {
             self.router.store().replace_data(partitions).await;
             return Ok(());
         }
-        // Ordered twice it is done twice, which is no harm.
+        // Executing the request twice is harmless.
         let ordered = self.order(node, PeerRequest::ReplaceData { partitions }, deadline).await;
         ordered.map_err(|_| RequestError::OutcomeUnknown)
     }
 
-    /// Has another node do something that has no answer but that it is done.
+    /// Sends a request whose only successful response is `Done`.
     async fn order(
         &self,
         node: NodeId,

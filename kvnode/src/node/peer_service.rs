@@ -1,6 +1,6 @@
-//! What this node does for others: it executes what it leads, says who it is, and hands out views
-//! and chunks. Nothing that another node sent is forwarded, but for a registration, which goes to
-//! group 0's leader.
+//! Handles requests from peers: executes operations on the groups that this node leads, and serves its identity, views and snapshot chunks.
+//!
+//! A peer's request is never forwarded, except a registration, which goes to group 0's leader.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,10 +24,10 @@ use crate::snapshot::SnapshotSource;
 use crate::status::node_report::Reporter;
 use crate::transport::{Answerer, PeerService};
 
-/// Time for this node's view to show a registration that group 0 has applied.
+/// Timeout for the local view to show a registration that group 0 has applied.
 const REGISTRATION_VISIBLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Serves other nodes. Cheap to clone.
+/// The handler for messages and requests from peers. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerCalls {
     pub local: LocalNode,
@@ -186,7 +186,7 @@ impl PeerService for PeerCalls {
 }
 
 impl PeerCalls {
-    /// Executes what may have to wait, in a task of its own.
+    /// Executes a request that may have to wait in its own task, and responds with the result.
     fn later<F>(&self, answerer: Answerer, execute: impl FnOnce(LocalStore) -> F)
     where
         F: Future<Output = PeerAnswer> + Send + 'static,
@@ -205,7 +205,7 @@ impl PeerCalls {
         PeerAnswer::View { newer, confirmed }
     }
 
-    /// Enters a node into the directory, and answers with a view that shows it.
+    /// Registers a node, and responds with a view that includes it.
     async fn register(&self, registration: Registration, deadline: Instant) -> PeerAnswer {
         if self.local.view().load().is_none() {
             return PeerAnswer::Refused(Rejection::NotInitialised);
@@ -224,7 +224,7 @@ impl PeerCalls {
         let shown = self.local.view().wait_until(|view| view.node(id).is_some());
         let view = match timeout(REGISTRATION_VISIBLE_TIMEOUT, shown).await {
             Ok(view) => Some(view),
-            // The newcomer will hear the rest from group 0's leader.
+            // The new node gets later views from group 0's leader.
             Err(_elapsed) => self.local.view().load(),
         };
         match view {
@@ -234,7 +234,6 @@ impl PeerCalls {
     }
 }
 
-/// The answer on the wire.
 fn answer<T>(result: Result<T, Rejection>, to_wire: impl FnOnce(T) -> PeerAnswer) -> PeerAnswer {
     result.map_or_else(PeerAnswer::Refused, to_wire)
 }
@@ -244,7 +243,7 @@ fn value(stored: Stored) -> PeerAnswer {
     PeerAnswer::Value { record, staleness_ms }
 }
 
-/// What a node that asked for a registration is told of its failure.
+/// Maps the error of a registration to the rejection that is sent to the registering node.
 fn refusal(error: RequestError) -> Rejection {
     match error {
         RequestError::NotInitialised => Rejection::NotInitialised,

@@ -33,11 +33,10 @@ use crate::status::nodes::Reporting;
 use crate::view::{View, ViewHandle};
 use crate::watch::{Interest, Position, WatchError, Watching};
 
-/// Time to ask group 0's leader for the newest view: operators wait for it, and without a leader they
-/// are answered from what is here.
+/// Timeout for fetching the newest view from group 0's leader. It is short because an operator is waiting. Without a leader, the local view is used.
 const NEWEST_VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A running node behind its faces.
+/// A running node, as the frontends use it.
 #[derive(Clone, Debug)]
 pub struct NodeService {
     node: Arc<Node>,
@@ -45,7 +44,6 @@ pub struct NodeService {
 }
 
 impl NodeService {
-    /// The service of this node.
     #[must_use]
     pub fn new(node: Arc<Node>) -> Self {
         let name = node.info().registration.name;
@@ -101,7 +99,7 @@ impl KeyService for NodeService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<KeyPage, RequestError>> {
         Box::pin(async move {
-            // Every page counts for its prefix, and every key on it for those that it has besides.
+            // Each page counts against the limits of its prefix, and each key against any further limits that match it.
             let (limiter, prefix) = (self.node.limiter(), range.prefix.clone());
             limiter.admit([(&prefix[..], Use::Read)].into_iter())?;
             let page = self.node.router().list(range, order, &skipped, deadline).await?;

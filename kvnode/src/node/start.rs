@@ -1,4 +1,4 @@
-//! What a node is started with, and why it may not start.
+//! A node's startup configuration and startup errors.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -12,11 +12,11 @@ use thiserror::Error;
 
 use crate::tls::Credentials;
 
-/// The first report of a slow step, and the longest time between two reports.
+/// The delay before a slow step is first logged, and the longest interval between log lines.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
 const REPORT_EVERY_MAX: Duration = Duration::from_secs(30);
 
-/// Waits for a step of the start, and logs that it is still running at growing intervals.
+/// Awaits a startup step, and logs at growing intervals that it is still running.
 pub(super) async fn reporting<T>(step: &str, work: impl Future<Output = T>) -> T {
     let (mut work, began, mut pause) = (pin!(work), Instant::now(), REPORT_AFTER);
     loop {
@@ -28,67 +28,55 @@ pub(super) async fn reporting<T>(step: &str, work: impl Future<Output = T>) -> T
     }
 }
 
-/// What a node is started with.
+/// A node's startup configuration.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// Its name, unique in its cluster.
+    /// Unique within the cluster.
     pub name: NodeName,
-    /// The zone whose loss it would not survive.
+    /// The node's failure domain.
     pub zone: Zone,
-    /// Its share of the data relative to other nodes.
+    /// The node's share of the data, relative to other nodes.
     pub weight: Weight,
-    /// Where its data is.
     pub data_dir: PathBuf,
-    /// Where it listens for other nodes; port 0 takes a free one.
+    /// The listen address for peers. Port 0 picks a free port.
     pub peer_listen: SocketAddr,
-    /// Where other nodes reach it, as `host:port`; the address listened on if not given.
+    /// The `host:port` at which peers reach this node. Defaults to the listen address.
     pub peer_advertised: Option<String>,
-    /// Where clients reach it, as `host:port`.
+    /// The `host:port` at which clients reach this node.
     pub client_advertised: String,
-    /// Peer addresses of nodes that may know the cluster.
+    /// Peer addresses of nodes that may belong to the cluster.
     pub seeds: Vec<String>,
-    /// The longest value taken, in bytes.
     pub value_bytes_max: usize,
-    /// The memory budget, in bytes.
+    /// The node's memory budget.
     pub memory_bytes: usize,
-    /// Writes of clients are refused when the disk has fewer bytes free.
+    /// Client writes are rejected when the disk has less free space.
     pub disk_reserve_bytes: u64,
-    /// What an operator may set about the store.
     pub storage: StorageSettings,
-    /// Times and limits of the core.
+    /// Timeouts and limits of the core.
     pub settings: Settings,
-    /// Among how many threads the core divides its partitions.
+    /// The number of threads among which the core divides its partitions.
     pub shards: Shards,
-    /// How the node proves who it is; without them everybody is trusted.
+    /// TLS credentials. Without them, all peers and clients are trusted.
     pub credentials: Option<Credentials>,
-    /// Deliberate faults, for tests.
+    /// Injected faults, for tests.
     pub faults: Faults,
-    /// A file that says where plans are to be held back; only tests name one.
+    /// A file that names the stage at which plans are held. Only tests set it.
     #[cfg(feature = "faults")]
     pub hold_file: Option<PathBuf>,
 }
 
-/// Why a node did not start.
+/// The reason why a node failed to start.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// The peer address cannot be listened on.
     #[error("cannot listen for other nodes on {address}")]
-    Listen {
-        /// The address.
-        address: SocketAddr,
-        /// The system's word.
-        source: std::io::Error,
-    },
-    /// The store does not open.
+    Listen { address: SocketAddr, source: std::io::Error },
+    /// The store cannot be opened.
     #[error(transparent)]
     Storage(#[from] OpenError),
-    /// The data directory is fenced.
     #[error("{}", .0.explain(.1))]
     Fenced(Box<crate::identity::admission::Fenced>, PathBuf),
-    /// The opening of the store was interrupted.
     #[error("interrupted while opening the store")]
     Interrupted(#[from] tokio::task::JoinError),
-    /// A thread cannot be started.
     #[error("cannot start a thread")]
     Thread(#[source] std::io::Error),
 }

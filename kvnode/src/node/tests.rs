@@ -1,4 +1,4 @@
-//! Whole nodes in one process, over loopback sockets and real directories.
+//! Tests of complete nodes in one process, with loopback sockets and real directories.
 
 mod copies;
 mod plans;
@@ -27,7 +27,7 @@ use crate::runtime::clock;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Waits for a condition, and says what it last saw when it does not come.
+/// Polls until `check` succeeds. On timeout, panics with the last error.
 async fn wait_for<T, E: std::fmt::Debug>(
     what: &str,
     mut check: impl AsyncFnMut() -> Result<T, E>,
@@ -61,7 +61,7 @@ fn config(name: &str, dir: &Path) -> NodeConfig {
             ..StorageSettings::default()
         },
         settings: Settings::default(),
-        // The nodes of a cluster differ.
+        // Give the nodes of a cluster different shard counts.
         shards: (1 + name.bytes().last().unwrap() % 3).try_into().unwrap(),
         credentials: None,
         faults: Faults::NONE,
@@ -91,7 +91,7 @@ async fn ready(nodes: &[&Node]) {
     }
 }
 
-/// Three nodes that have founded a cluster.
+/// A bootstrapped cluster of three nodes.
 struct Cluster {
     dir: TempDir,
     nodes: Vec<Node>,
@@ -183,7 +183,7 @@ async fn a_node_that_restarts_has_what_it_missed() {
     for key in 0..50 {
         assert_eq!(read(&restarted, &format!("missed-{key}")).await.as_deref(), Some(&b"2"[..]));
     }
-    // Its own replicas catch up, so that it could serve alone.
+    // The local replicas catch up, so that the node can serve stale reads without forwarding.
     wait_for("stale reads find everything", async || {
         for key in 0..50 {
             let name = Bytes::from(format!("missed-{key}"));
@@ -240,7 +240,7 @@ async fn a_stopping_node_leaves_no_group_without_a_leader_for_long() {
         write(&cluster.nodes[key % 2], &format!("k{}", key % 40), b"2").await;
         slowest = slowest.max(began.elapsed());
     }
-    // It stops before its patience ends only if others have taken every leadership.
+    // The node stops before the timeout only if all its leaderships were transferred.
     let took = stopping.await.unwrap();
     assert!(took < super::HAND_OVER_TIMEOUT, "stopping took {took:?}");
     assert!(slowest < super::HAND_OVER_TIMEOUT, "a write took {slowest:?}");
@@ -266,7 +266,7 @@ async fn a_founding_is_resumed_and_never_made_twice() {
     let stranger = Node::start(config("n3", dir.path())).await.unwrap();
     let founders = vec![address(&first), address(&second)];
 
-    // Nothing changes while one of them does not answer.
+    // Nothing changes while an initial node does not respond.
     let absent = vec![address(&first), "127.0.0.1:1".to_owned()];
     let refused = first.init(absent, options()).await.unwrap_err();
     assert!(matches!(refused, InitError::Unreachable { .. }), "{refused}");
@@ -309,13 +309,13 @@ async fn a_node_with_seeds_registers_as_a_spare_and_serves_by_forwarding() {
     })
     .await;
 
-    // A bootstrap that lists it changes nothing, and does not ask for it to be added.
+    // A bootstrap that lists the spare changes nothing, and does not require it to be added.
     let all = cluster.nodes.iter().chain([&spare]).map(address).collect();
     assert_eq!(spare.init(all, options()).await.unwrap().start, FoundingStart::Complete);
     let alone = spare.init(vec![address(&spare)], options()).await.unwrap_err();
     assert!(matches!(alone, InitError::AllJoined { .. }), "{alone}");
 
-    // A second node of that name is refused, and says so.
+    // A second node with the same name is rejected, and reports that.
     let mut twin_config = NodeConfig { seeds, ..config("n4", cluster.dir.path()) };
     twin_config.data_dir = cluster.dir.path().join("twin");
     let twin = Node::start(twin_config).await.unwrap();
@@ -408,7 +408,7 @@ async fn a_node_whose_log_is_gone_elsewhere_comes_back_by_snapshot() {
         ..config("n3", cluster.dir.path())
     };
     let back = Node::start(back).await.unwrap();
-    wait_for("the copies are complete", async || {
+    wait_for("the transfers are complete", async || {
         for key in 0..48 {
             let name = Bytes::from(format!("large-{key}"));
             let options = RequestOptions { direct: true, ..within(PATIENCE) };
@@ -435,7 +435,7 @@ async fn a_founder_that_was_missed_is_made_one_later() {
     for name in ["n1", "n2", "n3"] {
         nodes.push(Node::start(config(name, dir.path())).await.unwrap());
     }
-    // A founding that stopped before it came to the last node: the others go on without it.
+    // A bootstrap is interrupted before it reaches the last node. The others continue without that node.
     let founders: Vec<_> = nodes.iter().map(|node| node.info().registration).collect();
     let founding = kvcore::cluster::found(&kvcore::cluster::Founding {
         cluster: kvcore::ClusterId(77),
@@ -495,7 +495,7 @@ async fn a_founder_that_stopped_before_its_replicas_were_made_makes_them_at_the_
         level: Level::NEWEST,
     })
     .unwrap();
-    // As if the node had stopped right after it accepted.
+    // Simulate a stop immediately after the node accepted the state.
     let (database, _, _) =
         storage::Database::open(&own_config.data_dir, own_config.storage.clone()).unwrap();
     database.accept_cluster(founding.cluster, &std::sync::Arc::new(founding)).unwrap();

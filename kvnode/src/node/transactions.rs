@@ -1,4 +1,4 @@
-//! The node as the service that runs transactions and scripts.
+//! Implements `TransactionService`, which runs transactions and scripts, for a node.
 
 use futures_util::future::BoxFuture;
 use kvredis::Reply;

@@ -1,4 +1,4 @@
-//! What the core found to be wrong, for people to read.
+//! The node's alarms for operators: alarms raised by the core, ongoing conditions, and recent events.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,12 +8,12 @@ use kvcore::GroupId;
 use kvcore::event::Alarm;
 use metrics::counter;
 
-/// Alarms that are remembered for people to read.
+/// Maximum number of core alarms that are kept, and of notices.
 const ALARMS_MAX: usize = 64;
-/// Long enough for an alert to fire and for somebody to look. The log keeps the event.
+/// Long enough for an alert to fire and for an operator to look. The event stays in the log.
 const NOTICE_LASTS: Duration = Duration::from_secs(3600);
 
-/// The last alarms of the core, newest last. Cheap to clone.
+/// The node's alarms. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Alarms {
     last: Arc<Mutex<VecDeque<Alarm>>>,
@@ -21,21 +21,20 @@ pub struct Alarms {
     notices: Arc<Mutex<BTreeMap<(Notice, String), Instant>>>,
 }
 
-/// Something that has happened, and is shown for [`NOTICE_LASTS`].
+/// A one-time event that is shown as an alarm for [`NOTICE_TTL`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Notice {
-    /// A process with the identity of a node was rejected.
+    /// A process with the identity of another node was rejected.
     DuplicateNode,
     /// This node has started under a new name.
     Renamed,
-    /// A recovery is not followed.
+    /// This node ignores a recovery.
     RecoveryIgnored,
     /// A node has stopped with replicas that a recovery did not include.
     DataLeftOut,
 }
 
 impl Notice {
-    /// The alarm's code.
     #[must_use]
     pub fn code(self) -> &'static str {
         match self {
@@ -47,23 +46,22 @@ impl Notice {
     }
 }
 
-/// What is wrong for as long as this node finds it to be so.
+/// An ongoing condition that is shown as an alarm until this node clears it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Standing {
-    /// The copies of a node that is gone are not restored.
+    /// The replicas of a dead node are not being restored.
     Unrepaired,
-    /// The cluster does not take what this node says of itself.
+    /// The cluster rejects this node's registration.
     RegistrationRefused,
     /// This node's certificate expires soon.
     CertificateExpiring,
-    /// Files with new credentials cannot be used.
+    /// The updated credential files cannot be used.
     CredentialsUnusable,
-    /// Connections without credentials are taken.
+    /// Connections without credentials are accepted.
     TlsOptional,
 }
 
 impl Standing {
-    /// The alarm's code.
     #[must_use]
     pub fn code(self) -> &'static str {
         match self {
@@ -77,13 +75,13 @@ impl Standing {
 }
 
 impl Alarms {
-    /// The alarms, newest last; each distinct one once.
+    /// Returns the core's distinct alarms, newest last.
     #[must_use]
     pub fn list(&self) -> Vec<Alarm> {
         self.last.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }
 
-    /// What was damaged of a replica is gone.
+    /// Clears the `UnreadableData` alarms of a replica whose corrupt data has been replaced.
     pub(crate) fn data_replaced(&self, replaced: GroupId) {
         let is_of = |alarm: &Alarm| matches!(alarm, Alarm::UnreadableData { group, .. } if *group == replaced);
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
@@ -93,19 +91,19 @@ impl Alarms {
         last.retain(|alarm| !is_of(alarm));
     }
 
-    /// The copies of a partition do not differ any more, or another node tells from now on.
+    /// Clears the `ReplicasDiffer` alarms of a partition, because its replicas match again or another node has taken over reporting them.
     pub(crate) fn difference_over(&self, over: GroupId) {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         last.retain(|it| !matches!(it, Alarm::ReplicasDiffer { group, .. } if *group == over));
     }
 
-    /// What stands, and why.
+    /// Returns the active conditions with their reasons.
     #[must_use]
     pub fn standing(&self) -> BTreeMap<Standing, String> {
         self.standing.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Notes why something is wrong, or that it no longer is; returns whether that is news.
+    /// Sets a condition, or clears it if `reason` is `None`. Returns whether anything changed.
     pub(crate) fn set_standing(&self, what: Standing, reason: Option<String>) -> bool {
         let mut known = self.standing.lock().unwrap_or_else(PoisonError::into_inner);
         let before = match reason.clone() {
@@ -115,7 +113,7 @@ impl Alarms {
         before != reason
     }
 
-    /// What has happened lately.
+    /// Returns the notices that have not expired.
     #[must_use]
     pub fn notices(&self) -> Vec<(Notice, String)> {
         let mut notices = self.notices.lock().unwrap_or_else(PoisonError::into_inner);
@@ -123,7 +121,7 @@ impl Alarms {
         notices.keys().cloned().collect()
     }
 
-    /// Shows an event for a while, and logs it unless it is shown already.
+    /// Shows an event for `NOTICE_TTL`, and logs it unless it is already shown.
     pub(crate) fn notice(&self, what: Notice, detail: String) {
         let mut notices = self.notices.lock().unwrap_or_else(PoisonError::into_inner);
         notices.retain(|_, at| at.elapsed() < NOTICE_LASTS);
@@ -148,7 +146,7 @@ impl Alarms {
     }
 }
 
-/// Partitions by their numbers; of many, only the first few.
+/// Formats a list of partition numbers, truncated if it is long.
 pub fn numbered(partitions: &[placement::PartitionId]) -> String {
     const NAMED_MAX: usize = 16;
     let noun = if partitions.len() == 1 { "partition" } else { "partitions" };

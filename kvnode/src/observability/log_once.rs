@@ -1,10 +1,10 @@
-//! Troubles that last, such as a copy that fails again and again: each leaves one line.
+//! Deduplicates log lines for persistent errors, such as a snapshot transfer that keeps failing.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The troubles that were told and are not over, by what has them. Cheap to clone.
+/// The last logged error of each subject that is still failing. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct LogOnce<K> {
     told: Arc<Mutex<HashMap<K, String>>>,
@@ -17,7 +17,7 @@ impl<K> Default for LogOnce<K> {
 }
 
 impl<K: Eq + Hash> LogOnce<K> {
-    /// Notes a failure; returns whether it is to be told: it is the first, or another than the last.
+    /// Records a failure. Returns whether to log it: it is the first failure, or differs from the previous one.
     pub fn failed(&self, what: K, trouble: &str) -> bool {
         let mut told = self.lock();
         let is_news = told.get(&what).is_none_or(|last| last != trouble);
@@ -27,7 +27,7 @@ impl<K: Eq + Hash> LogOnce<K> {
         is_news
     }
 
-    /// Notes a success; returns whether a trouble is over.
+    /// Records a success. Returns whether the subject was failing.
     pub fn succeeded(&self, what: &K) -> bool {
         self.lock().remove(what).is_some()
     }

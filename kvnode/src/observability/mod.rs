@@ -1,4 +1,4 @@
-//! Logs, metrics, alarms and counts of traffic, for every other part to write to.
+//! Logging, metrics, alarms and traffic statistics. All other modules may write to them.
 
 pub(crate) mod alarms;
 pub mod hot_keys;

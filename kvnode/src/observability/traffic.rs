@@ -1,7 +1,6 @@
-//! What clients have asked for lately. Each node keeps its own history, and whoever is asked adds up those of all.
+//! Recent client traffic. Each node keeps its own history, and the node that serves a query sums the histories of all nodes.
 //!
-//! A step begins with each tenth second of the wall clock, so that those of several nodes belong together. What was
-//! answered in it is the difference between two looks at the [totals](Totals).
+//! Steps are aligned to multiples of 10 seconds of wall-clock time, so that the steps of different nodes match. A step's traffic is the difference between two samples of the [totals](Totals).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,28 +15,28 @@ use crate::runtime::clock;
 /// Length of a step.
 pub const STEP: Duration = Duration::from_secs(10);
 const STEP_MS: u64 = STEP.as_millis() as u64;
-/// Steps that are kept: a quarter of an hour.
+/// Number of steps that are kept: 15 minutes.
 const STEPS_MAX: u64 = 90;
-/// Time for all nodes to end a step, since their clocks differ.
+/// Time allowed for all nodes to finish a step, since their clocks differ.
 const SETTLED_AFTER_MS: u64 = 2000;
 
-/// Number of a step: how many there were before it since 1970.
+/// Number of steps since the Unix epoch.
 pub type StepNumber = u64;
 
-/// What a node answered in each step. There is none for times in which it did not run.
+/// A node's traffic per step. Steps in which the node was not running are absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History(BTreeMap<StepNumber, Totals>);
 
-/// What all nodes answered lately.
+/// Recent traffic of the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lately {
-    /// The steps of the last quarter of an hour, the newest last; none where no node told anything.
+    /// The steps of the last 15 minutes, newest last. A step that no node reported is `None`.
     pub steps: Vec<Option<Totals>>,
-    /// Nodes that do not tell.
+    /// Nodes that did not respond.
     pub silent: Vec<NodeId>,
 }
 
-/// The history of this node, and what others told of theirs. Cheap to clone.
+/// This node's history and the histories that peers have reported. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Traffic {
     own: Arc<Mutex<History>>,
@@ -45,13 +44,13 @@ pub struct Traffic {
 }
 
 impl History {
-    /// Bytes on the wire, roughly.
+    /// Approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         self.0.len() * size_of::<(StepNumber, Totals)>()
     }
 
-    /// Adds steps, and forgets those that are too old. What others tell of the future is nothing.
+    /// Adds steps, then drops the steps that are too old or in the future.
     fn learn(&mut self, steps: impl IntoIterator<Item = (StepNumber, Totals)>, now: StepNumber) {
         self.0.extend(steps);
         self.0.retain(|step, _| *step <= now && *step + STEPS_MAX >= now);
@@ -59,11 +58,11 @@ impl History {
 }
 
 impl Traffic {
-    /// Notes at the end of each step what was answered in it. Runs for ever.
+    /// Records each step's traffic when the step ends. Runs forever.
     pub async fn keep(self, metrics: Arc<Metrics>) {
         let mut begun: Option<(StepNumber, Totals)> = None;
         loop {
-            // The first step is not whole.
+            // Skip the first, partial step.
             let into = clock::wall_ms() % STEP_MS;
             tokio::time::sleep(Duration::from_millis(STEP_MS - into)).await;
             let now = step_at(clock::wall_ms());
@@ -71,7 +70,7 @@ impl Traffic {
                 continue;
             }
             let totals = metrics.totals();
-            // Nobody knows when things happened if the process stood still, or the clock was set.
+            // If the process was paused or the clock was set, the requests cannot be attributed to a step.
             if let Some((step, before)) = begun
                 && step + 1 == now
             {
@@ -81,26 +80,26 @@ impl Traffic {
         }
     }
 
-    /// What this node answered after a step.
+    /// Returns this node's history after `step`.
     #[must_use]
     pub fn own_after(&self, step: StepNumber) -> History {
         let own = lock(&self.own);
         History(own.0.range(step.saturating_add(1)..).map(|(step, it)| (*step, *it)).collect())
     }
 
-    /// The last step of which a node told.
+    /// Returns the last step that `node` has reported, or 0.
     pub(crate) fn known_of(&self, node: NodeId) -> StepNumber {
         let told = lock(&self.told);
         told.get(&node).and_then(|history| history.0.keys().next_back()).copied().unwrap_or(0)
     }
 
-    /// Keeps what a node tells, also for the time after it has died.
+    /// Stores a peer's history, which is kept even if the peer dies.
     pub(crate) fn learn(&self, node: NodeId, history: History) {
         let now = step_at(clock::wall_ms());
         lock(&self.told).entry(node).or_default().learn(history.0, now);
     }
 
-    /// All histories together.
+    /// Sums the histories of all nodes, per step.
     pub(crate) fn add_up(&self, now_ms: u64) -> Vec<Option<Totals>> {
         let end = step_at(now_ms.saturating_sub(SETTLED_AFTER_MS));
         let mut told = lock(&self.told);
@@ -146,7 +145,7 @@ mod tests {
         let steps = traffic.add_up(now * STEP_MS + SETTLED_AFTER_MS);
         assert_eq!(steps.len() as u64, STEPS_MAX);
         assert_eq!(steps[87..], [Some(answered(1)), Some(answered(42)), None]);
-        // What is too old is forgotten.
+        // Old steps are dropped.
         let steps = traffic.add_up((now + 100) * STEP_MS);
         assert!(steps.iter().all(Option::is_none) && lock(&traffic.told).is_empty());
     }

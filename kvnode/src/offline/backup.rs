@@ -1,7 +1,6 @@
 //! `kvnode backup`: writes an ordinary backup from the data directories of stopped nodes.
 //!
-//! Every partition is read twice. The first pass finds the most advanced replica that is readable, so that nothing is
-//! written before it is known what is missing.
+//! Every partition is read twice. The first pass finds the most advanced readable replica, so that missing partitions are known before anything is written.
 
 use std::io;
 use std::path::PathBuf;
@@ -87,7 +86,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
                 "partition {partition} is damaged {damage}"
             ))));
         }
-        // With another hash, the keys of a partition are not in one range of positions.
+        // With a different key hash, a partition's keys do not form one range of ring positions.
         if history.cluster.has_current_hash {
             writer.write_sorted().map_err(not_written)?;
         }
@@ -125,7 +124,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
     Ok(())
 }
 
-/// Opens the directories. One that is damaged is left out: others may have its partitions.
+/// Opens the directories. A corrupt directory is skipped, because other directories may have its partitions.
 fn open(directories: &[PathBuf]) -> Result<Vec<StoppedStore>, Error> {
     let mut stores: Vec<StoppedStore> = Vec::new();
     for directory in directories {

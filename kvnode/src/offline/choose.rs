@@ -14,7 +14,7 @@ use storage::{StoppedCluster, StoppedStore};
 use super::replay::Replay;
 use super::{Error, warn};
 
-/// A cluster with its recoveries, and the directories of that cluster.
+/// The chosen history: a cluster, its recoveries, and the directories that belong to it.
 pub(super) struct History<'a> {
     pub cluster: &'a StoppedCluster,
     recoveries: &'a [Recovery],
@@ -29,7 +29,7 @@ struct Member<'a> {
     recoveries: &'a [Recovery],
 }
 
-/// Two directories whose replicas of a partition have different writes.
+/// Two directories whose replicas of a partition have diverged.
 struct Conflict<'a> {
     one: &'a StoppedStore,
     other: &'a StoppedStore,
@@ -43,10 +43,10 @@ impl fmt::Display for Conflict<'_> {
     }
 }
 
-/// The replica that a partition is taken from.
+/// The replica chosen as the source of a partition.
 pub(super) struct Choice<'a> {
     pub replay: Replay<'a>,
-    /// Whether a replica that was not found, or is damaged, may have had more.
+    /// Whether a missing or corrupt replica may have had newer writes.
     pub may_be_old: bool,
     /// Whether all of its records can be read.
     pub is_readable: bool,
@@ -73,7 +73,7 @@ impl<'a> Member<'a> {
 }
 
 impl<'a> History<'a> {
-    /// The history of the named directory, or else the only one.
+    /// Chooses the history of the directory `named`. Without `named`, all directories must have the same history.
     pub fn choose(stores: &'a [StoppedStore], named: Option<&Path>) -> Result<Self, Error> {
         let mut members: Vec<_> = stores.iter().filter_map(Member::of).collect();
         let first = *members.first().ok_or(Error::Nothing)?;
@@ -128,7 +128,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// The pairs of directories with different writes, in both orders, once for each partition.
+    /// Returns the pairs of directories that have diverged, in both orders, once per partition.
     fn conflicts(&self) -> Vec<Conflict<'a>> {
         let mut found = Vec::new();
         for partition in self.cluster.bits.partitions() {
@@ -140,7 +140,7 @@ impl<'a> History<'a> {
         found
     }
 
-    /// The directories with a replica of a partition that no recovery of this history has replaced.
+    /// Returns the directories that hold a replica of `partition` which no recovery of this history has replaced.
     fn holders(&self, partition: PartitionId) -> impl Iterator<Item = &'a StoppedStore> {
         self.members.iter().filter_map(move |member| {
             let (record, _) = member.store.replicas.get(&partition)?;
@@ -149,12 +149,12 @@ impl<'a> History<'a> {
         })
     }
 
-    /// The most advanced replica that can be read completely, or else the most advanced one.
+    /// Returns the most advanced replica that is fully readable, or else the most advanced replica.
     pub fn replica_of(&self, partition: PartitionId) -> Option<Choice<'a>> {
         let replays = self.holders(partition).filter_map(|store| Replay::of(store, partition));
         let mut replays: Vec<_> = replays.filter(|it| it.remnant().rank().is_some()).collect();
         replays.sort_by_key(|replay| Reverse((replay.remnant().rank(), replay.is_intact)));
-        // A replica with a damaged log may claim entries whose writes it has lost. An intact majority does not need it.
+        // A replica with a corrupt log may claim entries whose writes it has lost. Prefer intact replicas if they form a majority.
         if replays.iter().find(|it| it.is_intact).is_some_and(|it| has_majority(it, replays.iter()))
         {
             replays.sort_by_key(|replay| !replay.is_intact);
@@ -194,7 +194,7 @@ fn differ(one: &StoppedStore, other: &StoppedStore, partition: PartitionId) -> b
     })
 }
 
-/// Whether a majority of voters have all that they acknowledged. The most advanced log then has every committed write.
+/// Whether a majority of the voters still have every entry that they acknowledged. If so, the most advanced log has every committed write.
 fn has_majority<'a, 'b: 'a>(
     best: &'a Replay<'b>,
     others: impl Iterator<Item = &'a Replay<'b>>,

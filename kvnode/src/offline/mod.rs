@@ -1,4 +1,4 @@
-//! The commands that work on the data directories of stopped nodes.
+//! Commands that work on the data directories of stopped nodes.
 
 mod backup;
 mod choose;
@@ -39,7 +39,7 @@ pub(crate) enum Error {
     Undecided(String),
 }
 
-/// Runs the command that `arguments` start with; `None` if they start with none.
+/// Runs the offline command named by the first argument. Returns `None` if there is no such command.
 pub(crate) fn run(arguments: &[OsString]) -> Option<Result<(), Error>> {
     Some(match arguments.first()?.to_str()? {
         "backup" => parse_and(arguments, backup::run),
@@ -65,7 +65,7 @@ fn parse_and<A: Parser>(
     }
 }
 
-/// Locks a directory that is a node's.
+/// Checks that `directory` is a data directory and locks it.
 fn lock(directory: &Path) -> Result<std::fs::File, Error> {
     match StoppedStore::look_at(directory) {
         (false, _) => Err(Error::NotADataDirectory(directory.to_owned())),
@@ -80,11 +80,11 @@ fn not_changed<E: std::error::Error + Send + Sync + 'static>(
 }
 
 fn say(text: &str) {
-    // The work is done, whether or not anybody reads this.
+    // The command has succeeded even if this output cannot be written.
     let _ = writeln!(io::stdout(), "{text}");
 }
 
 fn warn(text: &str) {
-    // Nobody is left to tell if standard error is closed.
+    // If standard error is closed, there is nowhere to report the failure.
     let _ = writeln!(io::stderr(), "warning: {text}");
 }

@@ -1,4 +1,4 @@
-//! `kvnode new-cluster-id`: turns copied data directories into a cluster of their own.
+//! `kvnode new-cluster-id`: turns cloned data directories into a separate cluster.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -70,8 +70,7 @@ fn change(directory: &Path, id: ClusterId) -> Result<(), Error> {
     let (database, boot, _) =
         Database::open(directory, StorageSettings::default()).map_err(Error::Open)?;
     let failed = not_changed(directory);
-    // The notes go first, because a second run skips a directory with the new ID. Without its starts, a directory
-    // that still has the old ID is rejected by its old peers.
+    // Update the notes first, because a second run skips a directory that has the new ID. With its record of starts cleared, a directory that still has the old ID is rejected by its old peers.
     let Starts { decisions, .. } = read_note(Note::Starts, directory).map_err(&failed)?;
     Note::Starts.write(directory, &Starts { decisions, ..Starts::default() }).map_err(&failed)?;
     Note::Peers.remove(directory).and_then(|()| Note::Fenced.remove(directory)).map_err(&failed)?;

@@ -17,16 +17,16 @@ use storage::StoppedStore;
 
 use super::warn;
 
-/// Rows that the log has changed; `None` for a deleted one.
+/// Rows changed by the log. `None` marks a deleted row.
 type Changes = BTreeMap<Bytes, Option<Bytes>>;
 
 pub(super) struct Replay<'a> {
     pub store: &'a StoppedStore,
     pub record: &'a ReplicaRecord,
     pub state: PartitionState,
-    /// The last entry that was applied here.
+    /// The last entry that the replay has applied.
     pub last: LogPosition,
-    /// Whether it has every entry that it acknowledged.
+    /// Whether the replica has every entry that it acknowledged.
     pub is_intact: bool,
     partition: PartitionId,
     records: Changes,
@@ -34,7 +34,7 @@ pub(super) struct Replay<'a> {
 }
 
 impl<'a> Replay<'a> {
-    /// The store's replica of a partition, if it has one. The log is applied up to the first entry that fails.
+    /// Replays the store's replica of `partition`, if there is one. The replay stops before the first entry that fails.
     pub fn of(store: &'a StoppedStore, partition: PartitionId) -> Option<Self> {
         let (record, progress) = store.replicas.get(&partition)?;
         let (mut entries, error) = store.entries_after(partition, progress.applied.index);
@@ -47,7 +47,7 @@ impl<'a> Replay<'a> {
                 Self { store, record, state, last, is_intact, partition, records, system };
             let failed =
                 entries.iter().enumerate().find_map(|(at, it)| Some((at, replay.apply(it).err()?)));
-            // An entry that failed has been applied in part, so the replay starts over without it.
+            // A failed entry may be partially applied, so the replay starts over without it.
             if let Some((at, error)) = failed {
                 entries.truncate(at);
                 damage = Some(error);
@@ -75,8 +75,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Passes on every live record. The outer error is that of `take`. The inner one says after which key the stored
-    /// records cannot be read, and why.
+    /// Calls `emit` for every live record. The outer error comes from `emit`. The inner error names the key after which the stored records cannot be read, and the reason.
     pub fn items(
         &self,
         mut take: impl FnMut(Item) -> io::Result<()>,
@@ -100,7 +99,7 @@ impl<'a> Replay<'a> {
         Ok(Err(format!("{}: {reason}", place_after(&last))))
     }
 
-    /// Passes on every live record that can be read, one lookup each, and reports what is left out.
+    /// Calls `emit` for every readable live record, with one lookup per key, and warns about the skipped keys.
     pub fn salvage(&self, mut take: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
         self.changed_items(&mut take)?;
         let (partition, generation, mut last) =
@@ -130,12 +129,12 @@ impl<'a> Replay<'a> {
         self.records.iter().filter_map(item).try_for_each(take)
     }
 
-    /// As [`Replay::item`]; `None` also if the log has replaced the row.
+    /// Like [`Replay::item`], but also returns `None` if the log has replaced the row.
     fn stored_item(&self, key: &[u8], row: Bytes) -> Result<Option<Item>, String> {
         if self.records.contains_key(key) { Ok(None) } else { self.item(key, row) }
     }
 
-    /// A row as a backup holds it; `None` if it has expired.
+    /// Converts a row to a backup item. Returns `None` if the record has expired.
     fn item(&self, key: &[u8], row: Bytes) -> Result<Option<Item>, String> {
         let record = Record::decode(row).map_err(|error| error.to_string())?;
         let record = self.state.offset.show(record);
@@ -176,7 +175,7 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// Where reading stopped, given the last key that was read. No key is empty.
+/// Describes where reading stopped, given the last key that was read. Keys are never empty, so an empty `last` means that no key was read.
 fn place_after(last: &[u8]) -> String {
     match last.is_empty() {
         true => "from its first key".to_owned(),

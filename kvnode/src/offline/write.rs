@@ -13,7 +13,7 @@ use kvapi::moment::utc;
 use super::Error;
 use crate::runtime::clock;
 
-/// Memory for sorting; the rest goes to nameless files in the backup's directory.
+/// Memory budget for sorting. The excess spills to unnamed files in the backup directory.
 const SORTED_BYTES_MAX: usize = 256 << 20;
 
 pub(super) struct Writer {
@@ -23,7 +23,7 @@ pub(super) struct Writer {
     ranges: Vec<RangeEntry>,
 }
 
-/// The target must be empty, because `kvctl backup prune` could delete chunks from a shared one meanwhile.
+/// Checks that the target is empty and outside the data directories. In a shared target, a concurrent `kvctl backup prune` could delete the new chunks.
 pub(super) fn check_target(target: &Path, sources: &[PathBuf]) -> Result<(), Error> {
     let shown = target.display();
     let absolute =
@@ -56,7 +56,7 @@ impl Writer {
         self.sorter.push(item)
     }
 
-    /// Writes out what has been pushed. Later records must have higher positions.
+    /// Sorts and writes the pushed records. Later records must have higher ring positions.
     pub fn write_sorted(&mut self) -> io::Result<()> {
         for item in std::mem::replace(&mut self.sorter, sorter(&self.directory)).finish()? {
             for range in self.cutter.push(item?) {
@@ -66,7 +66,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the rest, and the manifest once all chunks are durable. Returns the backup's name.
+    /// Writes the remaining records, and then the manifest once all chunks are durable. Returns the backup's name.
     pub fn finish(mut self, manifest: &mut Manifest) -> io::Result<String> {
         self.write_sorted()?;
         let Self { directory, cutter, ranges, .. } = self;
@@ -78,7 +78,7 @@ impl Writer {
         manifest.ended_ms = clock::wall_ms();
         let sync = || Ok::<_, io::Error>(rustix::fs::syncfs(File::open(&directory)?)?);
         sync()?;
-        // A manifest that is cut short does not match the checksum in its name.
+        // A truncated manifest does not match the checksum in its name.
         let (name, bytes) = name_and_bytes(manifest, &utc(manifest.began_ms));
         write_file(&directory.join(manifest_path(&name)), &bytes)?;
         sync().map(|()| name)

@@ -1,7 +1,6 @@
-//! The pacer's rule: background work may make one request in a hundred slower than the slowest usually are.
+//! The pacer's control algorithm: background work may make 1% of requests clearly slower than the baseline 99th percentile.
 //!
-//! The rate grows a little after each window in which fewer requests were slow, and falls by up to a half after each in
-//! which more were. What is usual is learnt while no background work runs, or only at the floor.
+//! The rate grows a little after each window with fewer slow requests, and falls by up to half after each window with more. The baseline is learned while no background work runs, or while it runs at the floor rate.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -9,38 +8,37 @@ use std::time::{Duration, Instant};
 use super::latencies::Latencies;
 
 const MIB: f64 = 1024.0 * 1024.0;
-/// Bytes per second that background work always gets, and the same while replicas move, so that a repair ends soon under
-/// any load.
+/// The minimum rate of background work in bytes per second. `URGENT_FLOOR` applies while replicas move, so that a repair finishes soon under any load.
 const FLOOR: f64 = 12.0 * MIB;
 const URGENT_FLOOR: f64 = 32.0 * MIB;
-/// The rate at which work begins beside clients, and above which it does not pile up credit that it has not used.
+/// The initial rate while there are clients. Above it, the rate grows only if the work uses it.
 const START: f64 = 64.0 * MIB;
-/// Work may catch up on this much time. Otherwise the time that it works or waits for a CPU would lower its rate.
+/// The most unused time that work is credited for. Without it, time spent working or waiting for a CPU would lower the effective rate.
 const CATCH_UP: Duration = Duration::from_millis(100);
 /// The share of requests that may be slow.
 const SLOW_SHARE: f64 = 0.01;
-/// What the rate gains in a window without slow requests.
+/// The relative increase of the rate after a window without slow requests.
 const GAIN: f64 = 0.05;
-/// A request is slow above the usual 99th percentile by this factor and by this time.
+/// A request is slow if it exceeds the baseline both by this factor and by this duration.
 const SLOWER_FACTOR: f64 = 1.25;
 const SLOWER_BY: Duration = Duration::from_millis(3);
-/// The usual 99th percentile is the median of those of so many periods, each of this length.
+/// The baseline is the median of the 99th percentiles of the last `PERIODS` periods.
 const PERIODS: usize = 15;
 const PERIOD: Duration = Duration::from_secs(1);
-/// Clients count as present, and work as in progress, for this long after their last sign.
+/// Clients count as present, and work as in progress, for this long after their last activity.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// How many of some samples were slow.
+/// The number of slow samples, and of all samples.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Share {
     pub slow: u32,
     pub all: u32,
 }
 
-/// What clients have experienced since the last adjustment.
+/// The client measurements since the last adjustment.
 #[derive(Debug, Default)]
 pub(super) struct Window {
-    /// Of writes, and of reads from the disk.
+    /// The latencies of writes, and of disk reads.
     pub latencies: [Latencies; 2],
     pub timers: Share,
     pub has_clients: bool,
@@ -48,23 +46,23 @@ pub(super) struct Window {
     pub is_urgent: bool,
 }
 
-/// The rate, and what it follows from.
+/// The rate, and the state from which it is computed.
 #[derive(Debug, Default)]
 pub(super) struct Control {
-    /// Bytes per second; none until work begins.
+    /// Bytes per second, or `None` while there is no work.
     rate: Option<f64>,
     usual: [Usual; 2],
-    /// What was usual before the work became urgent. Latencies at the higher floor must not count as usual afterwards.
+    /// The baseline from before the work became urgent. Latencies at the higher floor must not stay in the baseline afterward.
     usual_before: Option<[Usual; 2]>,
     clients_until: Option<Instant>,
     urgent_until: Option<Instant>,
-    /// When all that was charged is paid off.
+    /// The time at which all charged bytes are paid off.
     paid_at: Option<Instant>,
     /// When the last chunk of a transfer was allowed to continue.
     transfer_paid_at: Option<Instant>,
-    /// The same for a digest that a cut-over waits for.
+    /// When the last digest that a cut-over waits for was allowed to continue.
     digest_paid_at: Option<Instant>,
-    /// Bytes that were charged since the last adjustment, and when that was.
+    /// Bytes charged since the last adjustment.
     bytes: u64,
     adjusted_at: Option<Instant>,
 }
@@ -76,12 +74,12 @@ struct Usual {
 }
 
 impl Control {
-    /// Whether background work has run lately.
+    /// Returns whether background work has run recently.
     pub fn is_working(&self) -> bool {
         self.rate.is_some()
     }
 
-    /// The rate of background work in bytes per second; none if there are no clients.
+    /// Returns the rate limit in bytes per second, or `None` if there are no clients.
     pub fn limit(&self, now: Instant) -> Option<f64> {
         self.clients_until.filter(|until| now < *until).map(|_| self.rate.unwrap_or(START))
     }
@@ -95,7 +93,7 @@ impl Control {
         paid_at.saturating_duration_since(now)
     }
 
-    /// The same for a chunk of a snapshot. Transfers keep their floor whatever other work is waiting.
+    /// Like `charge`, for a snapshot chunk. Transfers keep their floor rate however much other work is waiting.
     pub fn charge_transfer(&mut self, bytes: u64, now: Instant) -> Duration {
         let at_floor = after(self.transfer_paid_at, bytes, URGENT_FLOOR, now);
         let in_turn = self.due(bytes, now);
@@ -106,8 +104,7 @@ impl Control {
         paid_at.saturating_duration_since(now)
     }
 
-    /// The same for a digest that a cut-over waits for. One thread computes digests, and would get only one turn among
-    /// many transfers. So it has half of the rate and the same floor, and verification keeps up with them.
+    /// Like `charge`, for a digest that a cut-over waits for. A single thread computes digests, and would get only one turn among many transfers. So digests get half of the rate and the same floor, and verification keeps up with the transfers.
     pub fn charge_digest(&mut self, bytes: u64, now: Instant) -> Duration {
         let own_rate = (self.rate.unwrap_or(START) / 2.0).max(URGENT_FLOOR);
         let at_own_rate = after(self.digest_paid_at, bytes, own_rate, now);
@@ -119,7 +116,7 @@ impl Control {
         paid_at.saturating_duration_since(now)
     }
 
-    /// When so many more bytes would be paid off.
+    /// Returns when `bytes` more bytes would be paid off.
     fn due(&self, bytes: u64, now: Instant) -> Instant {
         self.limit(now).map_or(now, |rate| after(self.paid_at, bytes, rate, now))
     }
@@ -162,7 +159,7 @@ impl Control {
     }
 }
 
-/// When bytes are paid off at a rate, after those that are paid off at `paid_at`.
+/// Returns when `bytes` are paid off at `rate`, following the debt that is paid off at `paid_at`.
 fn after(paid_at: Option<Instant>, bytes: u64, rate: f64, now: Instant) -> Instant {
     let earliest = now.checked_sub(CATCH_UP).unwrap_or(now);
     paid_at.unwrap_or(now).max(earliest) + Duration::from_secs_f64(bytes as f64 / rate)
@@ -201,7 +198,7 @@ mod tests {
 
     const WINDOW: Duration = Duration::from_millis(100);
 
-    /// A node whose background work takes all that it gets.
+    /// A simulated node whose background work uses its whole rate.
     struct Node {
         control: Control,
         now: Instant,
@@ -209,7 +206,7 @@ mod tests {
     }
 
     impl Node {
-        /// After some seconds in which writes took so many milliseconds.
+        /// Creates a node whose writes have taken `millis` milliseconds for a few seconds.
         fn used_to(millis: u64) -> Self {
             let mut node =
                 Self { control: Control::default(), now: Instant::now(), is_urgent: true };
@@ -227,7 +224,7 @@ mod tests {
             self.control.adjust(&window, now);
         }
 
-        /// Works for so many windows, in which latency follows from the rate in MiB/s. Returns the last rate.
+        /// Runs background work for `windows` windows, with latency as a function of the rate in MiB/s. Returns the final rate.
         fn work(&mut self, windows: usize, millis: impl Fn(f64, u32) -> u64) -> f64 {
             for _ in 0..windows {
                 let mut at = self.now;
@@ -324,7 +321,7 @@ mod tests {
     #[test]
     fn clients_that_are_slow_anyway_do_not_hold_it_back() {
         assert!(Node::used_to(40).work(30, |_, _| 42) > 200.0);
-        // The same if they became so during the work.
+        // The same holds if the clients became slow during the work.
         assert!(Node::used_to(2).work(150, |_, _| 42) > 200.0);
     }
 }

@@ -1,17 +1,17 @@
-//! Histograms of latencies that any thread can add to without a lock.
+//! Lock-free latency histograms.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// Each power of two of microseconds has so many buckets, up to a minute.
+/// Buckets per power of two of microseconds. The range is about a minute.
 const PER_OCTAVE: usize = 4;
 const BUCKETS: usize = 26 * PER_OCTAVE;
 
-/// Collects latencies.
+/// A histogram that any thread can record to.
 #[derive(Debug)]
 pub(super) struct Recorder([AtomicU32; BUCKETS]);
 
-/// The latencies of some time.
+/// The latency histogram of one interval.
 #[derive(Clone, Debug)]
 pub(super) struct Latencies([u32; BUCKETS]);
 
@@ -32,7 +32,7 @@ impl Recorder {
         self.0[bucket_of(took)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// What was recorded since the last call.
+    /// Returns the latencies recorded since the last call.
     pub fn take(&self) -> Latencies {
         Latencies(std::array::from_fn(|bucket| self.0[bucket].swap(0, Ordering::Relaxed)))
     }
@@ -47,12 +47,12 @@ impl Latencies {
         self.0.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// How many are in the buckets above a latency.
+    /// Counts the samples in the buckets above `limit`.
     pub fn above(&self, limit: Duration) -> u32 {
         self.0[bucket_of(limit) + 1..].iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// The start of the bucket that has the 99th percentile.
+    /// Returns the lower bound of the bucket that contains the 99th percentile.
     pub fn p99(&self) -> Option<Duration> {
         let (slowest, mut seen) = (self.count() / 100, 0_u32);
         let bucket = self.0.iter().rposition(|count| {

@@ -1,7 +1,6 @@
-//! The pacer: one rate for all background work of a node, which follows the latency of its clients.
+//! The pacer: one rate limit for all background work of a node, which adapts to client latency.
 //!
-//! Transfers, digests, scrubs, backups, long listings and the reclaiming of space report the bytes that they have
-//! handled, and wait as long as the pacer says. Without clients they do not wait. [`control`] has the rule.
+//! Transfers, digests, scrubs, backups, long listings and space reclamation charge the bytes that they have processed, and wait for the delay that the pacer returns. Without clients they do not wait. [`control`] has the algorithm.
 
 mod control;
 mod latencies;
@@ -20,10 +19,10 @@ use crate::runtime::clock::next_second;
 
 /// How often the rate is adjusted during background work. Otherwise latencies are collected every second.
 const WINDOW: Duration = Duration::from_millis(100);
-/// Reads from memory wait only for a CPU, which no clock inside the request sees. A timer that fires this late shows it.
+/// Reads from memory wait only for a CPU, which cannot be measured inside the request. The pacer detects it with a timer of `PROBE` that fires more than `PROBE_LATE` late.
 const PROBE: Duration = Duration::from_millis(4);
 const PROBE_LATE: Duration = Duration::from_millis(4);
-/// A thread that waits notices within this time that the node is stopping.
+/// The longest single sleep of a paced thread, so that it notices when the node stops.
 const NAP_MAX: Duration = Duration::from_millis(50);
 
 /// Paces background work. Cheap to clone.
@@ -42,39 +41,38 @@ struct Shared {
 }
 
 impl Pacer {
-    /// A client's request was served.
+    /// Records that a client request was served.
     pub fn note_request(&self) {
-        // Most requests only read the flag, so that cores do not contend for it.
+        // Most requests only read the flag, so that CPUs do not contend for it.
         if !self.0.has_clients.load(Ordering::Relaxed) {
             self.0.has_clients.store(true, Ordering::Relaxed);
         }
     }
 
-    /// A client's write took so long.
+    /// Records the latency of a client write.
     pub fn note_write(&self, took: Duration) {
         self.note_request();
         self.0.writes.record(took);
     }
 
-    /// A client's read waited so long for the disk.
+    /// Records how long a client read waited for the disk.
     pub fn note_disk_read(&self, took: Duration) {
         self.0.disk_reads.record(took);
     }
 
-    /// Background work has handled so many bytes. Returns how long it has to wait before it continues.
+    /// Charges bytes of background work. Returns how long the work must wait before it continues.
     #[must_use]
     pub fn charge(&self, bytes: u64) -> Duration {
         self.control_for_work().charge(bytes, Instant::now())
     }
 
-    /// The rate in bytes per second for work that is limited elsewhere and charged afterwards; none without clients.
-    /// It is half of all, so that other work still gets its turn.
+    /// Returns the rate in bytes per second for work that throttles itself and is charged afterward, or `None` without clients. It is half of the total rate, so that other work still progresses.
     #[must_use]
     pub fn share(&self) -> Option<u64> {
         self.control().limit(Instant::now()).map(|rate| (rate / 2.0) as u64)
     }
 
-    /// Charges bytes, and waits in a task.
+    /// Charges bytes, and waits asynchronously.
     pub async fn pace(&self, bytes: u64) {
         let pause = self.charge(bytes);
         if !pause.is_zero() {
@@ -82,7 +80,7 @@ impl Pacer {
         }
     }
 
-    /// The same for a chunk of a snapshot, which is urgent.
+    /// Like `pace`, for a snapshot chunk, which is urgent.
     pub async fn pace_transfer(&self, bytes: u64) {
         self.0.has_transfers.store(true, Ordering::Relaxed);
         let pause = self.control_for_work().charge_transfer(bytes, Instant::now());
@@ -96,12 +94,12 @@ impl Pacer {
         self.0.is_moving.store(is_moving, Ordering::Relaxed);
     }
 
-    /// Charges bytes, and blocks the thread for as long as the work is still `wanted`.
+    /// Charges bytes, and blocks the thread for the delay, or until `wanted` returns `false`.
     pub fn pace_thread(&self, bytes: u64, wanted: impl Fn() -> bool) {
         block(self.charge(bytes), wanted);
     }
 
-    /// The same for a digest that a move waits for. It is urgent before the cut-over.
+    /// Like `pace_thread`, for a digest that a move waits for. The digest is urgent before the cut-over.
     pub fn pace_digest(&self, bytes: u64, wanted: impl Fn() -> bool) {
         let pause = match self.0.is_moving.load(Ordering::Relaxed) {
             true => self.control_for_work().charge_digest(bytes, Instant::now()),
@@ -110,7 +108,7 @@ impl Pacer {
         block(pause, wanted);
     }
 
-    /// Adjusts the rate, for ever.
+    /// Adjusts the rate until the node stops.
     pub(crate) async fn run(self) {
         let rate = gauge!("ringkv_background_bytes_per_second_limit");
         loop {
@@ -137,7 +135,7 @@ impl Pacer {
         }
     }
 
-    /// Wakes [`Pacer::run`] if this is the first work for a while.
+    /// Locks the controller, and wakes [`Pacer::run`] if background work was idle.
     fn control_for_work(&self) -> MutexGuard<'_, Control> {
         let control = self.control();
         if !control.is_working() {

@@ -1,7 +1,6 @@
-//! Limits on how often keys are used that begin alike. They hold for the whole cluster.
+//! Cluster-wide rate limits on key prefixes.
 //!
-//! Every node counts what clients ask of it, and serves its share. Once a second it tells group 0's leader how much that
-//! is, and hears how large its share is from now on. Without a leader the last shares hold.
+//! Each node enforces its share of each limit with a token bucket, and counts the demand from its clients. Once a second it reports that demand to group 0's leader, which responds with the node's new shares. While group 0 has no leader, the last shares stay in effect.
 
 mod shares;
 
@@ -22,15 +21,14 @@ use shares::Shares;
 
 pub use shares::{Rates, RatesByPrefix};
 
-/// What a node did not use is kept for this long.
+/// The burst size, as a duration: a bucket holds at most the tokens that it receives in this time.
 const SAVED: Duration = Duration::from_millis(500);
 
-/// How a key is used.
+/// The kind of access to a key. Reads and writes have separate limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
-    /// Its value is read.
     Read,
-    /// Its value may change.
+    /// Any operation that may change the value.
     Write,
 }
 
@@ -43,26 +41,25 @@ impl fmt::Display for Use {
     }
 }
 
-/// A limit that is used up for the moment.
+/// The error for a request that exceeds a rate limit.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
     "keys with prefix `{}` can be {of} at most {per_second} times per second",
     String::from_utf8_lossy(prefix)
 )]
 pub struct UsedUp {
-    /// What the limited keys begin with.
+    /// The prefix that the limit applies to.
     pub prefix: Bytes,
-    /// What is limited.
     pub of: Use,
-    /// How often per second it may be done in the whole cluster.
+    /// The cluster-wide limit.
     pub per_second: u64,
 }
 
-/// The limits, as this node keeps them. Cheap to clone.
+/// This node's rate limiter. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Limiter {
     table: Arc<ArcSwapOption<Table>>,
-    /// Used on the node that leads group 0.
+    /// Used only on group 0's leader.
     shares: Arc<Mutex<Shares>>,
     refused: [Counter; 2],
 }
@@ -70,15 +67,15 @@ pub struct Limiter {
 #[derive(Debug)]
 struct Table {
     limits: RateLimits,
-    /// Lengths of the prefixes.
+    /// The distinct lengths of the limited prefixes.
     lengths: BTreeSet<usize>,
     buckets: HashMap<Bytes, [Arc<Bucket>; 2]>,
 }
 
-/// Fills with time, and is emptied by requests. The last one may take more than there is.
+/// A token bucket. A request needs only one token to be admitted, and may then overdraw the bucket.
 #[derive(Debug)]
 struct Bucket {
-    /// What clients may do per second in the whole cluster; none for as much as they like.
+    /// The cluster-wide limit per second, or `None` if unlimited.
     limit: Option<u64>,
     level: Mutex<Level>,
 }
@@ -89,7 +86,7 @@ struct Level {
     per_second: f64,
     left: f64,
     at: Instant,
-    /// What was asked for since `counted_from`, whether it was granted or not.
+    /// Requests since `counted_from`, whether admitted or rejected.
     asked: u64,
     counted_from: Instant,
     asked_per_second: f64,
@@ -104,10 +101,7 @@ impl Default for Limiter {
 }
 
 impl Limiter {
-    /// Whether keys may be used in these ways now, all of them or none; if they may, that counts.
-    ///
-    /// # Errors
-    /// The limit that stands against it.
+    /// Admits all of these accesses or none. Only admitted accesses consume tokens.
     pub fn admit<'a>(
         &self,
         uses: impl Iterator<Item = (&'a [u8], Use)> + Clone,
@@ -132,10 +126,7 @@ impl Limiter {
         Ok(())
     }
 
-    /// As [`Limiter::admit`], for what a command does.
-    ///
-    /// # Errors
-    /// The limit that stands against it.
+    /// Like [`Limiter::admit`], for the keys of a command.
     pub fn admit_command(&self, command: &Command) -> Result<(), UsedUp> {
         if self.table.load().is_none() {
             return Ok(());
@@ -152,11 +143,9 @@ impl Limiter {
         }
     }
 
-    /// As [`Limiter::admit`], for the keys on a page of those with a prefix. The page was admitted as one read of that
-    /// prefix; its limits are only told of the others.
+    /// Like [`Limiter::admit`], for the keys on one page of a scan.
     ///
-    /// # Errors
-    /// The limit of some keys on the page that stands against it.
+    /// The scan was already admitted as one read of `prefix`. The limits that cover `prefix` are therefore only charged for the remaining keys. Limits on longer prefixes can still reject the page.
     pub fn admit_listed<'a>(
         &self,
         prefix: &[u8],
@@ -182,7 +171,7 @@ impl Limiter {
         Ok(())
     }
 
-    /// The shares of a node of which clients ask this; none while this node, which leads group 0, has not heard all.
+    /// On group 0's leader, records a node's demand and returns that node's shares. Returns `None` while a new leader is still collecting the demand of all nodes.
     pub fn share_out(
         &self,
         node: NodeId,
@@ -192,19 +181,19 @@ impl Limiter {
         lock(&self.shares).of(node, asked, &state.rate_limits, state.nodes.len(), Instant::now())
     }
 
-    /// What clients ask of this node; none if nothing is limited.
+    /// Returns the recent demand on this node and starts a new measurement. Returns `None` if there are no limits.
     pub fn asked(&self) -> Option<RatesByPrefix> {
         Some(self.table.load().as_deref()?.asked(Instant::now()))
     }
 
-    /// Takes the node's shares of the limits over.
+    /// Sets this node's shares of the limits.
     pub fn take_shares(&self, shares: &RatesByPrefix) {
         if let Some(table) = self.table.load().as_deref() {
             table.share(shares);
         }
     }
 
-    /// Puts limits in force. Those that stay as they are go on.
+    /// Installs the cluster's limits. Unchanged limits keep their buckets.
     pub fn take_over(&self, limits: &RateLimits, nodes: usize) {
         let old = self.table.load_full();
         if old.as_ref().map_or(limits.is_empty(), |old| old.limits == *limits) {
@@ -236,7 +225,7 @@ impl Table {
         }
     }
 
-    /// The buckets of the prefixes that a key has.
+    /// Returns the buckets of all limited prefixes of `key`.
     fn of<'a>(
         &'a self,
         key: &'a [u8],
@@ -276,7 +265,7 @@ impl Bucket {
         Self { limit, level: Mutex::new(level) }
     }
 
-    /// Notes that somebody asks for one. If there is none left, says how many there are per second.
+    /// Counts one request and refills the bucket, without consuming a token. Returns the limit if the bucket is empty.
     fn ask(&self, now: Instant) -> Option<u64> {
         let limit = self.limit?;
         let mut level = lock(&self.level);
@@ -294,11 +283,11 @@ impl Bucket {
         }
     }
 
-    /// What was asked for lately, in thousandths per second.
+    /// Returns the recent demand in thousandths of a request per second, and starts a new measurement.
     fn asked(&self, now: Instant) -> u64 {
         let mut level = lock(&self.level);
         let span = now.saturating_duration_since(level.counted_from).as_secs_f64().max(0.001);
-        // Half of it is from before: a single second may be unlike the others.
+        // An exponential moving average, because a single second may not be typical.
         level.asked_per_second = (level.asked_per_second + level.asked as f64 / span) / 2.0;
         (level.asked, level.counted_from) = (0, now);
         (level.asked_per_second * 1000.0) as u64
@@ -388,7 +377,7 @@ mod tests {
         }
         assert!((1000..=1002).contains(&given), "{given}");
         assert_eq!(bucket.asked(start + Duration::from_secs(10)), 500_000);
-        // What was saved lasts half a second.
+        // After a long pause, the burst is half a second's worth of tokens.
         let later = start + Duration::from_secs(100);
         let saved = (0..1000).take_while(|_| {
             bucket.ask(later).is_none() && {

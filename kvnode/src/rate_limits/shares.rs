@@ -1,4 +1,4 @@
-//! How a limit is shared out among the nodes, by what clients ask of each.
+//! Divides each rate limit among the nodes according to their demand.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,24 +8,21 @@ use kvcore::cluster::RateLimits;
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// What a node said counts for this long: a few of its questions may be lost.
+/// How long a node's reported demand stays valid. This tolerates a few lost reports.
 const FRESH: Duration = Duration::from_secs(4);
-/// A new leader listens for this long before it gives shares, so that it has heard every node.
+/// A new leader collects reports for this long before it assigns shares, so that every node has reported.
 const LISTEN: Duration = Duration::from_secs(2);
 
-/// How often keys with a prefix are used, in thousandths per second.
+/// The read and write rates for a prefix, in thousandths of a request per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rates {
-    /// Reads.
     pub reads: u64,
-    /// Writes.
     pub writes: u64,
 }
 
-/// Rates by prefix.
 pub type RatesByPrefix = BTreeMap<Bytes, Rates>;
 
-/// What group 0's leader knows of what clients ask of the nodes.
+/// The demand of each node, as reported to group 0's leader.
 #[derive(Debug, Default)]
 pub struct Shares {
     asked: BTreeMap<NodeId, (Instant, RatesByPrefix)>,
@@ -33,7 +30,7 @@ pub struct Shares {
 }
 
 impl Shares {
-    /// Notes what clients ask of a node, and tells its shares; none before all nodes were heard.
+    /// Records a node's demand and returns its shares. Returns `None` during the warm-up.
     pub fn of(
         &mut self,
         node: NodeId,
@@ -66,8 +63,9 @@ impl Shares {
     }
 }
 
-/// A node's share: what is asked of it, and an equal part of what is left. If the limit is too low for that, those of
-/// which the least is asked get that, and the others equal parts.
+/// Computes a node's share of a limit: its demand, plus an equal part of the surplus.
+///
+/// If the total demand exceeds the limit, the shares are max-min fair: the nodes with the least demand get all of it, and the other nodes split the rest equally.
 fn share(limit: u64, own: u64, others: &[u64], nodes: usize) -> u64 {
     let total = others.iter().fold(own, |sum, rate| sum.saturating_add(*rate));
     if total <= limit {
@@ -132,7 +130,7 @@ mod tests {
         assert_eq!(ask(2, 30_000, 1), None);
         assert_eq!(ask(1, 900_000, 2), Some(70_000));
         assert_eq!(ask(2, 30_000, 2), Some(30_000));
-        // Node 2 is gone.
+        // Node 2 stops reporting.
         assert_eq!(ask(1, 900_000, 5), Some(70_000));
         assert_eq!(ask(1, 900_000, 7), Some(100_000));
     }

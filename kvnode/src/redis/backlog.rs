@@ -1,4 +1,4 @@
-//! The bytes of a pipeline that have been read ahead of the command that is being executed.
+//! A buffer for pipelined input that is read ahead while a command executes.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -13,14 +13,13 @@ pub const CHUNK_BYTES: usize = 16 << 10;
 /// socket buffer, which on Linux is up to 1.4 MB. At this rate, that takes less than three seconds.
 const PACED_BYTES_PER_SECOND: f64 = (512 << 10) as f64;
 
-/// Unparsed input, the oldest first.
+/// A FIFO queue of unparsed input.
 ///
-/// The first half of the limit fills immediately. The second half fills just fast enough that the client's send does not
-/// time out. That leaves time for enough replies to show whether the client reads them.
+/// The backlog fills to half of its limit immediately. The second half is paced: it fills just fast enough that the client's send does not time out. That leaves time to send enough replies to detect whether the client reads them.
 #[derive(Debug, Default)]
 pub struct Backlog {
     chunks: VecDeque<BytesMut>,
-    /// None for a client that may hold only one chunk.
+    /// The read-ahead quota. `None` limits the backlog to one chunk.
     memory: Option<ReadAhead>,
     /// When the backlog reached half of its limit.
     paced_since: Option<Instant>,
@@ -37,17 +36,17 @@ impl Backlog {
         self.chunks.is_empty()
     }
 
-    /// Whether it has reached its limit. An empty backlog always takes a chunk.
+    /// Whether the backlog has reached its limit. An empty backlog always accepts a chunk.
     pub fn is_full(&self) -> bool {
         !self.is_empty() && self.bytes() >= self.limit()
     }
 
-    /// Whether it has reached half of its limit since it was last empty.
+    /// Whether the backlog has reached half of its limit since it was last empty.
     pub fn is_paced(&self) -> bool {
         self.paced_since.is_some()
     }
 
-    /// Whether more can be read now without exceeding the pace.
+    /// Whether more input can be read without exceeding the paced rate.
     pub fn is_within_pace(&self, now: Instant) -> bool {
         self.paced_since.is_none_or(|since| {
             let earned = now.duration_since(since).as_secs_f64() * PACED_BYTES_PER_SECOND;
@@ -74,7 +73,7 @@ impl Backlog {
         }
     }
 
-    /// Moves the oldest bytes into the spare capacity of `input`. Returns how many.
+    /// Moves the oldest bytes into the spare capacity of `input`. Returns the number of bytes moved.
     pub fn pop_into(&mut self, input: &mut BytesMut) -> usize {
         input.reserve(1);
         let before = input.len();
@@ -95,7 +94,7 @@ impl Backlog {
         input.len() - before
     }
 
-    /// Drops all but about the oldest `bytes`.
+    /// Keeps the oldest `bytes`, rounded down to whole chunks, and drops the rest.
     pub fn truncate(&mut self, bytes: usize) {
         self.chunks.truncate(bytes / CHUNK_BYTES);
         self.recount();

@@ -15,7 +15,7 @@ use super::transactions::Transactions;
 use crate::frontend::auth::Caller;
 use crate::frontend::quotas::{Quotas, Share};
 
-/// What the next command of a connection can use.
+/// The context in which a connection executes a command.
 pub struct Commands<'a> {
     pub server: &'a RedisServer,
     pub caller: &'a Caller,
@@ -26,7 +26,7 @@ pub struct Commands<'a> {
 }
 
 impl RedisServer {
-    /// Parses a request that arrives now.
+    /// Parses a request, resolving relative expiry times against the node's clock.
     pub(super) fn parse(&self, words: &[Bytes], database: Database) -> Result<Call, Reply> {
         kvredis::parse(words, Origin { now_ms: self.frontend.service().clock_ms(), database })
     }
@@ -41,13 +41,13 @@ impl Transactions<'_> {
         quotas: &Quotas,
     ) -> Result<Reply, Reply> {
         let frontend = &self.server.frontend;
-        // Once it has written, it cannot be repeated to get its reply.
+        // Check for reply memory first, because a write cannot be executed again to recover its reply.
         let has_room =
             || quotas.answers.empty_share().overdraw_to(frontend.limits().value_bytes_max);
         if operation.writes() && operation.reads() && !has_room() {
             return Err(no_room());
         }
-        // Before the level of transactions there are no hashes, and strings need no check of their type.
+        // Below the feature level that introduces transactions, hashes cannot exist, so string commands need no type check.
         let is_new = matches!(operation.deed, Deed::WriteHash(_));
         if is_new || (operation.writes_by_type() && self.require_level().is_ok()) {
             return Box::pin(self.one(Call::Key(operation), step)).await;
@@ -65,7 +65,7 @@ impl<'a> Commands<'a> {
         Transactions { server: self.server, caller: self.caller }
     }
 
-    /// Executes a command. Its futures are boxed, so that the frequent commands do not pay for their size.
+    /// Executes a command. The futures are boxed so that frequent commands do not pay for the size of the largest.
     pub async fn execute(&mut self, call: Call, words: Vec<Bytes>) -> Result<Reply, Reply> {
         let (server, database) = (self.server, self.session.database);
         let (step, keyspace) =

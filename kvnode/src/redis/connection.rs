@@ -1,4 +1,4 @@
-//! One connection: requests are parsed and executed in order.
+//! A client connection, which parses requests and executes them in order.
 
 mod input;
 
@@ -33,33 +33,32 @@ use crate::frontend::rejection::of_body;
 use crate::observability::metrics::RedisOperation;
 use crate::observability::rejections;
 
-/// Bytes of a request beside its value, which may be as long as values can be.
+/// Allowance for the parts of a request other than its value, so that a value of the maximum size still fits.
 const BESIDE_VALUE_BYTES: usize = 64 << 10;
-/// Pipelined commands that run together.
+/// The maximum number of pipelined commands in a `Run`.
 const RUN_COMMANDS_MAX: usize = 256;
-/// Bytes of requests after which no further command joins them.
+/// A `Run` accepts no more commands once its requests reach this size.
 const RUN_BYTES_MAX: usize = 1 << 20;
-/// Clients send longer pipelines in pieces, so the input can run dry in the middle of one.
+/// Clients send pipelines of at least this length in pieces, so the input can be empty in the middle of a pipeline.
 const LONG_PIPELINE_COMMANDS: usize = 64;
-/// For this long after a pipeline was split within a command, it may also be split between two commands.
+/// For this long after a pipeline was split within a command, assume that it may also be split between two commands.
 const SPLIT_REMEMBERED: Duration = Duration::from_secs(1);
 
-/// The next request, if it is complete.
+/// The next request, or `None` if it is incomplete.
 type Next = Result<Option<Request>, ProtocolError>;
 
-/// Why a connection ends.
+/// The reason that a connection ends.
 enum End {
-    /// The client has gone, is too slow, or is not wanted any more.
+    /// The client has disconnected or is too slow, or the node is closing an idle connection.
     Now,
-    /// It has sent what is no request.
+    /// The client violated the protocol.
     Nonsense(ProtocolError),
-    /// It has sent `QUIT`.
+    /// The client sent `QUIT`.
     Quit,
-    /// Its remaining commands are rejected.
+    /// The pipeline ends early, and its remaining commands are rejected.
     Early(Cause),
 }
 
-/// A connection.
 pub struct Connection {
     face: Arc<RedisServer>,
     place: Arc<Place>,
@@ -71,22 +70,21 @@ pub struct Connection {
     pipelines_writes: bool,
     /// The number of replies since the connection was last idle.
     replies_in_a_row: usize,
-    /// When the input last ran dry within a command that followed another.
+    /// When the input last ended in the middle of a command that followed another command.
     split_at: Option<Instant>,
     input: BytesMut,
-    /// Room for what is read next.
+    /// The capacity of the input buffer for the next read.
     room: usize,
-    /// A request that was read too early.
+    /// A request that was parsed but could not join the previous `Run`.
     ahead: Option<Next>,
     /// The number of commands that have started and have no reply yet.
     running: usize,
     quotas: ConnectionQuotas,
-    /// The memory that the requests take.
+    /// The memory reserved for large requests.
     held: Option<Share>,
 }
 
 impl Connection {
-    /// A connection that came in this way.
     pub fn new(
         face: Arc<RedisServer>,
         place: Arc<Place>,
@@ -138,7 +136,7 @@ impl Connection {
                 Box::pin(self.socket.finish(timeout)).await;
             }
             End::Quit => Box::pin(self.socket.finish(timeout)).await,
-            // Without a token, a client has executed nothing that it could repeat.
+            // An unauthenticated client has executed nothing that would be unsafe to resend.
             End::Early(_) if matches!(self.caller(), Caller::Nobody) => {}
             End::Early(cause) => Box::pin(self.reject_rest(cause)).await,
         }
@@ -160,7 +158,7 @@ impl Connection {
         }
     }
 
-    /// Why no further command may start, if so.
+    /// Returns the reason that no more commands may start, if any.
     fn cause_to_end(&self) -> Option<Cause> {
         if self.face.is_out_of_time() {
             Some(Cause::Shutdown)
@@ -188,7 +186,7 @@ impl Connection {
         self.pipelines_writes && (self.replies_in_a_row >= LONG_PIPELINE_COMMANDS || was_split)
     }
 
-    /// Applies the limits of the client's identity to its input.
+    /// Applies the parser limits and the read-ahead quota of the current caller.
     fn follow_caller(&mut self) {
         let caller = self.caller();
         let is_stranger = matches!(caller, Caller::Nobody);
@@ -206,7 +204,7 @@ impl Connection {
         identity(&self.caller()) != identity(before)
     }
 
-    /// Takes the next request off the input, if it is there.
+    /// Parses the next request from the input, if it is complete.
     fn next(&mut self) -> Next {
         let next = self.ahead.take().unwrap_or_else(|| self.parser.next(&mut self.input));
         // Any web page can make a browser send commands as the body of an HTTP request.
@@ -225,7 +223,7 @@ impl Connection {
         self.face.frontend.quotas_of_client(&self.quotas, self.caller().token_id())
     }
 
-    /// Executes a request, and those after it that can run together with it.
+    /// Executes a request, along with any following requests that can join its `Run`.
     async fn answer(&mut self, request: Request) -> Result<(), End> {
         let error = match request {
             Request::Command(words) => return self.execute(words).await,
@@ -307,7 +305,7 @@ impl Connection {
         self.flush_if_full().await
     }
 
-    /// Executes commands together, and sends the replies that are ready after each round.
+    /// Executes a `Run`, and sends the replies that are ready after each round.
     async fn execute_run(
         &mut self,
         commands: Vec<Piped>,
@@ -338,7 +336,7 @@ impl Connection {
         }
     }
 
-    /// A command, and those after it that can run together with it.
+    /// Collects `first` and the following commands that can be executed together with it.
     fn run_from(&mut self, first: Piped) -> Vec<Piped> {
         let (mut run, before, database) = (vec![first], self.input.len(), self.session.database);
         while run.len() < RUN_COMMANDS_MAX && before - self.input.len() < RUN_BYTES_MAX {
@@ -356,13 +354,13 @@ impl Connection {
         run
     }
 
-    /// Whether the client has sent more without waiting for a reply.
+    /// Whether the client has sent more input without waiting for a reply.
     fn has_input(&mut self) -> bool {
         self.has_pending_input()
             || matches!(self.socket.read(&mut self.input).now_or_never(), Some(Ok(1..)))
     }
 
-    /// Whether input has been read and not executed.
+    /// Whether any input has been read but not executed.
     fn has_pending_input(&self) -> bool {
         self.ahead.is_some()
             || !self.input.is_empty()
@@ -383,7 +381,7 @@ impl Connection {
         if self.socket.is_output_full() { self.flush().await } else { Ok(()) }
     }
 
-    /// Sends all replies, and reads ahead while the client does not take them.
+    /// Sends all replies, and reads ahead while the send is blocked.
     async fn flush(&mut self) -> Result<(), End> {
         while !self.socket.send().await {
             self.session.multi.abort_if_contended();

@@ -1,17 +1,16 @@
-//! Where the pages of `SCAN` go on. Clients know cursors as numbers, and the place is a key.
+//! The cursors of `SCAN`. Clients expect a numeric cursor, but a scan resumes after a key, so the node maps numbers to keys.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 
-/// Cursors that are remembered. The oldest are forgotten first.
+/// The maximum number of stored cursors. The oldest is dropped first.
 const CURSORS_MAX: usize = 4096;
-/// The first cursor is a random multiple of two to this power. Clients in JavaScript take cursors for floating-point
-/// numbers, which are exact up to 2^53.
+/// The first cursor is a random multiple of `2^SPACING_BITS`. JavaScript clients parse cursors as floating-point numbers, which are exact up to 2^53.
 const SPACING_BITS: u32 = 20;
 
-/// The cursors that this node gave out.
+/// The cursors that this node has issued.
 #[derive(Debug)]
 pub struct Cursors(Mutex<Table>);
 
@@ -23,22 +22,22 @@ struct Table {
 
 #[derive(Debug)]
 struct Place {
-    /// The last key before it.
+    /// The key after which the scan resumes.
     after: Bytes,
-    /// The cursor of the page before. It may be asked for again until this one is used.
+    /// The cursor of the previous page, which stays valid for retries until this cursor is used.
     before: u64,
 }
 
 impl Default for Cursors {
     fn default() -> Self {
-        // After a restart, and on another node, a cursor is unknown instead of leading somewhere else.
+        // Start at random, so that a cursor from another node or from before a restart is unknown instead of resuming at the wrong key.
         let last = u64::from(rand::random::<u32>()) << SPACING_BITS;
         Self(Mutex::new(Table { last, places: BTreeMap::new() }))
     }
 }
 
 impl Cursors {
-    /// A cursor for what comes after a key, on the way from the cursor `before`.
+    /// Issues a cursor that resumes after the key `after`. `previous` is the cursor of the page that ended there.
     pub fn add(&self, after: Bytes, before: u64) -> u64 {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         table.last += 1;
@@ -50,7 +49,7 @@ impl Cursors {
         cursor
     }
 
-    /// The key after which a cursor goes on; none if this node does not know the cursor.
+    /// Returns the key after which a cursor resumes, or `None` if the cursor is unknown. Invalidates the previous cursor.
     pub fn find(&self, cursor: u64) -> Option<Bytes> {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Place { after, before } = table.places.get(&cursor)?;

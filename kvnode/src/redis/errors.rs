@@ -1,4 +1,4 @@
-//! The one place where refusals become errors of the Redis protocol.
+//! Converts `ApiError`s to Redis error replies. No other module does this.
 
 use kvapi::ProblemCode;
 use kvapi::problem::{Outcome, Retry};
@@ -9,29 +9,29 @@ use crate::frontend::rejection::{ApiError, of_request};
 use crate::frontend::state::Frontend;
 use crate::rpc::error::RequestError;
 
-/// Of somebody who has to say first who they are.
+/// The error for a client that has not authenticated.
 pub const STRANGER: &str = "NOAUTH Authentication required.";
 
-/// Clients know this word: they wait for a moment and send the command again, which is safe.
+/// The error code on which clients wait briefly and resend the command. Used only when a retry is safe.
 const REPEATABLE: &str = "LOADING";
-/// The same in a pipeline. After `LOADING`, clients send the whole pipeline again.
+/// Replaces `LOADING` in a pipeline, because `LOADING` makes clients resend the whole pipeline.
 const NOT_EXECUTED: &str = "ERR not executed:";
 const UNKNOWN: &str = "ERR outcome unknown";
 const UNCHANGED: &str = "; nothing was changed";
 const PARTLY: &str = "ERR partly applied:";
 
-/// Whether an error says that nothing was changed, and that trying again may help.
+/// Whether an error means that nothing was changed and that a retry may succeed.
 pub fn is_repeatable(error: &Reply) -> bool {
     matches!(error, Reply::Error(text) if text.starts_with(REPEATABLE))
 }
 
-/// Whether an error is the cluster's fault, not the client's.
+/// Whether an error is the cluster's fault rather than the client's.
 pub fn is_failure(error: &Reply) -> bool {
     let starts = [REPEATABLE, NOT_EXECUTED, UNKNOWN, PARTLY];
     matches!(error, Reply::Error(text) if starts.iter().any(|start| text.starts_with(start)))
 }
 
-/// Rewords a [repeatable](is_repeatable) error so that no client repeats anything automatically.
+/// Rewords a [retryable](is_retryable) error so that no client retries automatically.
 pub fn in_pipeline(reply: Reply) -> Reply {
     match &reply {
         Reply::Error(text) if is_repeatable(&reply) => {
@@ -41,19 +41,19 @@ pub fn in_pipeline(reply: Reply) -> Reply {
     }
 }
 
-/// For a command of a pipeline that has ended early.
+/// Returns the error for a remaining command of a pipeline that ended early.
 pub fn not_executed(cause: &str) -> Reply {
     Reply::Error(format!("{NOT_EXECUTED} {cause}"))
 }
 
-/// For a command that was still running when the node stopped.
+/// Returns the error for a command that was still running when the node stopped.
 pub fn abandoned() -> Reply {
     Reply::Error(format!(
         "{UNKNOWN}: the command may have taken effect, or may still (the node is stopping)"
     ))
 }
 
-/// The results of the parts of a split command, or one error that says how many parts were applied.
+/// Returns the results of all parts of a split command, or a single error that reports how many parts were applied.
 pub fn all_parts<T>(results: Vec<Result<T, Reply>>) -> Result<Vec<T>, Reply> {
     let is_unknown =
         |error: &&Reply| matches!(error, Reply::Error(text) if text.starts_with(UNKNOWN));
@@ -73,28 +73,28 @@ pub fn all_parts<T>(results: Vec<Result<T, Reply>>) -> Result<Vec<T>, Reply> {
     }
 }
 
-/// For a result that the command cannot have.
+/// Logs an internal error and returns the reply for a result that does not match its command.
 pub fn nonsense() -> Reply {
     tracing::error!("internal error: a Redis command returned an unexpected result");
     Reply::Error(format!("{UNKNOWN}: the command returned an unexpected result"))
 }
 
-/// For a command whose reply there is no memory for.
+/// Returns the error for a command that is rejected because there is no memory for its reply.
 pub fn no_room() -> Reply {
     of_refusal(crate::frontend::rejection::too_many())
 }
 
-/// For a command that has taken effect, if there is no memory for its reply.
+/// Returns the error for a command that took effect, but whose reply does not fit in memory.
 pub fn reply_dropped() -> Reply {
     Reply::error("the command was executed, but its reply does not fit in response_buffer_bytes")
 }
 
-/// Whether an error is that of [`RequestError::Overloaded`].
+/// Whether an error is the reply for [`RequestError::Overloaded`].
 pub fn is_overloaded(error: &Reply) -> bool {
     is_repeatable(error) && *error == of_refusal(of_request(RequestError::Overloaded, None))
 }
 
-/// What a client is told.
+/// Converts an `ApiError` to an error reply.
 pub fn of_refusal(refusal: ApiError) -> Reply {
     let problem = refusal.into_problem();
     let detail = problem.detail;
@@ -105,7 +105,7 @@ pub fn of_refusal(refusal: ApiError) -> Reply {
         (_, Outcome::Unknown, _) => {
             format!("{UNKNOWN}: the command may have taken effect, or may still ({detail})")
         }
-        // Whoever is over a limit should not come back at once, as clients do after the next one.
+        // Not `LOADING`: a rate-limited client should not retry immediately.
         (ProblemCode::RateLimited, _, _) => format!("ERR rate limited: {detail}"),
         (_, Outcome::NotApplied, Retry::Safe) => {
             format!("{REPEATABLE} {detail}{UNCHANGED}")
@@ -114,7 +114,7 @@ pub fn of_refusal(refusal: ApiError) -> Reply {
     })
 }
 
-/// What a client is told of a request that was not served.
+/// Converts a `RequestError` to an error reply.
 pub fn of_error(frontend: &Frontend, error: RequestError) -> Reply {
     of_refusal(of_request(error, frontend.service().view().as_deref()))
 }

@@ -1,4 +1,4 @@
-//! Commands on keys: what `kvredis` wants read and written is asked of the service.
+//! Executes commands on keys by passing the reads and writes that `kvredis` requests to the service.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -22,10 +22,10 @@ use crate::replica::sizes::check_key;
 use crate::router::{Consistency, RequestOptions};
 use crate::rpc::error::RequestError;
 
-/// Parts of a split command that are written at a time.
+/// The maximum number of parts of a split command that are written concurrently.
 pub const PARTS_AT_ONCE_MAX: usize = 128;
 
-/// The keys, for one command of somebody.
+/// Access to keys for one command, with its caller and deadline.
 pub struct Keys<'a> {
     pub frontend: &'a Frontend,
     pub caller: &'a Caller,
@@ -33,7 +33,7 @@ pub struct Keys<'a> {
 }
 
 impl<'a> Keys<'a> {
-    /// For a command that begins now.
+    /// Starts the request timeout of a command.
     pub fn new(frontend: &'a Frontend, caller: &'a Caller) -> Self {
         let deadline = Instant::now() + frontend.limits().request_timeout;
         Self { frontend, caller, options: RequestOptions { direct: false, deadline } }
@@ -46,7 +46,7 @@ impl<'a> Keys<'a> {
         Context { now_ms, value_bytes_max, level: level.unwrap_or_default() }
     }
 
-    /// Refuses what the caller may not do, and what older nodes would not understand.
+    /// Checks the caller's permissions, and that the cluster's feature level supports the Redis protocol.
     pub fn require<'b>(&self, needs: impl IntoIterator<Item = Need<'b>>) -> Result<(), Reply> {
         let level = self.frontend.require_level(Level::REDIS_PROTOCOL, "the Redis protocol");
         let mut needs = needs.into_iter();
@@ -62,13 +62,13 @@ impl<'a> Keys<'a> {
         self.require(read.into_iter().chain(write))
     }
 
-    /// Does what a command does to one key.
+    /// Checks access and executes an operation on one key.
     pub async fn one(&self, operation: Operation) -> Result<Reply, Reply> {
         self.require_operation(&operation)?;
         self.perform(operation).await
     }
 
-    /// As [`Keys::one`], for a command that changes nothing. Leaves the memory of a large reply in `reserved`.
+    /// Like [`Keys::execute_one`], for a read-only operation. Stores the memory reserved for a large reply in `reserved`.
     pub async fn read_one(
         &self,
         operation: Operation,
@@ -84,7 +84,7 @@ impl<'a> Keys<'a> {
         reply
     }
 
-    /// As [`Keys::one`], without checking the caller's access.
+    /// Like [`Keys::execute_one`], without checking the caller's access.
     pub async fn perform(&self, operation: Operation) -> Result<Reply, Reply> {
         self.resume(&operation, Event::Begun).await
     }
@@ -109,13 +109,13 @@ impl<'a> Keys<'a> {
             };
             effect = operation.next(event, &self.context());
             if !matches!(effect, Effect::Answer(_)) && Instant::now() >= self.options.deadline {
-                // Others were faster every time.
+                // Every attempt lost a race with a concurrent write.
                 return Err(of_error(self.frontend, RequestError::Overloaded));
             }
         }
     }
 
-    /// A linearizable read.
+    /// Performs a linearizable read.
     pub async fn read(&self, key: Bytes) -> Result<Option<Record>, Reply> {
         let served = self.frontend.service().read(key, Consistency::Linearizable, self.options);
         Ok(served.await.map_err(|error| of_error(self.frontend, error))?.value)
@@ -127,7 +127,7 @@ impl<'a> Keys<'a> {
         Ok(served.map_err(|error| of_error(self.frontend, error))?.value)
     }
 
-    /// Does several things to one key, each of which is one write. They share an entry of the log.
+    /// Executes several single-write operations on the same key in one log entry.
     pub async fn in_a_row(&self, mut operations: Vec<Operation>) -> Vec<Reply> {
         if operations.len() == 1 {
             return vec![self.one(operations.remove(0)).await.unwrap_or_else(|error| error)];
@@ -159,7 +159,7 @@ impl<'a> Keys<'a> {
         replies
     }
 
-    /// Stores several values: atomically for each tag.
+    /// Executes `MSET` or `MSETNX`. The writes of each tag are atomic.
     pub async fn together(&self, together: Together, cross_tag: CrossTag) -> Result<Reply, Reply> {
         self.require(together.pairs.iter().map(|(key, _)| Need::Write(key)))?;
         let Together { pairs, only_new } = together;
@@ -198,7 +198,7 @@ impl<'a> Keys<'a> {
     }
 }
 
-/// Reads a value of some `size`, and waits for memory for it.
+/// Runs `read` and reserves memory for the `size` of its result, waiting if necessary.
 pub async fn read_within<T, F: Future<Output = Result<T, Reply>>>(
     memory: &ResponseMemory<'_>,
     read: impl Fn() -> F,

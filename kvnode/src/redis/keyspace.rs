@@ -15,12 +15,12 @@ use super::serve::RedisServer;
 use crate::frontend::auth::{Caller, Need};
 use crate::rpc::listing::KeyRange;
 
-/// Keys that are compared with a pattern before others get their turn.
+/// The number of keys that are matched against a pattern before the task yields.
 const KEYS_IN_A_ROW_MAX: usize = 64;
-/// The most keys that `KEYS` returns.
+/// The maximum number of keys that `KEYS` returns.
 const NAMES_MAX: usize = 100_000;
 
-/// A database, for one command of a client.
+/// Access to a whole database for one command.
 pub struct Keyspace<'a> {
     pub server: &'a RedisServer,
     pub keys: Keys<'a>,
@@ -29,9 +29,9 @@ pub struct Keyspace<'a> {
 
 /// The keys of a page that a [`Scan`] selects.
 struct Page {
-    /// Their names in the database.
+    /// The keys without the database's prefix.
     names: Vec<Bytes>,
-    /// The stored key after which the next page begins; none on the last page.
+    /// The stored key after which the next page begins, or `None` on the last page.
     last: Option<Bytes>,
 }
 
@@ -40,7 +40,7 @@ fn all(pattern: Option<Bytes>) -> Scan {
 }
 
 impl Keyspace<'_> {
-    /// A page of keys.
+    /// Executes `SCAN`.
     pub async fn scan(&self, scan: Scan) -> Result<Reply, Reply> {
         let cursors = &self.server.cursors;
         let after = match scan.cursor {
@@ -57,14 +57,14 @@ impl Keyspace<'_> {
         Ok(Reply::Array(vec![Reply::text(next.to_string()), Reply::Array(names)]))
     }
 
-    /// All keys that match a pattern, unless they are too many.
+    /// Executes `KEYS`. Fails if too many keys match.
     pub async fn names(&self, pattern: Bytes) -> Result<Reply, Reply> {
         let (scan, mut after) = (all(Some(pattern)), None);
         let (mut found, mut bytes) = (Vec::new(), 0);
         loop {
             let Page { names, last } = self.page(&scan, after).await?;
             bytes += names.iter().map(Bytes::len).sum::<usize>();
-            // A name would keep its whole page in memory.
+            // Copy each name, because a slice would keep its whole page in memory.
             found.extend(names.iter().map(|name| Reply::Bulk(Bytes::copy_from_slice(name))));
             if found.len() > NAMES_MAX || bytes > REPLY_BYTES_MAX {
                 return Err(Reply::unsupported(format_args!(
@@ -76,7 +76,7 @@ impl Keyspace<'_> {
         }
     }
 
-    /// Counts the keys.
+    /// Executes `DBSIZE`.
     pub async fn size(&self) -> Result<Reply, Reply> {
         let (mut count, mut after) = (0, None);
         loop {
@@ -109,7 +109,7 @@ impl Keyspace<'_> {
     async fn delete_all(&mut self) -> Result<(), Reply> {
         let mut after = None;
         loop {
-            // Each page has the time of a command.
+            // Each page gets a new request timeout.
             self.keys = Keys::new(self.keys.frontend, self.keys.caller);
             let Page { names, last } = self.page(&all(None), after).await?;
             let (keys, database) = (&self.keys, self.database);
@@ -127,7 +127,7 @@ impl Keyspace<'_> {
         let pattern = scan.pattern.as_deref().unwrap_or(b"*");
         let prefix = Bytes::from([&root[..], glob::prefix(pattern)].concat());
         self.keys.require([Need::Read(&prefix)])?;
-        // Only a whole record has the type.
+        // A `TYPE` filter needs whole records.
         let (keys_max, keys_only) = (scan.count.min(PAGE_KEYS_MAX), scan.kind.is_none());
         let range = KeyRange {
             prefix,
@@ -156,7 +156,7 @@ impl Keyspace<'_> {
     }
 }
 
-/// Counts the keys of each database that the caller can read completely.
+/// Counts the keys of each database that the caller may read in full.
 pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCounts, Reply> {
     let (frontend, has_databases) = (&*server.frontend, server.has_databases());
     let is_readable = |prefix: &Bytes| caller.require(Need::Read(prefix)).is_ok();
@@ -189,7 +189,7 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
     Ok(counts)
 }
 
-/// A flush that fails may have deleted some keys.
+/// Rewords the error of a failed flush, which may already have deleted some keys.
 fn incomplete(error: Reply) -> Reply {
     match in_pipeline(error) {
         Reply::Error(cause) => {

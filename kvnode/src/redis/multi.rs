@@ -1,6 +1,6 @@
 //! `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
 //!
-//! Nothing between `MULTI` and `EXEC` is executed on its own, whatever goes wrong.
+//! A command between `MULTI` and `EXEC` is never executed outside the transaction, even after an error.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -22,8 +22,7 @@ use crate::frontend::quotas::Share;
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::of_body;
 
-/// An open transaction that holds more than these bytes for longer than this time is aborted if other requests wait for
-/// memory.
+/// An open transaction that holds more than `HELD_BYTES_MAX` for longer than `HOLD_TIMEOUT` is aborted if other requests are waiting for memory.
 const KEPT_BYTES_MAX: usize = 4 << 10;
 const KEPT_FOR: Duration = Duration::from_secs(2);
 
@@ -32,21 +31,21 @@ const KEPT_FOR: Duration = Duration::from_secs(2);
 pub struct Multi {
     queue: Option<Queue>,
     watched: BTreeMap<Bytes, Condition>,
-    /// A `WATCH` has failed. `EXEC` then aborts, because a client may have ignored the error.
+    /// Whether a `WATCH` has failed. `EXEC` then aborts, because the client may have ignored the error.
     has_lost_watch: bool,
     /// The memory of the queued commands and the watched keys.
     memory: Option<Share>,
     bytes: usize,
-    /// Since when it holds more than [`KEPT_BYTES_MAX`].
+    /// When the memory first exceeded [`HELD_BYTES_MAX`].
     large_since: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Queue {
     commands: Vec<Queued>,
-    /// The database of the next command: `SELECT` is queued too.
+    /// The database of the next queued command, which a queued `SELECT` changes.
     database: Database,
-    /// A command could not be queued.
+    /// Whether a command could not be queued.
     has_failed: bool,
 }
 
@@ -56,12 +55,12 @@ impl Multi {
         self.queue.is_some()
     }
 
-    /// Its memory, if [`Multi::abort_if_contended`] may take it away.
+    /// Returns the transaction's memory if it is large enough for [`Multi::abort_if_contended`] to reclaim.
     pub fn large_memory(&self) -> Option<&Share> {
         self.large_since.and(self.memory.as_ref())
     }
 
-    /// Aborts a large transaction that has been open for a while, if other requests wait for its memory.
+    /// Aborts a large transaction after `HOLD_TIMEOUT` if other requests are waiting for memory.
     pub fn abort_if_contended(&mut self) {
         if self.large_since.is_some_and(|since| since.elapsed() >= KEPT_FOR)
             && self.memory.as_ref().is_some_and(Share::is_contended)
@@ -80,10 +79,10 @@ impl Multi {
 }
 
 impl Commands<'_> {
-    /// Queues a request. Returns none for a request that is executed immediately.
+    /// Queues a request if a transaction is open. Returns `None` if the request must be executed immediately.
     pub fn queue(&mut self, words: &[Bytes]) -> Option<Reply> {
         let database = self.session.multi.queue.as_ref()?.database;
-        // The words share the memory of the connection's buffer.
+        // Copy the arguments, which may share the connection's input buffer.
         let words: Vec<Bytes> = words.iter().map(|word| Bytes::copy_from_slice(word)).collect();
         let call = match self.server.parse(&words, database) {
             Ok(Call::Control(Control::Unwatch)) => Ok(Call::Answered(Reply::OK)),

@@ -1,4 +1,4 @@
-//! Pipelined commands on single keys that are executed together.
+//! Executes pipelined single-key commands together.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,28 +17,28 @@ use super::unexecuted::Cause;
 use crate::frontend::limits::LARGE_ANSWER_BYTES;
 use crate::frontend::quotas::{Quotas, Share};
 
-/// A tag starts no further command this long into a round, so that a round never lasts for several timeouts.
+/// A tag starts no more commands after this time in a round, so that a round never lasts for several request timeouts.
 const ROUND_TIME: Duration = Duration::from_millis(100);
-/// The bytes of large replies to reads that may wait for an earlier reply.
+/// The maximum total size of large read replies that are buffered behind an earlier command.
 const EARLY_BYTES_MAX: usize = 2 << 20;
 
 /// How the pipelined commands of a connection run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Pipeline {
-    /// One after another. Consecutive writes to one key share an entry of the log.
+    /// Sequentially. Consecutive writes to one key share a log entry.
     #[default]
     Ordered,
     /// Concurrently if their tags differ, so another client may see a later command's effect first.
     Parallel,
 }
 
-/// A command on one key, and its request.
+/// A single-key operation and the request that it was parsed from.
 pub type Piped = (Operation, Step);
-/// A reply, and its memory if it is large.
+/// A reply, with its reserved memory if it is large.
 pub type Counted = (Reply, Option<Share>);
 
 impl Pipeline {
-    /// Whether a command can be executed together with the `first` one of a run.
+    /// Whether `next` can join the run that begins with `first`.
     pub(super) fn joins(self, first: &Operation, next: &Operation) -> bool {
         self == Self::Parallel || share_entry(first, next)
     }
@@ -48,22 +48,22 @@ fn share_entry(one: &Operation, other: &Operation) -> bool {
     one.is_one_write() && other.is_one_write() && one.key == other.key
 }
 
-/// Commands that are executed together: those of each tag in order, and the tags concurrently.
+/// Pipelined commands that are executed together. The commands of a tag run in order, and different tags run concurrently.
 ///
-/// They run in rounds. No command is in flight between two rounds, so the connection can then wait for its client.
+/// Execution proceeds in rounds. No command is in flight between rounds, so the connection can wait for its client there.
 pub struct Run {
     tags: Vec<Tag>,
-    /// The replies that have not been taken, by the position of their command.
+    /// The replies that have not been taken yet, keyed by the position of their command.
     replies: BTreeMap<usize, Counted>,
     /// The position of the next reply.
     next: usize,
 }
 
-/// The commands of a tag that have not been executed, with their positions.
+/// The unexecuted commands of a tag, with their positions.
 #[derive(Default)]
 struct Tag {
     commands: VecDeque<(usize, Piped)>,
-    /// Whether the first is a read that waits until its reply is the next one.
+    /// Whether the first command is a read that is postponed until all earlier replies have been taken.
     is_postponed: bool,
 }
 
@@ -71,7 +71,7 @@ struct Round<'a> {
     client: Transactions<'a>,
     quotas: &'a Quotas,
     next: usize,
-    /// Whether later replies hold memory, which they release only after the next one.
+    /// Whether later replies hold memory, which is released only after the next reply has been sent.
     holds_memory: bool,
     ends_at: Instant,
     early_bytes: AtomicUsize,
@@ -87,14 +87,14 @@ impl Run {
         Self { tags: tags.into_values().collect(), replies: BTreeMap::new(), next: 0 }
     }
 
-    /// Executes commands, including the one whose reply is next.
+    /// Executes one round, which includes the command whose reply is due next.
     pub async fn round(&mut self, client: Transactions<'_>, quotas: &Quotas) {
         let held = self.replies.values().filter_map(|(_, memory)| memory.as_ref());
         let held: usize = held.map(Share::count).sum();
         let (next, holds_memory, early_bytes) = (self.next, held > 0, AtomicUsize::new(held));
         let ends_at = Instant::now() + ROUND_TIME;
         let round = Round { client, quotas, next, holds_memory, ends_at, early_bytes };
-        // Postponed reads take a round each, which a slow tag must not prolong.
+        // Each postponed read needs its own round. Skip the other tags, so that a slow tag cannot prolong it.
         let resumes = |tag: &Tag| tag.is_postponed && tag.commands[0].0 == next;
         let is_resuming = self.tags.iter().any(resumes);
         let tags = self.tags.iter_mut().filter(|tag| !is_resuming || resumes(tag));
@@ -103,13 +103,13 @@ impl Run {
         self.tags.retain(|tag| !tag.commands.is_empty());
     }
 
-    /// Gives an error to each command that has not been executed.
+    /// Replies with an error to each unexecuted command.
     pub fn reject_rest(&mut self, cause: Cause) {
         let rest = self.tags.drain(..).flat_map(|tag| tag.commands);
         self.replies.extend(rest.map(|(position, _)| (position, (cause.reply(), None))));
     }
 
-    /// The next reply in the order of the commands, if it is ready.
+    /// Takes the next reply in command order, if it is ready.
     pub fn take_reply(&mut self) -> Option<Counted> {
         self.replies.remove(&self.next).inspect(|_| self.next += 1)
     }
@@ -149,7 +149,7 @@ impl Round<'_> {
         replies
     }
 
-    /// Only the read whose reply is next may wait for memory. Any other returns none if its reply is too large to keep.
+    /// Executes a read. Only the read whose reply is due next may wait for memory. Any other read returns `None` if its reply is too large to buffer.
     async fn read(&self, position: usize, read: Operation) -> Option<Counted> {
         if position == self.next && !self.holds_memory {
             let mut reserved = None;
@@ -176,7 +176,7 @@ impl Round<'_> {
     }
 }
 
-/// Counts the memory of a large reply, of which some may be `reserved` already. Without memory, the reply is an error.
+/// Reserves memory for a large reply, extending `reserved` if given. Replaces the reply with an error if the memory is unavailable.
 pub fn counted(
     reply: Reply,
     has_written: bool,

@@ -1,4 +1,4 @@
-//! Listening for clients of Redis, and the orderly end.
+//! The Redis listener and its graceful shutdown.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -32,44 +32,41 @@ use crate::observability::metrics::resident_bytes;
 use crate::service::TransactionService;
 use crate::tls::Entrance;
 
-/// One part in so many of all places is kept free, if need be by ending idle connections.
+/// `1 / RESERVE_DIVISOR` of the connection slots is kept free, by closing idle connections if necessary.
 const RESERVE: usize = 16;
-/// Clients keep idle connections open for as long as they like. After this time they are asked whether they still live.
+/// The idle time before TCP keepalive probes start. Clients may keep idle connections open indefinitely.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
-/// Time that clients have to read their replies when the node stops, unless `drain_timeout` is longer. The node has to
-/// exit within ten seconds.
+/// How long clients have to read their replies at shutdown, unless `drain_timeout` is longer. The node must exit within ten seconds.
 const REPLIES_TIMEOUT: Duration = Duration::from_secs(6);
-/// Time to send the replies to the commands that have not finished within `drain_timeout`.
+/// The time allowed for replying to commands that did not finish within `drain_timeout`.
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The settings of the Redis frontend.
 #[derive(Clone, Debug, Default)]
 pub struct RedisOptions {
-    /// What happens to bulk writes whose keys have different tags.
+    /// The policy for multi-key writes whose keys have different tags.
     pub cross_tag: CrossTag,
-    /// How pipelined commands run.
     pub pipeline: Pipeline,
     /// Whether database 0 can be flushed.
     pub allows_flush: bool,
-    /// The host and port for Redis Cluster clients; none for the address that a client has connected to.
+    /// The host and port advertised to Redis Cluster clients. `None` advertises the address that the client connected to.
     pub advertised: Option<(String, u16)>,
 }
 
-/// What the connections of Redis clients share.
+/// State shared by all Redis connections.
 #[derive(Debug)]
 pub struct RedisServer {
-    /// What they share with those of HTTP clients.
+    /// State shared with the HTTP frontend.
     pub frontend: Arc<Frontend>,
     pub(super) transactions: Arc<dyn TransactionService>,
     pub(super) options: RedisOptions,
-    /// Where listings go on.
     pub(super) cursors: Cursors,
     places: Slots,
     connections: Arc<Quota>,
     commands: AtomicU64,
     errors: AtomicU64,
     started: Instant,
-    /// When the node has stopped accepting connections.
+    /// When the node stopped accepting connections.
     closed: OnceLock<Instant>,
     last_id: AtomicI64,
     answered: [Counter; 3],
@@ -77,7 +74,6 @@ pub struct RedisServer {
 }
 
 impl RedisServer {
-    /// A server without connections.
     pub fn new(
         frontend: Arc<Frontend>,
         transactions: Arc<dyn TransactionService>,
@@ -102,7 +98,7 @@ impl RedisServer {
         }
     }
 
-    /// Counts a command that was answered.
+    /// Counts a reply in the statistics and metrics.
     pub fn count(&self, reply: &Reply) {
         let [ok, error, failed] = &self.answered;
         self.commands.fetch_add(1, Ordering::Relaxed);
@@ -116,7 +112,7 @@ impl RedisServer {
         }
     }
 
-    /// Whether it is too late to start a command. Short pipelines can finish during the first third of `drain_timeout`.
+    /// Whether shutdown has progressed too far to start a command. Short pipelines can finish during the first third of `drain_timeout`.
     pub(super) fn is_out_of_time(&self) -> bool {
         self.closed.get().is_some_and(|at| at.elapsed() >= self.frontend.limits().drain_timeout / 3)
     }
@@ -126,7 +122,7 @@ impl RedisServer {
         self.frontend.service().view().is_some_and(|view| view.state.settings.redis_databases)
     }
 
-    /// What a client that has connected to the address `local` can ask of the node.
+    /// Returns the data for `INFO`, `CLUSTER` and `CONFIG GET`. `local` is the address that the client connected to.
     pub fn facts(&self, local: Option<SocketAddr>) -> Facts {
         let local =
             || local.map(|address| (address.ip().to_canonical().to_string(), address.port()));
@@ -149,9 +145,9 @@ impl RedisServer {
     }
 }
 
-/// Serves connections until `stop` holds true, then lets commands under way end, within a bound.
+/// Accepts connections until `stop` is true, then gives commands in progress a bounded time to finish.
 ///
-/// Returns when no connection is left.
+/// Returns when all connections are closed.
 pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Receiver<bool>) {
     let face = Arc::new(server);
     let most = face.frontend.limits().connections_max;
@@ -163,7 +159,7 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
         let accepted = tokio::select! {
             () = &mut farewell => break,
             accepted = listener.accept() => accepted,
-            // Finished connections are let go of as they end.
+            // Reap the tasks of finished connections.
             Some(_) = tasks.join_next() => continue,
         };
         match accepted {
@@ -173,8 +169,7 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
                     face.places.make_room();
                 }
                 let Some(share) = face.connections.take(1) else {
-                    // Not in a task: a burst of those would hold any number of descriptors. A new socket takes the
-                    // short reply immediately.
+                    // Reject inline, because a burst of spawned tasks could hold an unbounded number of file descriptors. The short reply does not block on a new socket.
                     turn_away(Stream::Plain(stream), Entrance::Open).await;
                     continue;
                 };
@@ -206,7 +201,7 @@ async fn connection(
     place: Arc<Place>,
     closing: watch::Receiver<bool>,
 ) {
-    // These fail only for a connection that is gone already.
+    // These calls fail only if the connection is already closed.
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(SILENCE_MAX));
     let (address, local) = (stream.peer_addr().ok(), stream.local_addr().ok());
@@ -234,6 +229,6 @@ async fn turn_away(mut stream: Stream, entrance: Entrance) {
         Entrance::Unencrypted => b"-ERR this node takes encrypted connections only: use TLS\r\n",
         _ => b"-ERR max number of clients reached\r\n",
     };
-    // The connection ends either way.
+    // The connection closes even if the write fails.
     let _ = timeout(LINGER, stream.write_all(text)).await;
 }

@@ -1,4 +1,4 @@
-//! What a connection knows of its client: who it is, what it is called, and which protocol it speaks.
+//! Per-connection client state: the identity, the name, the protocol version and the selected database.
 
 use std::net::SocketAddr;
 
@@ -22,20 +22,19 @@ const NO_PASSWORD: &str = "AUTH <password> called without any password configure
 const STRANGER_SAYS_HELLO: &str = "NOAUTH HELLO must be called with the client already \
     authenticated, otherwise the HELLO AUTH <user> <pass> option can be used to authenticate the \
     client and select the RESP protocol version at the same time";
-/// The name of whoever gives a password alone.
+/// The user name that `AUTH` with only a password implies.
 const DEFAULT_USER: &str = "default";
 
-/// What is known of a client.
 #[derive(Debug)]
 pub struct Session {
     id: i64,
     address: Option<SocketAddr>,
-    /// The address that the client has connected to.
+    /// The address that the client connected to.
     local: Option<SocketAddr>,
     entrance: Entrance,
     token: Option<Token>,
     name: Bytes,
-    /// The protocol of the replies.
+    /// The RESP version of replies.
     pub protocol: Protocol,
     /// The selected database.
     pub database: Database,
@@ -44,7 +43,6 @@ pub struct Session {
 }
 
 impl Session {
-    /// Of a client that has just come.
     pub fn new(
         id: i64,
         address: Option<SocketAddr>,
@@ -55,7 +53,7 @@ impl Session {
         Self { id, address, local, entrance, token, name, protocol, database, multi }
     }
 
-    /// Who the client is by now: its token may have been changed, revoked, or have expired.
+    /// Resolves the client's current identity. Its token may have been changed or revoked, or may have expired.
     pub fn caller(&self, frontend: &Frontend) -> Caller {
         match (self.entrance, &self.token) {
             (Entrance::Open, _) => Caller::Anybody,
@@ -67,7 +65,7 @@ impl Session {
         }
     }
 
-    /// Answers what is asked of the connection or the node.
+    /// Executes a command on the connection or the node.
     pub async fn answer(
         &mut self,
         server: &RedisServer,
@@ -115,7 +113,7 @@ impl Session {
                 let counts = match KeyCounts::are_wanted(&sections) {
                     true => match count_keys(server, &self.caller(frontend)).await {
                         Err(error) if sections.len() == 1 => return Err(error),
-                        // The other sections need no partition.
+                        // Omit the key counts. The other sections do not depend on any partition.
                         counts => counts.ok(),
                     },
                     false => None,
@@ -150,7 +148,7 @@ impl Session {
         Reply::Text(format!("id={id} addr={address} name={name} db={database} resp={protocol}\n"))
     }
 
-    /// Lets the client in by a token of the cluster.
+    /// Authenticates the client with an access token.
     async fn log_in(
         &mut self,
         frontend: &Frontend,
@@ -158,7 +156,7 @@ impl Session {
         password: &Bytes,
     ) -> Result<(), Reply> {
         if self.entrance != Entrance::Encrypted {
-            // Who may do everything is not asked for a token, as over HTTP.
+            // As over HTTP, a client that already has full access needs no token.
             return match self.entrance {
                 Entrance::Unencrypted => Err(Reply::Error(STRANGER.to_owned())),
                 _ => Ok(()),
@@ -190,7 +188,7 @@ pub fn require_enabled(server: &RedisServer, database: Database) -> Result<Datab
     ))
 }
 
-/// The token that a name and a password are: its id and its secret. The password may be the whole token.
+/// Parses a token from a user name (its ID) and a password (its secret). The password may also be the whole token.
 fn token_of(user: &str, password: &str) -> Option<Token> {
     let id = user.strip_prefix("rk_").unwrap_or(user);
     match Token::parse(password) {
@@ -202,7 +200,7 @@ fn token_of(user: &str, password: &str) -> Option<Token> {
     }
 }
 
-/// The token with a secret. It may have been made a moment ago.
+/// Finds a token by its secret alone. On a miss, waits for the view to catch up, because the token may have just been created.
 async fn token_by_secret(frontend: &Frontend, secret: &str) -> Option<Token> {
     let with_id = |AccessTokenId(id)| Token::parse(&format!("rk_{id:016x}_{secret}"));
     let hash = with_id(AccessTokenId(0))?.hash();

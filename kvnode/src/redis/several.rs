@@ -1,4 +1,4 @@
-//! `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK`: executes the atomic [parts](kvredis::several) of a command.
+//! `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK`: executes the atomic [parts](kvredis::multi_key) of a command.
 
 use futures_util::{StreamExt, stream};
 use kvapi::batch::BATCH_BYTES_MAX;
@@ -12,17 +12,17 @@ use super::serve::RedisServer;
 use crate::frontend::quotas::{Quotas, Share};
 use crate::frontend::response_memory::ResponseMemory;
 
-/// Parts of one command that are read or deleted at a time.
+/// The maximum number of parts of one command that are read or deleted concurrently.
 const PARTS_IN_FLIGHT_MAX: usize = 16;
 
-/// One command of a client on several keys.
+/// The executor of one multi-key command.
 pub struct Several<'a> {
     pub server: &'a RedisServer,
     pub keys: Keys<'a>,
 }
 
 impl Several<'_> {
-    /// Executes the command. Leaves the memory of a large reply in `reserved`.
+    /// Executes the command. Stores the memory reserved for a large reply in `reserved`.
     pub async fn run(
         &self,
         operations: Vec<Operation>,
@@ -47,7 +47,7 @@ impl Several<'_> {
                     }
                 }
                 Err(failed) if !is_write => return Err(failed),
-                // An error after which the command must not simply be repeated takes precedence.
+                // A non-retryable error takes precedence.
                 Err(failed) if error.as_ref().is_none_or(is_repeatable) => error = Some(failed),
                 Err(_) => {}
             }
@@ -67,7 +67,7 @@ impl Several<'_> {
         }
     }
 
-    /// Executes a part, and waits for memory for the values that it reads.
+    /// Executes a part. A read waits for memory for its values.
     async fn part(
         &self,
         part: Part,

@@ -1,4 +1,4 @@
-//! Open connections, and which of them gives way when there is room for few more.
+//! Tracks open connections, so that the longest-idle connection can be closed when the limit is near.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,13 +6,13 @@ use std::time::Instant;
 
 use tokio::sync::Notify;
 
-/// What a connection does.
+/// The idle state of a connection.
 #[derive(Debug)]
 pub struct Place {
     opened: Instant,
-    /// Since when nothing is under way, in milliseconds after it was opened; [`BUSY`] while something is.
+    /// When the connection became idle, in milliseconds since it was opened, or [`BUSY`].
     idle_since: AtomicU64,
-    /// Tells it to end.
+    /// Signals the connection to close.
     pub leave: Notify,
 }
 
@@ -25,12 +25,10 @@ impl Default for Place {
 }
 
 impl Place {
-    /// Notes that something is under way.
     pub fn note_busy(&self) {
         self.idle_since.store(BUSY, Ordering::Relaxed);
     }
 
-    /// Notes that nothing is.
     pub fn note_idle(&self) {
         let millis = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(BUSY - 1);
         self.idle_since.store(millis, Ordering::Relaxed);
@@ -43,24 +41,24 @@ impl Place {
     }
 }
 
-/// Places of all connections.
+/// The slots of all connections.
 #[derive(Debug, Default)]
 pub struct Slots(Mutex<Vec<Arc<Place>>>);
 
 impl Slots {
-    /// A place for a new connection.
+    /// Registers a new connection.
     pub fn add(&self) -> Arc<Place> {
         let place = Arc::<Place>::default();
         let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if places.len() == places.capacity() {
-            // It grows only if that was not enough.
+            // Drop closed connections first, so that the vector grows only if necessary.
             places.retain(|place| Arc::strong_count(place) > 1);
         }
         places.push(Arc::clone(&place));
         place
     }
 
-    /// Has the connection give way that has been idle for longest.
+    /// Signals the connection that has been idle the longest to close.
     pub fn make_room(&self) {
         let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         places.retain(|place| Arc::strong_count(place) > 1);

@@ -1,4 +1,4 @@
-//! The two directions of a connection. Replies are sent and requests are read ahead while a command executes.
+//! Buffered I/O for a connection. Replies are sent and requests are read ahead while a command executes.
 
 use std::future::poll_fn;
 use std::io;
@@ -18,27 +18,24 @@ use super::backlog::{Backlog, CHUNK_BYTES};
 use crate::frontend::quotas::{ReadAhead, Share};
 use crate::frontend::reading::Progress;
 
-/// A reply waits this long for the next ones, so that a pipeline needs few system calls.
+/// How long a reply may be delayed to coalesce it with later replies, so that a pipeline needs few system calls.
 const SEND_DELAY: Duration = Duration::from_millis(10);
-/// How often a connection that waits checks its limits again.
+/// How often a waiting connection rechecks its limits.
 pub const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// The next command waits until the output is smaller than this.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 /// A larger output buffer is released once it has been sent.
 const KEPT_OUTPUT_BYTES_MAX: usize = 16 << 10;
-/// A client with a full backlog that takes no reply for this long is blocked in its own send. Common send timeouts start
-/// at three seconds.
+/// A client with a full backlog that reads no reply for this long is assumed to be blocked in its own send. Common send timeouts start at three seconds.
 const DEADLOCK_AFTER: Duration = Duration::from_secs(2);
-/// Unsent bytes that the kernel takes while the backlog is paced. By default it takes megabytes, which hides that the
-/// client reads nothing.
+/// The limit on unsent bytes in the kernel while the backlog is paced. By default the kernel buffers megabytes, which hides that the client is not reading.
 const UNSENT_BYTES_MAX: u32 = 16 << 10;
-/// A client may send a short pipeline and disconnect. The rest of a longer one is dropped, because its client has
-/// probably timed out and is sending it again.
+/// The backlog that is still executed after the client disconnects, since a client may send a short pipeline without waiting. The rest is dropped, because the client has probably timed out and is resending it.
 const ORPHANED_BYTES_MAX: usize = 64 << 10;
-/// Time for which input is still read after the last reply. Closing with unread input would reset the connection.
+/// How long input is still read after the last reply. Closing with unread input would reset the connection.
 pub const LINGER: Duration = Duration::from_millis(200);
 
-/// A client's stream, with the requests that were read ahead and the replies that are not sent yet.
+/// A client's stream, with its read-ahead backlog and its unsent replies.
 #[derive(Debug)]
 pub struct Socket {
     stream: Stream,
@@ -47,7 +44,7 @@ pub struct Socket {
     output: BytesMut,
     /// Whether the output buffer is released once it is empty.
     is_output_large: bool,
-    /// Whether TLS may hold bytes that are not sent yet.
+    /// Whether the TLS layer may hold unsent bytes.
     needs_flush: bool,
     /// The memory of the large replies in the output.
     reply_memory: Vec<Share>,
@@ -57,7 +54,7 @@ pub struct Socket {
     /// When the stream was last checked for input.
     polled_at: Instant,
     received_at: Instant,
-    /// Since when the client has taken none of the output.
+    /// Since when the output has been blocked without progress.
     blocked_since: Option<Instant>,
     sent_bytes: u64,
     progress: Progress,
@@ -101,35 +98,34 @@ impl Socket {
         !self.output.is_empty() || self.needs_flush
     }
 
-    /// Whether the output must be sent before the next command. That command may wait for memory, so the replies before
-    /// it must not hold any.
+    /// Whether the output must be sent before the next command starts. That command may wait for memory, so earlier replies must not hold any.
     pub fn is_output_full(&self) -> bool {
         self.output.len() >= OUTPUT_BYTES_MAX || !self.reply_memory.is_empty()
     }
 
-    /// Whether the client can get no more replies.
+    /// Whether a write has failed, so that no more replies can be sent.
     pub fn is_broken(&self) -> bool {
         self.is_broken
     }
 
-    /// Whether the client waits for the node to read while the node waits for the client to read.
+    /// Whether the client and the node are each blocked until the other reads.
     pub fn is_deadlocked(&self) -> bool {
         self.blocked_since.is_some_and(|since| since.elapsed() >= DEADLOCK_AFTER)
             && !self.has_input_ended
             && self.backlog.is_full()
     }
 
-    /// The time since input last arrived.
+    /// Returns the time since input last arrived.
     pub fn silent_for(&self) -> Duration {
         self.received_at.elapsed()
     }
 
-    /// The time for which replies have been waiting while the client has neither read nor sent anything.
+    /// Returns how long replies have been blocked while the client has neither read nor sent anything.
     pub fn stalled_for(&self) -> Duration {
         self.blocked_since.map_or(Duration::ZERO, |since| since.max(self.received_at).elapsed())
     }
 
-    /// Whether the client has almost stopped reading large replies whose memory other requests wait for.
+    /// Whether the client has nearly stopped reading large replies while other requests are waiting for their memory.
     pub fn is_blocking_others(&mut self) -> bool {
         if self.progress_checked_at.elapsed() < Progress::CHECK_EVERY {
             return false;
@@ -175,9 +171,9 @@ impl Socket {
         count
     }
 
-    /// Awaits `work`. Meanwhile, sends the output and reads ahead.
+    /// Awaits `work` while sending the output and reading ahead.
     pub async fn during<T>(&mut self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
-        // Commands that never wait would not get to the loop below.
+        // Commands that complete immediately never reach the timer below.
         if self.polled_at.elapsed() >= SEND_DELAY {
             let _ = poll_fn(|context| Poll::Ready(self.poll_transfer(context))).await;
         }
@@ -200,8 +196,7 @@ impl Socket {
         .await
     }
 
-    /// Sends the output for up to [`CHECK_EVERY`], and reads ahead while the client does not take it. Returns whether
-    /// all of it has been sent.
+    /// Sends the output for up to [`CHECK_EVERY`], and reads ahead while the send is blocked. Returns whether all output was sent.
     pub async fn send(&mut self) -> bool {
         let send = poll_fn(|context| {
             let sent = self.poll_send(context);
@@ -213,7 +208,7 @@ impl Socket {
         timeout(CHECK_EVERY, send).await.is_ok()
     }
 
-    /// Waits for up to [`CHECK_EVERY`] until there is a backlog, or until the output has been sent if there is any.
+    /// Sends and reads ahead until there is a backlog or the pending output has been sent, for at most [`CHECK_EVERY`].
     pub async fn transfer(&mut self) {
         let had_output = self.has_output();
         let transfer = poll_fn(|context| {
@@ -226,8 +221,7 @@ impl Socket {
         let _ = timeout(CHECK_EVERY, transfer).await;
     }
 
-    /// Sends the output unless the client takes none of it for `pause_max`. Then ends the connection so that the client
-    /// can still read what has been sent.
+    /// Sends the output, giving up if the client reads nothing for `pause_max`. Then closes the connection gracefully, so that the client can still read what was sent.
     pub async fn finish(&mut self, pause_max: Duration) {
         while !self.send().await {
             let is_stalled = self.blocked_since.is_some_and(|since| since.elapsed() >= pause_max);
@@ -239,12 +233,12 @@ impl Socket {
             self.stream.shutdown().await?;
             tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await
         };
-        // The connection ends either way.
+        // The connection closes even if this fails.
         let _ = timeout(LINGER, close).await;
     }
 
     fn poll_transfer(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        // Sending comes first, because reading can use up the task's budget.
+        // Send first, because reading can exhaust the task's cooperative budget.
         let sent = self.poll_send(context);
         self.poll_read_ahead(context);
         sent
@@ -254,7 +248,7 @@ impl Socket {
         let now = Instant::now();
         self.polled_at = now;
         let mut buffer = [MaybeUninit::uninit(); CHUNK_BYTES];
-        // Pacing only serves to find out whether the client reads.
+        // Pacing only serves to detect whether the client reads, so it does not apply once the output is blocked.
         while !self.has_input_ended
             && !self.backlog.is_full()
             && (self.blocked_since.is_some() || self.backlog.is_within_pace(now))
@@ -281,12 +275,12 @@ impl Socket {
             Stream::Plain(stream) => stream,
             Stream::Encrypted(stream) => stream.get_ref().0,
         };
-        // 0 restores the default. Without the option, a deadlock is only detected later.
+        // 0 restores the default. If setting the option fails, a deadlock is only detected later.
         let bytes = if is_paced { UNSENT_BYTES_MAX } else { 0 };
         let _ = SockRef::from(stream).set_tcp_notsent_lowat(bytes);
     }
 
-    /// Ready once there is no output.
+    /// Returns `Ready` once all output has been sent, or discarded after an error.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<()> {
         match self.poll_write_all(context) {
             Poll::Pending => {

@@ -1,4 +1,4 @@
-//! Sends commands to their leaders as transactions, and manages scripts.
+//! Sends commands to partition leaders as transactions, and manages scripts.
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -16,7 +16,7 @@ use crate::frontend::auth::{Caller, Need};
 use crate::rate_limits::Use;
 use crate::replica::sizes::check_key;
 
-/// The transactions of a client.
+/// Runs transactions on behalf of a caller.
 #[derive(Clone, Copy)]
 pub struct Transactions<'a> {
     pub server: &'a RedisServer,
@@ -32,7 +32,7 @@ impl Transactions<'_> {
         })
     }
 
-    /// Checks the keys that a call names, and the caller's access to them. The leader checks those of scripts.
+    /// Checks the keys that a call names, and the caller's access to them. The leader checks the keys that a script uses.
     pub fn check(self, call: &Call) -> Result<(), Reply> {
         let token = self.caller.token();
         for used in call.uses() {
@@ -48,7 +48,7 @@ impl Transactions<'_> {
     pub fn admit<'c>(self, calls: impl Iterator<Item = &'c Call>) -> Result<(), Reply> {
         let uses = calls.flat_map(|call| {
             call.uses().into_iter().flat_map(|used| {
-                // What a script does with its keys is not known yet.
+                // A script's use of its keys is not known in advance.
                 let is_script = !used.reads && !used.writes;
                 let read = (used.reads || is_script).then_some(Use::Read);
                 let write = (used.writes || (is_script && call.writes())).then_some(Use::Write);
@@ -64,7 +64,7 @@ impl Transactions<'_> {
         let scripts = &self.server.transactions;
         let eval = match call {
             Call::Eval(eval) => eval,
-            // A later command of the same transaction may need it.
+            // A later command of the same transaction may need the script.
             Call::Scripts(ScriptCall::Load(script)) => return scripts.load_script(script).await,
             _ => return Ok(()),
         };
@@ -93,7 +93,7 @@ impl Transactions<'_> {
         self.run(transaction).await?.and_then(|mut replies| replies.pop()).ok_or_else(nonsense)
     }
 
-    /// Runs the parts of a `MULTI` concurrently. Returns the replies of each; none if a watched key has changed.
+    /// Runs the parts of a `MULTI` concurrently. Returns the replies of each part, or `None` if a watched key has changed.
     pub async fn all(self, parts: Vec<Transaction>) -> Result<Option<Vec<Vec<Reply>>>, Reply> {
         let results = stream::iter(parts.into_iter().map(|part| self.run(part)));
         Ok(all_parts(results.buffered(PARTS_AT_ONCE_MAX).collect().await)?.into_iter().collect())
@@ -101,7 +101,7 @@ impl Transactions<'_> {
 
     async fn run(self, mut transaction: Transaction) -> Result<Option<Vec<Reply>>, Reply> {
         let (frontend, service) = (&self.server.frontend, &self.server.transactions);
-        // This rejects a token that is no longer known, which has no scopes either.
+        // Reject a revoked token here: it has no scopes, and a transaction without scopes is unrestricted.
         self.caller.require(Need::Token).map_err(of_refusal)?;
         transaction.scopes = self.caller.token().map(|(_, token)| token.scopes.clone());
         let options = Keys::new(frontend, self.caller).options;
@@ -124,7 +124,7 @@ impl Transactions<'_> {
 
     /// Executes a subcommand of `SCRIPT`.
     pub async fn scripts(self, call: ScriptCall) -> Result<Reply, Reply> {
-        /// Each digest that this node does not know costs a request to every node.
+        /// Each digest that is not cached on this node costs a request to every node.
         const DIGESTS_MAX: usize = 100;
         self.require_level()?;
         let scripts = &self.server.transactions;

@@ -1,6 +1,6 @@
 //! Ends a pipeline early, with an error for each remaining command.
 //!
-//! Many clients send a whole pipeline again when its connection breaks. With a reply to every command, they do not.
+//! Many clients resend a whole pipeline when its connection breaks. Replying to every command prevents that.
 
 use std::time::{Duration, Instant};
 
@@ -12,16 +12,15 @@ use super::errors::not_executed;
 use super::serve::RedisServer;
 use super::socket::Socket;
 
-/// The input that is parsed between two turns of other tasks.
+/// The input that is parsed before the task yields.
 const INPUT_BYTES: usize = 64 << 10;
-/// A client that sends nothing for this long has sent its whole pipeline.
+/// A client that sends nothing for this long is assumed to have sent its whole pipeline.
 pub const SILENCE: Duration = Duration::from_millis(500);
-/// A multiplexing client never falls silent. It is disconnected once its replies have not been blocked for this time,
-/// unless it seems to upload a pipeline: it has sent this many bytes meanwhile, or a piece that ends within a command.
+/// A multiplexing client never stops sending. It is disconnected once its replies have flowed unblocked for `SENDING_MAX`, unless it appears to be uploading a pipeline: it has sent `UPLOAD_BYTES_MIN` in that time, or its input ends within a command.
 const SENDING_MAX: Duration = Duration::from_secs(2);
 const UPLOAD_BYTES_MIN: usize = 128 << 10;
 
-/// Why a connection executes no more commands.
+/// The reason that a connection executes no more commands.
 #[derive(Clone, Copy, Debug)]
 pub enum Cause {
     /// The backlog is full, and the client reads no replies.
@@ -33,7 +32,7 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// The reply to each remaining command. It is short, because there can be millions.
+    /// Returns the reply to each remaining command. The reply is short, because there can be millions of commands.
     pub fn reply(self) -> Reply {
         not_executed(match self {
             Self::Overflow => "the pipeline exceeds the node's buffer",
@@ -43,26 +42,26 @@ impl Cause {
     }
 }
 
-/// The requests of a connection that will not be executed. Only their number is kept.
+/// The requests of a connection that will not be executed. Only their count is kept.
 pub struct Unexecuted {
-    /// None after a protocol error.
+    /// `None` after a protocol error.
     parser: Option<Parser>,
     input: BytesMut,
     count: u64,
 }
 
 impl Unexecuted {
-    /// `count` requests that have been parsed, and all that follow in the parser, the input and the socket.
+    /// Starts with `count` already parsed requests, and adds those that remain in `parser` and `input`.
     pub fn new(mut parser: Parser, input: BytesMut, count: u64) -> Self {
         parser.drop_all_requests();
         let mut this = Self { parser: Some(parser), input, count };
         this.parse();
-        // The old buffer may have the size of a large request.
+        // The old buffer may be as large as the largest request.
         this.input = BytesMut::from(&this.input[..]);
         this
     }
 
-    /// Replies to all requests, and closes the connection. With `expects_more`, waits for requests even if there is none.
+    /// Replies to all remaining requests, including those still arriving on `socket`, and closes the connection. With `expects_more`, waits for requests even if none is pending.
     pub async fn reject(
         mut self,
         cause: Cause,
@@ -80,7 +79,7 @@ impl Unexecuted {
                 self.parse();
                 yield_now().await;
             }
-            // The last reply leaves with the end of the connection. A client that has it would send its next command.
+            // Hold back the last reply until the connection closes. A client that received it would send its next command.
             while self.count > 1 && !socket.is_output_full() {
                 self.reply(&reply, socket, server);
             }
@@ -119,7 +118,7 @@ impl Unexecuted {
     fn reply(&mut self, reply: &Reply, socket: &mut Socket, server: &RedisServer) {
         self.count -= 1;
         server.count(reply);
-        // Errors are the same in both protocols.
+        // Errors have the same encoding in RESP2 and RESP3.
         socket.push(reply, Protocol::default(), None);
     }
 

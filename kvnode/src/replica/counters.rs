@@ -1,11 +1,11 @@
-//! Counters of the requests that this node's replicas have served.
+//! Metrics for the requests served by this node's replicas.
 
 use metrics::{Counter, counter};
 use placement::PartitionId;
 
 use crate::observability::log_once::LogOnce;
 
-/// What was served here, and how.
+/// Request counters. Reads are counted by the path that served them.
 #[derive(Clone, Debug)]
 pub(crate) struct ServedCounters {
     pub(super) lease: Counter,
@@ -14,7 +14,7 @@ pub(crate) struct ServedCounters {
     pub(crate) follower: Counter,
     pub(super) disk: Counter,
     pub(crate) writes: Counter,
-    /// Those that the store could not serve.
+    /// Deduplicates the log lines of failed reads.
     pub(super) failures: LogOnce<PartitionId>,
 }
 

@@ -1,7 +1,6 @@
-//! What a listing has read ahead in its partitions, kept from one page to the next.
+//! Scan cursors, which cache read-ahead rows between the pages of a scan.
 //!
-//! A page takes a key or two from each of thousands of partitions, and seeking costs far more than reading on. Rows are
-//! reused only while their partition has applied nothing since, so every page is as new as if it had been read afresh.
+//! A page may take only a key or two from each of thousands of partitions, and a seek costs far more than reading the next row. Cached rows are reused only if their partition has applied nothing since, so every page is as fresh as an uncached read.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,50 +18,50 @@ use storage::{PageRequest, ReadPoint, StorageError};
 use crate::rpc::listing::{KeyRange, Listed};
 use crate::runtime::memory::{Permit, Pool};
 
-/// Longer records are read once it is clear that the page has them: there may be thousands of partitions.
+/// Larger records are read only once they are known to be on the page, because there may be thousands of partitions.
 const SHORT_RECORD_BYTES: usize = 4 << 10;
-/// Records that are read of a partition at the least, since looking for the first one costs the most.
+/// Minimum records per read of a partition, since the seek to the first record dominates the cost.
 const RECORDS_MIN: usize = 2;
-/// What a row takes beside its key and record, roughly.
+/// Approximate overhead of a row, excluding its key and record.
 const ROW_BYTES: usize = 128;
-/// So many cursors are kept, for this long.
+/// How many cursors are cached, and for how long.
 const CURSORS_MAX: usize = 4;
 const KEPT_FOR: Duration = Duration::from_secs(5);
 
-/// The bytes of records that a cursor reads ahead in all its partitions together. Its rows may take as much again.
+/// Returns the record bytes that a cursor may read ahead across all of its partitions. Row overhead may add the same amount.
 pub(super) fn ahead_bytes_max(pool: &Pool) -> usize {
     (pool.limit() / 8).min(8 << 20)
 }
 
-/// A partition as it is when a page is read.
+/// The state of a partition at the time a page is read.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Part {
     pub partition: PartitionId,
     pub generation: Generation,
-    /// What it had applied before the read point was taken.
+    /// The applied index from before the read point was taken.
     pub applied: LogIndex,
-    /// What time its leader's clock showed when the request came, and what time it is by its log.
+    /// The leader's clock when the request arrived. `logged_ms` is the partition's time according to its log.
     pub clock_ms: u64,
     pub logged_ms: u64,
     pub offset: ClockOffset,
 }
 
-/// What was found at one point of the store.
+/// The result of reading a page at one read point.
 pub(super) enum Found {
     Listed(Listed),
-    /// In these partitions something has expired that their logs do not know to be so yet.
+    /// These partitions have keys that have expired by the leader's clock, but not yet according to their logs.
     Overdue(BTreeSet<PartitionId>),
     TooLate,
 }
 
-/// A partition that cannot be read.
+/// A partition that could not be read, with the error.
 pub(super) type Unreadable = (PartitionId, StorageError);
 
-/// The cursors of listings that may continue. Cheap to clone.
+/// The cached cursors of unfinished scans. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Cursors(Arc<Mutex<VecDeque<Kept>>>);
 
-/// A cursor between two pages.
+/// A cursor cached between two pages.
 #[derive(Debug)]
 struct Kept {
     cursor: Cursor,
@@ -70,7 +69,7 @@ struct Kept {
     memory: Permit,
 }
 
-/// The rows between two keys that have been read so far.
+/// The rows of a key range that have been read ahead.
 #[derive(Debug)]
 pub(super) struct Cursor {
     prefix: Bytes,
@@ -80,37 +79,37 @@ pub(super) struct Cursor {
     start: Option<Bytes>,
     end: Option<Bytes>,
     rows: BTreeMap<Bytes, Row>,
-    /// In the order of the parts.
+    /// One lane per partition, in the order of `ReadContext::parts`.
     lanes: Vec<Lane>,
-    /// The memory that the rows take.
+    /// Memory used by `rows`.
     bytes: usize,
 }
 
 #[derive(Debug)]
 struct Row {
     lane: usize,
-    /// None for an expired record at which a read has stopped.
+    /// `None` for an expired record at which a read stopped.
     head: Option<RecordHead>,
-    /// None if it is too long, or only keys are listed.
+    /// `None` if the record is too large to read ahead, or the scan returns only keys.
     record: Option<Bytes>,
-    /// Whether its partition has more rows, which have not been read.
+    /// Whether this is the last row read from a partition that has more rows.
     is_horizon: bool,
 }
 
-/// How far one partition has been read.
+/// The read-ahead state of one partition.
 #[derive(Debug)]
 struct Lane {
     partition: PartitionId,
-    /// The state that its rows are of; none if they have to be read again.
+    /// The generation and applied index at which the rows were read. `None` if they must be read again.
     read_at: Option<(Generation, LogIndex)>,
-    /// The keys of its rows, in scan order.
+    /// The keys of the partition's cached rows, in scan order.
     keys: VecDeque<Bytes>,
-    /// Records that the next read takes. It doubles while the partition does not change.
+    /// Number of records for the next read. It doubles with each read while the partition does not change.
     records: usize,
 }
 
 impl Cursors {
-    /// The cursor that has come closest to the start of a range, or a new one.
+    /// Takes the matching cursor that is closest to the start of `range`, or creates a cursor.
     pub fn take(&self, parts: &[Part], range: &KeyRange) -> Cursor {
         let partitions = || parts.iter().map(|part| part.partition);
         let fits = |cursor: &Cursor| {
@@ -137,9 +136,9 @@ impl Cursors {
         })
     }
 
-    /// Keeps a cursor for the next page. A single partition is read afresh, so that its page is of one state.
+    /// Caches a cursor for the next page. A single-partition scan is never cached, so that each page reflects one state.
     ///
-    /// The kept cursors take at most half of the pool. The oldest are dropped first.
+    /// Cached cursors use at most half of the pool. The oldest are evicted first.
     pub fn keep(&self, cursor: Cursor, pool: &Pool) {
         let bytes = cursor.bytes + cursor.lanes.len() * size_of::<Lane>();
         if cursor.lanes.len() <= 1 || bytes > pool.limit() / 2 {
@@ -153,7 +152,7 @@ impl Cursors {
         }
     }
 
-    /// Drops the cursors of listings that have not continued.
+    /// Drops the cursors of abandoned scans.
     pub fn tidy(&self) {
         self.lock().retain(|it| it.since.elapsed() < KEPT_FOR);
     }
@@ -163,7 +162,7 @@ impl Cursors {
     }
 }
 
-/// What one page is read from.
+/// The inputs for reading one page.
 pub(super) struct Reading<'a> {
     pub point: &'a ReadPoint,
     pub parts: &'a [Part],
@@ -173,7 +172,7 @@ pub(super) struct Reading<'a> {
 }
 
 impl Reading<'_> {
-    /// Another node asks for no more than these keys and bytes.
+    /// Returns the page's key and byte limits, capped at the most that a well-behaved peer requests.
     fn limits(&self) -> (usize, usize) {
         let KeyRange { keys_max, bytes_max, .. } = *self.range;
         (keys_max.min(PAGE_KEYS_MAX) as usize, bytes_max.min(PAGE_BYTES_MAX) as usize)
@@ -181,12 +180,12 @@ impl Reading<'_> {
 }
 
 impl Cursor {
-    /// Whether an earlier page was read with it.
+    /// Whether the cursor has served an earlier page.
     pub fn is_continued(&self) -> bool {
         self.lanes.iter().any(|lane| lane.read_at.is_some())
     }
 
-    /// Merges what the partitions have of a range.
+    /// Reads a page by merging the partitions' rows in the range.
     pub fn read(&mut self, reading: &Reading<'_>) -> Result<Found, Unreadable> {
         let Reading { point, parts, range, deadline, pool: _ } = *reading;
         let (keys_max, bytes_max) = reading.limits();
@@ -214,7 +213,7 @@ impl Cursor {
                 let part = &parts[row.lane];
                 last = Some(key.clone());
                 if row.head.is_some_and(|head| !head.is_live(part.clock_ms.max(part.logged_ms))) {
-                    // The listing starts over once the log has the time, so the rest is not read.
+                    // The scan restarts once the log has the current time, so skip the rest of this partition.
                     overdue.insert(part.partition);
                     continue;
                 }
@@ -238,7 +237,7 @@ impl Cursor {
         Ok(if overdue.is_empty() { Found::Listed(listed) } else { Found::Overdue(overdue) })
     }
 
-    /// Forgets the rows that the listing has passed.
+    /// Drops the rows that the scan has passed.
     fn skip_through(&mut self, start: Option<&Bytes>) {
         let reverse = self.reverse;
         loop {
@@ -312,7 +311,7 @@ impl Row {
         ROW_BYTES + key.len() + self.record.as_ref().map_or(0, Bytes::len)
     }
 
-    /// What the page shows of it; nothing if it has expired, or was deleted just now.
+    /// Returns the record to put on the page, or `None` if it has expired or was just deleted.
     fn record(
         &self,
         key: &[u8],
@@ -335,12 +334,12 @@ impl Row {
     }
 }
 
-/// Compares two positions of a scan. `None` is its beginning, in either direction.
+/// Compares two positions in scan order. `None` is the beginning of the scan, in either direction.
 fn scan_order(reverse: bool, one: Option<&Bytes>, other: Option<&Bytes>) -> Ordering {
     if reverse { one.map(Reverse).cmp(&other.map(Reverse)) } else { one.cmp(&other) }
 }
 
-/// The keys that a scan reaches after a position.
+/// Returns the range of keys after `position` in scan order.
 fn beyond(reverse: bool, position: Option<&Bytes>) -> (Bound<Bytes>, Bound<Bytes>) {
     let start = position.cloned().map_or(Bound::Unbounded, Bound::Excluded);
     if reverse { (Bound::Unbounded, start) } else { (start, Bound::Unbounded) }

@@ -1,7 +1,6 @@
-//! Reads the events of watched partitions from a local replica.
+//! Reads the events of watched partitions from local replicas.
 //!
-//! Every replica serves the events that it has applied, and reports if it may lack newer ones. The leader proposes that
-//! events are retained. A request without events waits until the core reports that one of its replicas has advanced.
+//! Any replica serves the events that it has applied, and reports if it may be missing newer events. Retention of events is proposed by the leader. A request that finds no events waits until the core reports that one of its replicas has advanced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,19 +23,19 @@ use crate::rpc::events::{
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
 
-/// For how long events are kept after somebody asked for that.
+/// How long events are retained after a retention request.
 const KEPT_FOR: Duration = Duration::from_secs(15 * 60);
-/// Events of one partition in a page.
+/// Maximum events per partition in one page.
 const EVENTS_AT_ONCE_MAX: usize = 1000;
-/// Events that are read between two checks of a page's size: 200 KiB with the longest keys.
+/// Events read between two checks of the page size: 200 KiB with the longest keys.
 const EVENTS_PER_STEP: usize = 50;
-/// The memory of an event, without its key.
+/// Memory of an event, excluding its key.
 const EVENT_BYTES: usize = 64;
-/// Pages that are read at a time, for this node and its peers. Together they take an eighth of the pool of watches.
+/// Maximum concurrent page reads, for this node and its peers. Together they use an eighth of the watch pool.
 const PAGES_MAX: usize = 4;
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// The permits of the pages that are being read.
+/// Limits concurrent page reads.
 #[derive(Clone, Debug)]
 pub(crate) struct EventReads(Arc<Semaphore>);
 
@@ -46,24 +45,24 @@ impl Default for EventReads {
     }
 }
 
-/// A replica that has applied entries after a cursor.
+/// A replica that has applied entries beyond a cursor.
 struct Candidate {
-    /// The index of the cursor.
+    /// The cursor's index in the request.
     index: usize,
     cursor: EventCursor,
     replica: LocalReplica,
     generation: Generation,
     applied: LogIndex,
     is_current: bool,
-    /// Everything that was committed before this time has been applied.
+    /// Everything committed before this time has been applied.
     complete_at: Option<Time>,
 }
 
-/// A response in the making.
+/// A response under construction.
 #[derive(Default)]
 struct Response {
     found: EventsFound,
-    /// For each cursor: the time until which the response has all of its events.
+    /// For each cursor, the time up to which the response contains all of its events.
     complete_at: Vec<Option<Time>>,
 }
 
@@ -73,7 +72,7 @@ impl Response {
     }
 }
 
-/// What a replica has after a cursor.
+/// The result of reading a replica's events after a cursor.
 enum Found {
     Nothing,
     Events {
@@ -85,19 +84,19 @@ enum Found {
         /// The last applied entry.
         anchor: Anchor,
     },
-    /// Some events are not kept any more.
+    /// Some of the requested events have been discarded.
     Gone,
 }
 
 impl LocalStore {
-    /// Has a partition that is led here keep its events.
+    /// Starts or renews the retention of events in a partition that this node leads.
     pub async fn keep_events(
         &self,
         partition: PartitionId,
         deadline: Instant,
     ) -> Result<Kept, Rejection> {
         let (reply, answer) = ReplyTo::task(None);
-        let millis = u64::try_from(KEPT_FOR.as_millis()).expect("some minutes");
+        let millis = u64::try_from(KEPT_FOR.as_millis()).expect("the retention period fits in u64");
         let with_touches = self.has_level(Level::TOUCH_EVENTS);
         self.core.write(partition, Command::KeepEvents { millis, with_touches }, reply);
         let kept = match self.outcome(answer, deadline).await? {
@@ -126,17 +125,17 @@ impl LocalStore {
         self.view.with(|view| view.is_some_and(|view| view.state.level >= level))
     }
 
-    /// Whether this node has a replica that has recently heard from a leader.
+    /// Whether this node has a replica of the partition that was recently in contact with a leader.
     pub fn has_current_events(&self, partition: PartitionId) -> bool {
         let replica = self.replica(partition);
         replica.is_some_and(|it| it.gate.keeps_up(clock::now(), self.view.scaled(SILENCE_MAX)))
     }
 
-    /// What happened after these cursors. Waits until there is something to report, or until the deadline.
+    /// Returns the events after these cursors. Waits until there is something to report, or until the deadline.
     pub async fn events(&self, mut cursors: Vec<EventCursor>, deadline: Instant) -> EventsFound {
         let arrived_at = clock::now();
         cursors.sort_by_key(|cursor| cursor.partition);
-        // Before the gates are armed, so that no notification is missed.
+        // Subscribe before arming the gates, so that no notification is missed.
         let mut applied = self.groups.subscribe_applied();
         let mut response =
             Response { complete_at: vec![None; cursors.len()], ..Response::default() };
@@ -161,7 +160,7 @@ impl LocalStore {
         };
         found.confirmations =
             Some(cursors.iter().zip(complete_at).filter_map(confirmation).collect());
-        // The next request then skips the entries that had no events.
+        // Report the applied index of partitions without events, so that the next request skips those entries.
         for news in &found.news {
             quiet.remove(&news.partition);
         }
@@ -176,7 +175,7 @@ impl LocalStore {
         found
     }
 
-    /// Checks the cursors with these indexes, and requests a notification when their replicas advance.
+    /// Returns the replicas that are ahead of the cursors at `indexes`, and requests a notification when a replica advances.
     fn candidates(
         &self,
         cursors: &[EventCursor],
@@ -191,7 +190,7 @@ impl LocalStore {
                 response.found.elsewhere.push(cursor.partition);
                 continue;
             };
-            // Before the applied index is read, so that the index covers this time.
+            // Read this before the applied index, so that the index covers this time.
             let complete_at = match replica.gate.arrive(now, Duration::ZERO) {
                 Some(_lease) => Some(now),
                 None => replica.gate.complete_at(),
@@ -218,7 +217,7 @@ impl LocalStore {
         candidates
     }
 
-    /// Reads one page. Returns the indexes of the current replicas without events, with their applied index.
+    /// Reads one page. Returns the cursor index and applied index of each current replica that had no events.
     async fn read_page(
         &self,
         mut candidates: Vec<Candidate>,
@@ -227,7 +226,7 @@ impl LocalStore {
         if candidates.is_empty() {
             return Vec::new();
         }
-        // Busy partitions must not fill every page before the others get a turn.
+        // Start at a random partition, so that busy partitions cannot starve the others.
         let first = rand::random_range(0..candidates.len());
         candidates.rotate_left(first);
         let slot = Arc::clone(&self.event_reads.0).acquire_owned().await;
@@ -253,7 +252,7 @@ impl LocalStore {
                 candidate;
             let partition = cursor.partition;
             if !self.is_current(partition, &replica, generation) {
-                // Its data was replaced while it was read.
+                // The replica's data was replaced during the read.
                 continue;
             }
             if matches!(read, Ok(Found::Nothing | Found::Events { is_complete: true, .. })) {
@@ -262,7 +261,7 @@ impl LocalStore {
             let found = &mut response.found;
             match read {
                 Ok(Found::Nothing) => quiet.extend(is_current.then_some((index, applied))),
-                // Versions without events are reported too: a watcher may wait for them.
+                // Report versions without events too, because a watcher may be waiting for them.
                 Ok(Found::Events { events, through, is_complete, anchor }) => {
                     let seen = if is_complete { applied } else { cursor.seen };
                     found.news.push(PartitionNews { partition, events, through, seen });
@@ -281,7 +280,7 @@ impl LocalStore {
     }
 }
 
-/// Waits until replicas of these sorted cursors may have advanced, and returns the indexes of their cursors.
+/// Waits until the replica of any cursor may have advanced, and returns the indexes of those cursors. `cursors` must be sorted by partition.
 async fn advanced(
     applied: &mut broadcast::Receiver<PartitionId>,
     cursors: &[EventCursor],
@@ -298,7 +297,7 @@ async fn advanced(
     indexes.into_iter().collect()
 }
 
-/// Reads a partition's events, and subtracts their size from `room`.
+/// Reads a partition's events, and subtracts their size from `bytes_left`.
 fn read_partition(
     point: &ReadPoint,
     cursor: &EventCursor,

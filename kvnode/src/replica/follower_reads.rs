@@ -1,4 +1,4 @@
-//! A replica's part in follower reads: the leader's read index, and the follower's read at it.
+//! The replica side of follower reads: the leader returns a read index, and the follower reads at that index.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -12,8 +12,7 @@ use super::store::{LocalStore, expires_ms};
 use crate::runtime::clock;
 
 impl LocalStore {
-    /// The last entry that this replica, which leads, has applied under its lease: all that was committed when the call
-    /// came. None if the lease does not hold.
+    /// Returns the leader's applied index, which covers everything committed before this call. Returns `None` without a valid lease.
     pub fn read_index_under_lease(&self, partition: PartitionId) -> Option<LogIndex> {
         let gate = self.replica(partition)?.gate;
         let ticket = self.arrive(&gate, partition)?;
@@ -21,7 +20,7 @@ impl LocalStore {
         gate.still_held(&ticket, clock::now()).then_some(index)
     }
 
-    /// As [`LocalStore::read_index_under_lease`], once the core has made sure that this replica leads.
+    /// Like [`LocalStore::read_index_under_lease`], but confirms leadership through the core.
     pub async fn read_index(
         &self,
         partition: PartitionId,
@@ -32,15 +31,16 @@ impl LocalStore {
         Ok(self.replica(partition).ok_or_else(no_replica)?.gate.applied())
     }
 
-    /// The leader that the replica of a partition here follows.
+    /// Returns the leader that the local replica follows, unless that is this node.
     pub fn followed(&self, partition: PartitionId) -> Option<NodeId> {
         let groups = self.groups.load();
         let group = groups.of_partition(partition).filter(|group| group.replica.is_some())?;
         group.leader.filter(|leader| *leader != self.node)
     }
 
-    /// Reads a key from a replica that has applied this entry. None if the leader has to be asked: what may have
-    /// expired is for its clock to say.
+    /// Reads a key from the local replica, which must have applied `index`.
+    ///
+    /// Returns `None` if the read must go to the leader. That includes any key with an expiry time, because only the leader's clock decides expiry.
     pub async fn read_as_follower(
         &self,
         partition: PartitionId,

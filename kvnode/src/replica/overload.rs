@@ -1,7 +1,6 @@
 //! Admission control: rejects a command as overloaded if the core cannot write it in time.
 //!
-//! A command is measured by the bytes that it causes to be written. A command of a few bytes may rewrite a value of a
-//! megabyte.
+//! A command is charged for the bytes that it causes to be written, not only for its own size. A command of a few bytes may rewrite a megabyte value.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -15,19 +14,19 @@ use super::sizes::check_command;
 use super::store::LocalStore;
 use crate::core_handle::Reservation;
 
-/// A node that does not lead the partition rejects a command of this size before it takes any of the budget.
+/// A follower rejects a command of at least this size before reserving any budget.
 const LARGE_COMMAND_BYTES: usize = 64 << 10;
 
-/// What a command has written anew.
+/// The size of the existing values that a command rewrites.
 enum Rewritten {
-    /// So many bytes.
+    /// The size in bytes.
     Bytes(usize),
-    /// Some of these keys' values are on disk only.
+    /// Unknown, because some of these keys' values are not in memory.
     OnDisk(Generation, Vec<Bytes>),
 }
 
 impl LocalStore {
-    /// Whether a command may enter the core, with the memory that it takes there.
+    /// Validates a command and reserves write budget for it.
     pub(crate) async fn admit(
         &self,
         partition: PartitionId,
@@ -44,7 +43,7 @@ impl LocalStore {
         self.reserve(partition, command, rewritten, deadline)
     }
 
-    /// As [`LocalStore::admit`]; none if that takes a look at the disk.
+    /// Like [`LocalStore::admit`], but returns `None` if that needs a disk read.
     pub(crate) fn admit_quickly(
         &self,
         partition: PartitionId,
@@ -67,7 +66,7 @@ impl LocalStore {
             let ring = &view.ok_or(Rejection::NotInitialised)?.ring;
             let is_elsewhere = |key: &[u8]| ring.partition_of(key) != partition;
             match command {
-                // Its keys have no tag in common, and there may be none.
+                // Restored keys share no tag, and the list may be empty.
                 Command::Restore { records, above: _ } => {
                     Ok(records.iter().any(|record| is_elsewhere(&record.key)))
                 }
@@ -97,7 +96,7 @@ impl LocalStore {
         let groups = self.groups.load();
         let group = groups.of_partition(partition);
         let bytes = command.size() + rewritten;
-        // Clients retry a partition without a leader again and again.
+        // Clients keep retrying a partition that has no leader. Large retries must not use up the budget.
         if let Some(group) = group.filter(|it| it.replica.is_some() && !it.leads_here)
             && bytes >= LARGE_COMMAND_BYTES
         {
@@ -116,7 +115,7 @@ impl LocalStore {
         Ok(reserved)
     }
 
-    /// What a command has written anew here; nothing if another node leads, which is going to be asked.
+    /// Returns the size of the values that a command rewrites. Returns 0 on a follower, because the command will be sent to the leader.
     fn rewritten(&self, partition: PartitionId, command: &Command) -> Rewritten {
         let keys = command.rewritten_keys();
         if keys.is_empty() {
@@ -129,7 +128,7 @@ impl LocalStore {
         };
         let generation = replica.gate.generation();
         let in_memory = |key: &&Bytes| {
-            // What cannot be read, the core meets by itself.
+            // Ignore read errors here: the core will hit and handle the same error.
             self.database.record_bytes(partition, generation, key, false).unwrap_or(Some(0))
         };
         match keys.iter().map(in_memory).sum() {
@@ -138,7 +137,7 @@ impl LocalStore {
         }
     }
 
-    /// Reads the values once, which spares the core's thread the wait for the disk.
+    /// Reads the sizes from disk. This also caches the values, so that the core does not have to wait for them.
     async fn rewritten_on_disk(
         &self,
         partition: PartitionId,

@@ -1,5 +1,6 @@
-//! Scans the replicas that this node leads, at one read point of the store and under their leases. Sleeping
-//! partitions have none, and are confirmed together.
+//! Scans the partitions that this node leads, at one read point of the store and under their leases.
+//!
+//! Sleeping partitions have no lease. Their leadership is confirmed in one batch per shard.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,16 +24,16 @@ use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
 use crate::runtime::threads::Threads;
 
-/// A listing whose partitions change under it is begun again this often.
+/// Maximum attempts of a scan whose partitions change during the read.
 const ATTEMPTS_MAX: usize = 8;
 
-/// Partitions without a lease whose leadership is confirmed at a time.
+/// Maximum concurrent leadership confirmations for partitions without a lease.
 const CONFIRMED_AT_ONCE: usize = 256;
 
-/// Listings that are made at a time; the others wait. Each holds a page in memory, and keeps a disk busy.
+/// Maximum concurrent scans. Further scans wait, because each holds a page in memory and keeps the disk busy.
 const LISTINGS_MAX: usize = 8;
 
-/// Room for listings on this node. Cheap to clone.
+/// The permits, threads and cursors for scans on this node. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Listings {
     turns: Arc<Semaphore>,
@@ -41,10 +42,7 @@ pub(crate) struct Listings {
 }
 
 impl Listings {
-    /// Starts the threads that they are made on.
-    ///
-    /// # Errors
-    /// When the system starts no thread.
+    /// Starts the scan threads.
     pub fn new() -> std::io::Result<Self> {
         let threads = Threads::spawn("list", LISTINGS_MAX)?;
         Ok(Self {
@@ -54,26 +52,26 @@ impl Listings {
         })
     }
 
-    /// Frees what was read ahead for listings that have not continued.
+    /// Frees the read-ahead rows of abandoned scans.
     pub fn tidy(&self) {
         self.cursors.tidy();
     }
 }
 
-/// A partition that is led here.
+/// A partition that this node leads.
 struct Led<'a> {
     partition: PartitionId,
     replica: &'a LocalReplica,
-    /// The lease under which it is read; none if the core has confirmed the read.
+    /// The lease that covers the read. `None` if the core has confirmed leadership instead.
     ticket: Option<ReadTicket>,
-    /// What time its leader's clock showed when the request came. What has expired by then is not shown.
+    /// The leader's clock when the request arrived. Keys that have expired by then are omitted.
     clock_ms: u64,
 }
 
 impl Led<'_> {
     fn part(&self) -> Part {
         let gate = &self.replica.gate;
-        // The time before the data: what is read later may have been extended since.
+        // Read the clock before the data. Otherwise a key whose TTL is extended in between could look expired.
         let logged_ms = gate.applied_clock_ms();
         let (partition, generation, clock_ms) = (self.partition, gate.generation(), self.clock_ms);
         Part {
@@ -88,7 +86,7 @@ impl Led<'_> {
 }
 
 impl LocalStore {
-    /// Lists what these partitions have of a range, as far as they are led here.
+    /// Scans a key range in the given partitions. Partitions that this node does not lead are returned as `unserved`.
     pub async fn list(
         &self,
         partitions: Vec<PartitionId>,
@@ -106,7 +104,7 @@ impl LocalStore {
                 elsewhere.push((partition, group.and_then(|it| it.leader)));
                 continue;
             };
-            // No lease is renewed ahead of time: that would keep all partitions awake.
+            // Do not renew leases early, because that would keep all partitions awake.
             let ticket = replica.gate.arrive(now, Duration::ZERO);
             if ticket.is_none() && replica.gate.is_asleep() {
                 sleeping_shards.insert(self.core.shards().of(GroupId::of_partition(partition)));
@@ -126,7 +124,7 @@ impl LocalStore {
         };
         let unconfirmed: Vec<_> =
             led.iter().filter(is_unconfirmed).map(|it| it.partition).collect();
-        // A few at a time, so that writes get their turns in between.
+        // Limit the concurrency, so that the core can process writes in between.
         let confirmed = stream::iter(unconfirmed)
             .map(|partition| async move { (partition, self.confirm(partition, deadline).await) })
             .buffer_unordered(CONFIRMED_AT_ONCE);
@@ -142,14 +140,14 @@ impl LocalStore {
         led.iter_mut().for_each(|led| led.clock_ms = led.replica.gate.clock_ms(now));
         for _ in 0..ATTEMPTS_MAX {
             let parts: Arc<[Part]> = led.iter().map(Led::part).collect();
-            // The leases have to hold when the point is taken. Reading it may take longer than they last.
+            // The leases must hold when the read point is taken. The read itself may outlast them.
             let (point, now) = (self.database.read_point(), clock::now());
             let has_lapsed = |led: &&Led<'_>| {
                 led.ticket.as_ref().is_some_and(|it| !led.replica.gate.still_held(it, now))
             };
             let mut lost: BTreeSet<_> =
                 led.iter().filter(has_lapsed).map(|led| led.partition).collect();
-            // Taken only for the read, so that waiting for a partition without a majority holds no turn.
+            // Hold the permit only for the read, not while waiting for a partition without a majority.
             let turn = self.listing_turn(range, parts.len(), deadline).await?;
             let (found, is_continued) = {
                 let (parts, range) = (Arc::clone(&parts), range.clone());
@@ -191,7 +189,7 @@ impl LocalStore {
                     if is_continued {
                         let bytes = listed.records.iter().map(|(key, it)| key.len() + it.len());
                         let paced = self.core.pacer().pace(bytes.sum::<usize>() as u64);
-                        // A page that is ready is not given up.
+                        // The page is ready, so pacing must not make it miss the deadline.
                         let _ =
                             timeout(deadline.saturating_duration_since(Instant::now()) / 2, paced)
                                 .await;
@@ -200,7 +198,7 @@ impl LocalStore {
                 }
                 Ok(Found::Overdue(overdue)) => {
                     drop(turn);
-                    // Once that is in their logs, no later leader shows the values again.
+                    // Commit the current time, so that no later leader can return the expired values.
                     let ticks = overdue.iter().map(|partition| self.tick(*partition, deadline));
                     join_all(ticks).await.into_iter().collect::<Result<Vec<()>, _>>()?;
                     let ticked = led.iter_mut().filter(|led| overdue.contains(&led.partition));
@@ -212,7 +210,7 @@ impl LocalStore {
         Err(Rejection::Overloaded)
     }
 
-    /// Waits for a turn to read a page. A page that may be large takes several turns.
+    /// Waits for permission to read a page. A page that may be large takes several permits.
     async fn listing_turn(
         &self,
         range: &KeyRange,
@@ -229,7 +227,7 @@ impl LocalStore {
     }
 }
 
-/// Reads a page, and keeps its cursor if the listing may continue. Returns whether it continues an earlier page too.
+/// Reads a page, and caches the cursor if there may be more. Also returns whether the page continues an earlier page.
 fn read(cursors: &Cursors, reading: &Reading<'_>) -> (Result<Found, Unreadable>, bool) {
     let mut cursor = cursors.take(reading.parts, reading.range);
     let is_continued = cursor.is_continued();

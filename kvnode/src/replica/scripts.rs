@@ -16,14 +16,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::runtime::memory::Pool;
 
-/// The most bytes of cached scripts. A client that gets `NOSCRIPT` for an evicted script loads it again.
+/// Maximum size of the script cache. A client that gets `NOSCRIPT` for an evicted script loads it again.
 const CACHE_BYTES_MAX: usize = 32 << 20;
-/// Scripts that run at a time. Each takes a thread, and may take as much memory as its limit allows.
+/// Maximum concurrent scripts. Each takes a thread, and may use memory up to its limit.
 const RUNNING_MAX: usize = 4;
-/// The slow scripts of one partition leave an interpreter for the other partitions.
+/// One less than the node's limit, so that one partition's slow scripts leave an interpreter for the other partitions.
 const RUNNING_PER_PARTITION_MAX: usize = RUNNING_MAX - 1;
 
-/// The scripts of a node. Cheap to clone.
+/// A node's script cache and interpreter pool. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Scripts {
     cache: Arc<Cache<ScriptId, Script, ByLength>>,
@@ -48,16 +48,16 @@ impl fmt::Debug for Scripts {
 }
 
 impl Scripts {
-    /// An empty cache, with a quarter of the size of the pool for transactions.
+    /// Creates an empty cache of up to a quarter of the transaction pool's size.
     pub fn new(pool: &Pool) -> Self {
         let cache_bytes = (pool.limit() / 4).min(CACHE_BYTES_MAX) as u64;
-        // An estimate of few scripts keeps the cache in few shards, each with space for the longest ones.
+        // A low item estimate gives the cache few shards, so that each shard can hold the longest scripts.
         let cache = Arc::new(Cache::with_weighter(128, cache_bytes, ByLength));
         let permits = Arc::new(Semaphore::new(RUNNING_MAX));
         Self { cache, idle: Arc::default(), permits, turns: Arc::default() }
     }
 
-    /// The cached script with a digest.
+    /// Returns the cached script with this digest.
     pub fn get(&self, id: ScriptId) -> Option<Script> {
         self.cache.get(&id)
     }
@@ -83,9 +83,9 @@ impl Scripts {
         Ok(())
     }
 
-    /// Waits until a partition may run one more script. Scripts without keys count as one more partition.
+    /// Waits until a partition may run another script. Scripts without keys count as one extra partition.
     ///
-    /// Take the turn before anything that partitions share, so that a backlog waits here.
+    /// Acquire this permit before any resource that partitions share, so that a partition's backlog queues here.
     pub async fn turn(&self, partition: Option<PartitionId>) -> Option<OwnedSemaphorePermit> {
         let semaphore = {
             let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
@@ -95,7 +95,7 @@ impl Scripts {
         semaphore.acquire_owned().await.ok()
     }
 
-    /// An interpreter for use on a blocking thread. If it `will_run` a script, this waits for a permit.
+    /// Returns an interpreter for use on a blocking thread. Waits for a permit if `will_run` is set.
     pub async fn lease(&self, will_run: bool) -> Lease {
         let permit = match will_run {
             true => Arc::clone(&self.permits).acquire_owned().await.ok(),
@@ -113,7 +113,7 @@ impl Scripts {
     }
 }
 
-/// An interpreter that is taken from the pool when it is first used, and returned when it is dropped.
+/// An interpreter that is taken from the pool on first use, and returned on drop.
 pub(crate) struct Lease {
     idle: Arc<Mutex<Vec<Lua>>>,
     lua: Option<Lua>,
@@ -125,22 +125,22 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// Lowers the memory limit of its scripts.
+    /// Lowers the memory limit for later scripts.
     pub fn limit_memory(&mut self, bytes: usize) {
         self.memory_bytes_max = bytes.min(MEMORY_BYTES_MAX);
     }
 
-    /// Whether a script was halted at a lowered memory limit. It must run again with the full limit.
+    /// Whether a script was halted at a lowered memory limit. The script must run again with the full limit.
     pub fn needs_more_memory(&self) -> bool {
         self.needs_more_memory
     }
 
-    /// Halts its next scripts at this time.
+    /// Sets the deadline at which later scripts are halted.
     pub fn limit_time(&mut self, deadline: Instant) {
         (self.deadline, self.is_late) = (Some(deadline), false);
     }
 
-    /// Whether a script was halted at that time.
+    /// Whether a script was halted at the deadline.
     pub fn is_late(&self) -> bool {
         self.is_late
     }

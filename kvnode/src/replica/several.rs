@@ -1,6 +1,6 @@
-//! Reads several keys of one tag atomically: from one snapshot of the store, taken while this node leads.
+//! Reads several keys with the same tag atomically, from one snapshot of the store taken while this node leads.
 //!
-//! Like a read of one key, this writes to the log only to record that a value has expired.
+//! Like a single-key read, this writes to the log only to record that a value has expired.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,19 +21,19 @@ use super::store::LocalStore;
 use crate::core_handle::groups::LocalReplica;
 use crate::runtime::clock;
 
-/// How often a read starts again because the replica's data was replaced, or a value had expired.
+/// Maximum attempts of a read. A read restarts if the replica's data was replaced or a value has expired.
 const ATTEMPTS_MAX: usize = 8;
-/// A read of more bytes runs on a blocking thread, with the permits for the largest reply.
+/// A larger read runs on a blocking thread, and takes enough permits for the largest reply.
 const SMALL_BYTES_MAX: usize = 1 << 20;
 
-/// A partition at a moment at which it had applied all that was committed when the read arrived.
+/// A snapshot of a partition that includes everything committed before the read arrived.
 struct Snapshot {
     point: ReadPoint,
     partition: PartitionId,
     generation: Generation,
-    /// The partition's time according to its log, from just before the point was taken.
+    /// The partition's time according to its log, read just before the read point was taken.
     logged_ms: u64,
-    /// The partition's time according to the leader's clock, from just after that.
+    /// The partition's time according to the leader's clock, read just after the read point was taken.
     clock_ms: u64,
     deadline: Instant,
 }
@@ -46,7 +46,7 @@ struct Found {
 }
 
 impl LocalStore {
-    /// Reads keys of a partition that this node leads. Returns none if the values exceed the limit of a reply.
+    /// Reads keys of a partition that this node leads. Returns `None` if the values exceed the reply size limit.
     pub async fn read_keys(
         &self,
         partition: PartitionId,
@@ -58,7 +58,7 @@ impl LocalStore {
         for _ in 0..ATTEMPTS_MAX {
             let (replica, snapshot) = self.snapshot(partition, &read, deadline).await?;
             let generation = snapshot.generation;
-            // After a tick, the log alone decides what has expired, which takes its exact time from the snapshot.
+            // After a tick, only the log's time decides expiry. Skip the cached path, because only the disk path reads that time from the snapshot.
             let cached = match has_ticked {
                 false => self.read_snapshot(&snapshot, &read, SMALL_BYTES_MAX, false)?,
                 true => None,
@@ -73,7 +73,7 @@ impl LocalStore {
             let Some(Found { replies, is_overdue }) = found else { return Ok(None) };
             if is_overdue && !has_ticked {
                 drop(replies);
-                // Once the time is in the log, no later leader shows the value again.
+                // Commit the current time, so that no later leader can return the expired value.
                 self.tick(partition, deadline).await?;
                 has_ticked = true;
                 continue;
@@ -97,7 +97,7 @@ impl LocalStore {
         if is_valid { Ok(()) } else { Err(Rejection::Malformed) }
     }
 
-    /// Takes a snapshot under the lease, or after the core has confirmed the read.
+    /// Takes a snapshot under the lease, or after the core has confirmed leadership.
     async fn snapshot(
         &self,
         partition: PartitionId,
@@ -126,7 +126,7 @@ impl LocalStore {
         Ok((replica, snapshot))
     }
 
-    /// Reads on a blocking thread. Returns none if the values exceed the limit of a reply.
+    /// Reads on a blocking thread. Returns `None` if the values exceed the reply size limit.
     async fn read_snapshot_from_disk(
         &self,
         snapshot: Snapshot,
@@ -134,7 +134,7 @@ impl LocalStore {
     ) -> Result<Option<Found>, Rejection> {
         self.counters.disk.increment(1);
         let snapshot = Arc::new(snapshot);
-        // Most reads are small, and must not wait for the permits of a large one.
+        // Try the small limit first. Most reads are small, and must not wait for the permits of a large read.
         for bytes_max in [SMALL_BYTES_MAX, REPLY_BYTES_MAX] {
             let permit = self.disk_read_permit(bytes_max + self.value_bytes_max);
             let permit = timeout_at(snapshot.deadline.into(), permit).await;
@@ -151,7 +151,7 @@ impl LocalStore {
         Ok(None)
     }
 
-    /// Returns none if the values exceed `bytes_max`, or if one is only on disk and the read may not wait.
+    /// Returns `None` if the values exceed `bytes_max`, or if a value is not in memory and `may_wait` is false.
     fn read_snapshot(
         &self,
         snapshot: &Snapshot,

@@ -1,11 +1,11 @@
-//! Size limits of a request, checked whether it comes from a client or from another node.
+//! Size limits of requests. They apply to requests from clients and from other nodes.
 
 use kvcore::partition::{Action, Command, Limits, Once, Restored, Write};
 use placement::share_tag;
 
 use crate::rpc::error::RequestError;
 
-/// Checks a key.
+/// Checks a key's length.
 pub(crate) fn check_key(key: &[u8]) -> Result<(), RequestError> {
     match key.len() {
         1..=Limits::KEY_BYTES_MAX => Ok(()),
@@ -13,7 +13,7 @@ pub(crate) fn check_key(key: &[u8]) -> Result<(), RequestError> {
     }
 }
 
-/// Checks a client's command and returns its key; none for a command that is not a client's.
+/// Checks a command's sizes and returns the key to route it by. Returns `None` for an internal, empty or malformed command.
 pub(crate) fn check_command(
     command: &Command,
     value_bytes_max: usize,
@@ -71,7 +71,7 @@ pub(crate) fn check_command(
     }
 }
 
-/// Whether a write that has a name keeps to the limits of that.
+/// Whether the write's idempotency key, if it has one, is within the limits.
 fn is_recognisable(write: &Write) -> bool {
     write.once.as_ref().is_none_or(Once::is_legal)
 }

@@ -1,4 +1,4 @@
-//! How old the value of a stale read may be.
+//! Staleness bounds for stale reads.
 
 use std::sync::Arc;
 
@@ -7,16 +7,16 @@ use kvcore::read_gate::{ReadGate, ReadTicket};
 
 use crate::runtime::clock;
 
-/// How new a replica was when a stale read began.
+/// A replica's freshness at the start of a stale read.
 pub(super) struct AsOf {
     pub gate: Arc<ReadGate>,
-    /// On a leader under its lease: nothing is newer.
+    /// Set on a leader with a valid lease, whose data is not stale.
     pub ticket: Option<ReadTicket>,
     pub complete_at: Option<Time>,
 }
 
 impl AsOf {
-    /// The most milliseconds that the value is old, now that it was read.
+    /// Returns an upper bound on the value's staleness in milliseconds. Call it after reading the value.
     pub fn age_ms(&self) -> Option<u64> {
         let now = clock::now();
         if self.ticket.as_ref().is_some_and(|ticket| self.gate.still_held(ticket, now)) {

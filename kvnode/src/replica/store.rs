@@ -1,7 +1,8 @@
 //! Executes reads and writes on this node's replicas, and rejects requests that need another node.
 //!
-//! A linearizable read under the leader's lease needs no other thread. The lease is checked when the read arrives, and
-//! again after the value is read. Without a valid lease, the core confirms the read first.
+//! A write passes admission control and is submitted to the core, which replies once the write is applied.
+//!
+//! A linearizable read under the leader's lease needs no other thread. The lease is checked when the read arrives, and again after the value is read. Without a valid lease, the core confirms leadership first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,10 +38,10 @@ use crate::runtime::memory::Purpose;
 use crate::transport::Answerer;
 use crate::view::ViewHandle;
 
-/// A read whose data changed its place under it is begun again this often.
+/// Maximum attempts of a read whose replica or generation is replaced during the read.
 const READ_RETRIES_MAX: usize = 8;
 
-/// Gets that read from the disk at a time. Each takes a thread, and each thread keeps memory of its own.
+/// Maximum concurrent disk reads. Each takes a thread, and each thread retains memory of its own.
 const DISK_READS_MAX: usize = 64;
 
 /// Executes requests on this node. Cheap to clone.
@@ -51,27 +52,27 @@ pub(crate) struct LocalStore {
     pub groups: GroupTable,
     pub core: CoreHandle,
     pub database: Database,
-    /// What time it is for the cluster.
+    /// The cluster's wall clock.
     pub clock: Arc<ClusterClock>,
-    /// The longest value taken, in bytes.
+    /// The maximum value size in bytes.
     pub value_bytes_max: usize,
-    /// A lease that ends within this time is renewed while it still holds. Scaled.
+    /// A lease that expires within this time is renewed early. Scaled with the election timeout.
     pub renew_within: Duration,
     pub counters: ServedCounters,
     pub hot_keys: HotKeys,
     pub limiter: Limiter,
-    /// Deliberate faults, for tests.
+    /// Fault injection for tests.
     pub faults: Faults,
     pub listings: Listings,
     pub disk_reads: DiskReads,
     pub event_reads: EventReads,
     pub transactions: TransactionQueues,
     pub scripts: Scripts,
-    /// The node is about to stop and executes nothing any more.
+    /// Set during shutdown. The node then rejects client reads and writes.
     pub closing: Arc<AtomicBool>,
 }
 
-/// The permits of gets that read from the disk.
+/// Limits concurrent disk reads.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskReads(Arc<Semaphore>);
 
@@ -81,16 +82,16 @@ impl Default for DiskReads {
     }
 }
 
-/// A command that was executed.
+/// The response to an executed write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Written {
     pub outcome: WriteOutcome,
-    /// Where the time went, if it took long.
+    /// The latency breakdown, if the write was slow.
     pub spent: Option<WriteTimings>,
 }
 
 impl Written {
-    /// What a partition's log has made of a command, unless it refused it.
+    /// Builds the response from an applied command's outcome. A `ReadOnly` outcome becomes a rejection.
     pub fn of(outcome: WriteOutcome, spent: Option<WriteTimings>) -> Result<Self, Rejection> {
         match outcome {
             WriteOutcome::ReadOnly { until_ms } => Err(Rejection::ReadOnly { until_ms }),
@@ -99,38 +100,37 @@ impl Written {
     }
 }
 
-/// What is stored under a key.
+/// The response to a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Stored {
-    /// The record; none if the key is absent.
+    /// The encoded record, or `None` if the key does not exist.
     pub record: Option<Bytes>,
-    /// For a stale read: how many milliseconds ago the replica had all that was committed.
+    /// For a stale read: milliseconds since the replica last had every committed entry.
     pub staleness_ms: Option<u64>,
 }
 
-/// Result of a read that only looked at memory.
+/// The result of a read from memory only.
 enum Quick {
-    /// The answer.
+    /// The encoded record, or `None` if the key does not exist.
     Value(Option<Bytes>),
-    /// The lease holds, but only the disk knows the value.
+    /// The lease is valid, but the value is not in memory.
     Disk,
-    /// The lease does not hold, or the value has expired and the log does not say so yet.
+    /// The lease is not valid, or the value has expired by the leader's clock but not yet according to the log.
     NoLease,
 }
 
-/// When a stored record expires, in unix milliseconds; never, if it does not. Bytes that are no record are somebody
-/// else's to complain of.
+/// Returns a record's expiry time in Unix milliseconds, or `u64::MAX` if it has none. A corrupt record also yields `u64::MAX`, and is reported when it is decoded in full.
 pub(crate) fn expires_ms(record: &Bytes) -> u64 {
     RecordHead::decode(record).ok().and_then(|head| head.expires_at_ms).unwrap_or(u64::MAX)
 }
 
-/// What readers see of a stored record at a time of its partition.
+/// Returns the record unless it has expired at the partition time `clock_ms`.
 fn live_at(clock_ms: u64, record: Option<Bytes>) -> Option<Bytes> {
     record.filter(|record| expires_ms(record) > clock_ms)
 }
 
 impl LocalStore {
-    /// Executes a client's command.
+    /// Executes a write and waits until it is applied.
     pub async fn write(
         &self,
         partition: PartitionId,
@@ -146,7 +146,7 @@ impl LocalStore {
         }
     }
 
-    /// Executes another node's command; the core's thread answers it.
+    /// Executes a write forwarded by another node. The core's reply goes directly to `responder`.
     pub fn write_for_peer(
         &self,
         partition: PartitionId,
@@ -195,7 +195,7 @@ impl LocalStore {
         }
     }
 
-    /// Reads a key's record. Try [`LocalStore::read_quickly`] first: this takes another thread even for a cached key.
+    /// Reads a key's record. Try [`LocalStore::read_fast`] first, because this may use another thread even for a cached key.
     pub async fn read(
         &self,
         partition: PartitionId,
@@ -208,7 +208,7 @@ impl LocalStore {
             Consistency::Linearizable => {
                 let mut record = self.read_confirmed(partition, key, deadline).await?;
                 if record.as_ref().is_some_and(|record| self.has_expired(partition, record)) {
-                    // Once that is in the log, no later leader shows the value again.
+                    // Commit the current time, so that no later leader can return the expired value.
                     self.tick(partition, deadline).await?;
                     record = self.read_confirmed(partition, key, deadline).await?;
                 }
@@ -228,7 +228,7 @@ impl LocalStore {
         Ok(Stored { record, staleness_ms })
     }
 
-    /// Reads a key's record if that needs neither the core nor the disk; never waits.
+    /// Reads a key's record without blocking. Returns `None` if the read needs the core or the disk.
     pub fn read_quickly(
         &self,
         partition: PartitionId,
@@ -261,7 +261,7 @@ impl LocalStore {
                         None
                     }
                     Some(as_of) => {
-                        // Without an age the read is made again, off the quick way.
+                        // If the staleness is unknown, fall back to the slow path.
                         let age_ms = as_of.age_ms()?;
                         self.counters.stale.increment(1);
                         Some(age_ms)
@@ -286,7 +286,7 @@ impl LocalStore {
         self.replica(partition).ok_or_else(|| Rejection::NoReplica { epoch: self.view.epoch() })
     }
 
-    /// Counts a read, and returns its record with the expiry in wall time.
+    /// Counts a read, and returns its record with the expiry time converted to wall time.
     pub(crate) fn hand_out(
         &self,
         replica: &LocalReplica,
@@ -299,13 +299,13 @@ impl LocalStore {
         record.map(|record| replica.gate.offset().show_encoded(record))
     }
 
-    /// Whether a value that was read has expired by the leader's clock.
+    /// Whether a record has expired by the leader's clock.
     fn has_expired(&self, partition: PartitionId, record: &Bytes) -> bool {
         let clock = self.replica(partition).map(|replica| replica.gate.clock_ms(clock::now()));
         clock.is_some_and(|clock_ms| expires_ms(record) <= clock_ms)
     }
 
-    /// Brings the partition's clock forward.
+    /// Advances the partition's time by committing a `Tick`.
     pub(crate) async fn tick(
         &self,
         partition: PartitionId,
@@ -319,7 +319,7 @@ impl LocalStore {
         }
     }
 
-    /// Gives the leadership of a group away.
+    /// Transfers the leadership of a group to another node.
     pub async fn transfer(
         &self,
         group: GroupId,
@@ -334,7 +334,7 @@ impl LocalStore {
         }
     }
 
-    /// Has group 0 go on from this node alone.
+    /// Recovers group 0 from this node's replica alone.
     pub async fn recover_group0(
         &self,
         gone: BTreeSet<NodeId>,
@@ -348,7 +348,7 @@ impl LocalStore {
         }
     }
 
-    /// The shares of the rate limits of a node of which clients ask this, if this node leads group 0.
+    /// Returns a node's shares of the rate limits, given its clients' demand. Only group 0's leader serves this.
     pub fn rate_shares(
         &self,
         node: NodeId,
@@ -363,7 +363,7 @@ impl LocalStore {
         Ok(self.limiter.share_out(node, asked, &view.state).unwrap_or_default())
     }
 
-    /// Replaces the data here of these partitions by that of other nodes.
+    /// Replaces the local replicas of these partitions with data from other nodes.
     pub async fn replace_data(&self, partitions: Vec<PartitionId>) {
         tracing::warn!(
             "replacing the replicas of {} partitions at an operator's request",
@@ -375,7 +375,7 @@ impl LocalStore {
         }
     }
 
-    /// Waits for the core's answer.
+    /// Waits for the core's reply until the deadline.
     pub(crate) async fn outcome(
         &self,
         answer: oneshot::Receiver<Answered>,
@@ -383,30 +383,30 @@ impl LocalStore {
     ) -> Result<Answered, Rejection> {
         match timeout_at(deadline.into(), answer).await {
             Ok(Ok(answered)) => Ok(answered),
-            // The core has stopped, or is too late.
+            // The core has stopped, or the deadline has passed.
             Ok(Err(_)) | Err(_) => Err(Rejection::OutcomeUnknown),
         }
     }
 
-    /// The replica of a partition on this node, if it has data.
+    /// Returns the local replica of a partition, if it has data.
     pub(crate) fn replica(&self, partition: PartitionId) -> Option<LocalReplica> {
         let groups = self.groups.load();
         let replica = groups.of_partition(partition)?.replica.as_ref()?;
         replica.gate.note_reader();
-        // A replica that waits for its first snapshot has applied nothing and knows nothing.
+        // A replica that is waiting for its first snapshot has applied nothing and cannot serve reads.
         (replica.gate.applied().get() > 0).then(|| replica.clone())
     }
 
-    /// Whether the node is an owner of a partition. What follows beside the owners, before its copy
-    /// is complete or during the grace, hears from the leader more often than it gets entries, and
-    /// cannot tell how old its state is.
+    /// Whether this node is an owner of the partition.
+    ///
+    /// A non-owner replica, during its transfer or the grace period, receives heartbeats more often than entries. It therefore cannot bound its staleness.
     fn owns(&self, partition: PartitionId) -> bool {
         self.view.with(|view| {
             view.is_some_and(|view| view.owners(partition).any(|owner| owner == self.node))
         })
     }
 
-    /// Begins a read if the lease holds, and has the lease renewed if it ends soon.
+    /// Starts a read if the lease is valid, and requests a renewal if the lease expires soon.
     pub(crate) fn arrive(&self, gate: &ReadGate, partition: PartitionId) -> Option<ReadTicket> {
         let ticket = gate.arrive(clock::now(), self.view.scaled(self.renew_within))?;
         if ticket.renew {
@@ -424,7 +424,7 @@ impl LocalStore {
         for _ in 0..READ_RETRIES_MAX {
             let Some(ticket) = self.arrive(gate, partition) else { return Ok(Quick::NoLease) };
             let generation = gate.generation();
-            // Before the value: a later one may have been extended since.
+            // Read the clock before the value. Otherwise a key whose TTL is extended in between could look expired.
             let clock_ms = gate.applied_clock_ms();
             let record = match self.database.get_cached(partition, generation, key)? {
                 CacheAnswer::Hit(record) => live_at(clock_ms, record),
@@ -444,7 +444,7 @@ impl LocalStore {
         Ok(Quick::NoLease)
     }
 
-    /// Reads after a look at the disk under the lease, or after the core has confirmed the read.
+    /// Performs a linearizable read: from disk under the lease, or else after the core has confirmed leadership.
     async fn read_confirmed(
         &self,
         partition: PartitionId,
@@ -466,7 +466,7 @@ impl LocalStore {
         self.read_current(partition, key).await
     }
 
-    /// Has the core make sure that this replica leads, and has applied all that was committed before.
+    /// Waits until the core confirms that this replica is the leader and has applied everything committed before this call.
     pub(crate) async fn confirm(
         &self,
         partition: PartitionId,
@@ -482,7 +482,7 @@ impl LocalStore {
         }
     }
 
-    /// Reads what this replica has applied, wherever it is.
+    /// Reads a key from the replica's applied state, from memory or disk. Does not check leadership.
     async fn read_current(
         &self,
         partition: PartitionId,
@@ -505,7 +505,7 @@ impl LocalStore {
         Err(Rejection::Overloaded)
     }
 
-    /// As [`LocalStore::read_current`], from memory alone; none if that is not possible.
+    /// Like [`LocalStore::read_applied`], but returns `None` unless the read can be served from memory.
     fn read_in_memory(
         &self,
         partition: PartitionId,
@@ -521,8 +521,7 @@ impl LocalStore {
         Ok(current.then_some(Quick::Value(record)))
     }
 
-    /// Whether data that was just read was still this replica's: data of a replica that ended, or
-    /// of a generation that was replaced, may have been swept while it was read.
+    /// Whether the replica and its generation are still current. Call it after a read, because the data of a removed replica or a replaced generation may be swept during the read.
     pub(crate) fn is_current(
         &self,
         partition: PartitionId,
@@ -545,7 +544,7 @@ impl LocalStore {
         let (pacer, began) = (self.core.pacer().clone(), Instant::now());
         let read = move || {
             let record = database.get(partition, generation, &key);
-            // The record counts until the waiting task has received it.
+            // Return the permit with the record, so that the record stays accounted for until the task has received it.
             (record.inspect(|_| pacer.note_disk_read(began.elapsed())), permit)
         };
         match tokio::task::spawn_blocking(read).await {
@@ -554,21 +553,20 @@ impl LocalStore {
         }
     }
 
-    /// Waits until a read that may return this many bytes can take a thread.
+    /// Waits for the permits of a disk read that may return up to `bytes_max` bytes.
     pub(super) async fn disk_read_permit(&self, bytes_max: usize) -> Option<OwnedSemaphorePermit> {
         let permits = self.permits_for(bytes_max, DISK_READS_MAX);
         Arc::clone(&self.disk_reads.0).acquire_many_owned(permits).await.ok()
     }
 
-    /// How many of a semaphore's permits a read takes that may return this many bytes. All permits together stand for
-    /// twice the pool for scans, because few reads are as large as they may be. Two reads always fit.
+    /// Returns how many of a semaphore's permits a read of up to `bytes_max` bytes takes. All permits together represent twice the scan pool, because few reads reach their maximum size. Two reads always fit.
     pub(super) fn permits_for(&self, bytes_max: usize, permits_total: usize) -> u32 {
         let budget = 2 * self.core.memory().pool(Purpose::Scans).limit();
         let permits = (permits_total * bytes_max).div_ceil(budget.max(1));
         u32::try_from(permits.clamp(1, permits_total / 2)).expect("there are few permits")
     }
 
-    /// The answer to a read that the store cannot serve.
+    /// Logs a failed read, reports it to the core, and returns the rejection.
     pub(crate) fn failed(&self, partition: PartitionId, error: &StorageError) -> Rejection {
         let reason = error.to_string();
         if self.counters.failures.failed(partition, &reason) {
@@ -579,8 +577,7 @@ impl LocalStore {
         Rejection::Storage { reason }
     }
 
-    /// How new this node's replica is at the least, for a stale read that begins now. None on a node that does
-    /// not own the partition, and on one that has not caught up since its process started.
+    /// Returns the local replica's freshness for a stale read that starts now. Returns `None` if this node does not own the partition, or has not caught up since the process started.
     fn as_of(&self, partition: PartitionId) -> Option<AsOf> {
         let replica = self.replica(partition).filter(|_| self.owns(partition))?;
         let gate = Arc::clone(&replica.gate);

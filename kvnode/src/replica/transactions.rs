@@ -1,11 +1,11 @@
 //! Runs Redis transactions on a partition's leader, in [rounds](kvredis::transaction).
 //!
 //! Each tag with waiting transactions has one task, which repeats these steps:
-//! 1. run the waiting transactions on a blocking thread;
-//! 2. propose their batch, and after it the plain writes to the tag that have arrived meanwhile;
-//! 3. wait until all of that is applied, then reply, or run the transactions again if a condition has failed.
+//! 1. Run the waiting transactions on a blocking thread.
+//! 2. Propose their batch, followed by the plain writes to the tag that arrived in the meantime.
+//! 3. Wait until all of that is applied. Then reply, or rerun the transactions if a condition failed.
 //!
-//! Holding plain writes back only keeps them from starving transactions. Safety rests on the batch's conditions.
+//! Plain writes are held back only so that they cannot starve transactions. Safety depends on the batch's conditions.
 
 mod queues;
 
@@ -34,10 +34,10 @@ use crate::runtime::clock;
 pub(crate) use queues::TransactionQueues;
 use queues::{Waiting, cutoff};
 
-/// A round takes no further transaction after this time, so that a slow script delays few others.
+/// A round starts no further transaction after this time, so that a slow script delays few other transactions.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(20);
 
-/// The longest that a round's thread waits for its partition's majority to confirm a read. Scaled.
+/// The longest that a round's thread waits for a majority to confirm a read. Scaled with the election timeout.
 const CONFIRM_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A round that has run, but is not committed yet.
@@ -45,7 +45,7 @@ const CONFIRM_TIME_MAX: Duration = Duration::from_secs(2);
 struct Prepared {
     ran: Vec<(Waiting, Ran)>,
     batch: Vec<Write>,
-    /// The transactions that are left for the next round.
+    /// The transactions left for the next round.
     rest: VecDeque<Waiting>,
 }
 
@@ -63,7 +63,7 @@ impl LocalStore {
             return Err(Rejection::Malformed);
         }
         if !self.groups.load().of_partition(partition).is_some_and(|group| group.leads_here) {
-            // The core knows which node to name instead.
+            // Go through the core, so that the rejection names the leader.
             self.confirm(partition, deadline).await?;
         }
         let (tag, (reply, verdict)) = (tag_of(anchor), oneshot::channel());
@@ -75,7 +75,7 @@ impl LocalStore {
         verdict.ok().and_then(Result::ok).unwrap_or(Err(Rejection::OutcomeUnknown))
     }
 
-    /// Runs a script that declares no keys. It ends with [`Verdict::Elsewhere`] if it uses one.
+    /// Runs a script that declares no keys. The verdict is [`Verdict::Elsewhere`] if the script accesses a key.
     pub async fn transact_without_keys(
         &self,
         transaction: Transaction,
@@ -107,7 +107,7 @@ impl LocalStore {
         None
     }
 
-    /// Passes an admitted write to the core, now or after the round that its tag is in.
+    /// Submits an admitted write to the core. If its tag has a transaction round in progress, the write is held until after that round.
     pub(super) fn submit(&self, partition: PartitionId, command: Command, reply: ReplyTo) {
         if let Some((command, reply)) = self.transactions.hold(command, reply) {
             self.core.write(partition, command, reply);
@@ -124,7 +124,7 @@ impl LocalStore {
         }
     }
 
-    /// Runs and commits one round. Returns the transactions that have to run in the next one.
+    /// Runs and commits one round. Returns the transactions that must run in the next round.
     async fn round(
         &self,
         partition: PartitionId,
@@ -159,7 +159,7 @@ impl LocalStore {
             match &committed {
                 Ok(true) => waiting.answer(Ok(verdict)),
                 Err(refusal) if has_written => waiting.answer(Err(refusal.clone())),
-                // Whatever has become of the batch, this transaction has changed nothing.
+                // This transaction wrote nothing, so it is safe to retry whatever the batch's outcome.
                 Err(Rejection::OutcomeUnknown) => waiting.answer(Err(Rejection::NotNow)),
                 Err(refusal) if !has_writer => waiting.answer(Err(refusal.clone())),
                 Ok(false) | Err(_) => again.push_back(waiting),
@@ -187,7 +187,7 @@ impl LocalStore {
         };
         let (mut round, began) = (Round::new(self.context(), &mut source), Instant::now());
         let mut ran = Vec::with_capacity(rest.len());
-        // The earliest cutoff of the transactions that have run. Later ones must leave them time to commit.
+        // The earliest cutoff among the transactions that have run. Later transactions must leave them time to commit.
         let mut commit_by: Option<Instant> = None;
         while let Some(mut waiting) = rest.pop_front() {
             let until = commit_by.map_or(waiting.cutoff, |it| it.min(waiting.cutoff));
@@ -199,7 +199,7 @@ impl LocalStore {
             lease.limit_time(until);
             let result = round.run(&waiting.transaction, &mut lease, &guard);
             if is_large.get() || read_bytes.get() > read_bytes_max || lease.needs_more_memory() {
-                // It was stopped, and has left nothing in the round.
+                // The transaction was stopped and left no writes in the round. Rerun it in a large round.
                 waiting.is_large = true;
                 rest.push_front(waiting);
                 break;
@@ -236,7 +236,7 @@ impl LocalStore {
         }
     }
 
-    /// A linearizable read from a blocking thread.
+    /// Performs a linearizable read from a blocking thread.
     fn read_blocking(
         &self,
         runtime: &Handle,
@@ -255,14 +255,14 @@ impl LocalStore {
             receiver.recv().unwrap_or(Err(Rejection::ShuttingDown))
         });
         let record = match stored {
-            // The read has waited for a tick of the partition's clock. The transaction has changed nothing.
+            // The unknown outcome is that of the read's clock tick. The transaction itself has changed nothing.
             Err(Rejection::OutcomeUnknown) => return Err(Rejection::NotNow),
             stored => stored?.record.map(Record::decode).transpose(),
         };
         record.map_err(|error| Rejection::Storage { reason: error.to_string() })
     }
 
-    /// Applies a round's batch, and then the plain writes that were held. Returns false if a condition has failed.
+    /// Commits a round's batch, then the plain writes that were held. Returns `false` if a condition failed.
     async fn commit(
         &self,
         partition: PartitionId,
@@ -309,7 +309,7 @@ impl LocalStore {
     }
 }
 
-/// The verdict on a transaction that was stopped at its [`cutoff`]. Clients do not retry this error automatically.
+/// Returns the verdict for a transaction that was stopped at its [`cutoff`]. Clients do not retry this error automatically.
 fn timed_out() -> Verdict {
     Verdict::Rejected(kvredis::Reply::error(
         "not executed: the transaction or script did not finish within the request timeout; nothing was changed",

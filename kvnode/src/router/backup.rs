@@ -1,7 +1,6 @@
-//! Whole partitions: read from any replica as they are at one moment, and filled from a backup.
+//! Exports whole partitions as point-in-time snapshots from any replica, and restores partitions from a backup.
 //!
-//! A reader holds a snapshot of the store, so that writes go on. It has a thread of its own, and goes no faster than
-//! it was told to, nor than the pacer allows.
+//! A reader holds a snapshot of the store, so writes continue. It runs on its own thread, limited by the requested rate and by the pacer.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,32 +27,31 @@ use crate::rpc::error::RequestError;
 use crate::runtime::fatal::AbortOnPanic;
 use crate::runtime::memory::Purpose;
 
-/// Partitions that are read at a time.
+/// Maximum partitions read concurrently.
 pub(super) const READERS_MAX: usize = 4;
-/// Partitions of which a snapshot is held. Those beyond the ones being read wait for their turn: so digests of a whole
-/// cluster can be asked for at one moment.
+/// Maximum snapshots held for digests. Snapshots beyond `READERS_MAX` wait to be read, so a client can request digests of the whole cluster at one instant.
 pub(super) const SNAPSHOTS_MAX: usize = 1024;
-/// Bytes that are handed on at once.
+/// Target size of a chunk.
 const PIECE_BYTES: usize = 256 << 10;
-/// Pieces that wait to be sent.
+/// Maximum chunks queued for the client.
 const PIECES_MAX: usize = 4;
-/// A reader ends if its client takes no piece for this long.
+/// A reader stops if its client accepts no chunk for this long.
 const STALL_MAX: Duration = Duration::from_secs(60);
-/// Whoever waits for the next piece hears something at least this often.
+/// The client receives a chunk or a keepalive at least this often.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(2);
-/// Pause between two looks at a replica that is behind.
+/// Interval for polling a lagging replica or a missing leader. Also the shortest sleep of a throttled reader.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// Records that are restored with one entry, unless a single one is longer.
+/// Maximum record bytes in one restore entry. A larger record gets an entry of its own.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Partitions that are restored at a time for one call.
+/// Maximum partitions that one call restores concurrently.
 const RESTORED_AT_ONCE: usize = 64;
 
 impl Router {
-    /// Reads all of a partition of which a replica is here.
+    /// Streams all records of a partition from the local replica.
     ///
     /// # Errors
-    /// [`RequestError::NotLeader`] if there is none, [`RequestError::NoLeader`] if nobody can say what is newest.
+    /// [`RequestError::NotLeader`] if this node has no replica. [`RequestError::NoLeader`] if no leader returns a read index.
     pub async fn contents(
         &self,
         wanted: ContentsWanted,
@@ -75,9 +73,9 @@ impl Router {
             }
             sleep(LOOK_EVERY).await;
         }
-        // Taken only now, so that waiting for a partition without a leader holds no place.
+        // Acquire the permit only here, so that it is not held while waiting for a leader.
         let places = if wanted.is_digest { &self.snapshots } else { &self.readers };
-        // A reader gives its place back only after its last piece has left, when its client may have asked again already.
+        // Wait instead of failing. A reader releases its permit only after its last chunk, when its client may already have sent the next request.
         let place = timeout_at(deadline.into(), Arc::clone(places).acquire_owned()).await;
         let Ok(Ok(place)) = place else { return Err(RequestError::Overloaded) };
         let (database, group) = (self.store.database.clone(), GroupId::of_partition(partition));
@@ -91,7 +89,7 @@ impl Router {
             self.store.failed(partition, &error);
             unreadable(error.to_string())
         })?;
-        // It may have left since.
+        // The replica may have been removed in the meantime.
         let (point, (record, progress)) = opened.ok_or_else(|| self.not_here(partition))?;
         let PartitionState { version, offset, .. } = progress.state;
         let clock_ms = progress.state.wall_ms();
@@ -115,7 +113,7 @@ impl Router {
         Ok(Contents { index: progress.applied.index, version, clock_ms, pieces: receiver })
     }
 
-    /// The last entry that the leader had applied when it was asked.
+    /// Gets a read index from the partition's leader, retrying until the deadline.
     async fn newest_index(
         &self,
         partition: PartitionId,
@@ -149,11 +147,10 @@ impl Router {
         RequestError::NotLeader { partition, leader, owners, epoch: view.epoch() }
     }
 
-    /// Stores records of a backup, wherever they belong in this cluster, under versions above this one. Without any
-    /// records the versions of all partitions are raised. It may be repeated.
+    /// Writes the records of a backup to their partitions in this cluster, with versions higher than `above`. If `records` is empty, raises the version of every partition instead. Idempotent.
     ///
     /// # Errors
-    /// [`RequestError`]; some of the records may then be stored.
+    /// After an error, some of the records may have been written.
     pub async fn restore(
         &self,
         above: Version,
@@ -184,7 +181,7 @@ impl Router {
     }
 }
 
-/// Passes pieces on until the client disconnects or stalls. The reader then finds its channel closed.
+/// Forwards chunks until the client disconnects or stalls. The reader then finds its channel closed.
 async fn forward(mut pieces: mpsc::Receiver<Bytes>, client: mpsc::Sender<Bytes>) {
     loop {
         let piece = tokio::select! {
@@ -198,7 +195,7 @@ async fn forward(mut pieces: mpsc::Receiver<Bytes>, client: mpsc::Sender<Bytes>)
     }
 }
 
-/// Cuts records into what one entry takes; one without records, if there are none.
+/// Splits records into log entries. Returns one empty entry if there are no records.
 fn entries(records: Vec<Restored>) -> Vec<Vec<Restored>> {
     let mut entries = vec![Vec::new()];
     let mut bytes = 0;
@@ -218,7 +215,7 @@ struct Reader {
     store: LocalStore,
     point: ReadPoint,
     generation: Generation,
-    /// What time it was for the partition, as wall time.
+    /// The partition's time at the snapshot, as wall time.
     clock_ms: u64,
     offset: ClockOffset,
     wanted: ContentsWanted,
@@ -227,11 +224,11 @@ struct Reader {
 }
 
 impl Reader {
-    /// Reads what its snapshot has once it is its turn, unless nobody waits for it any more.
+    /// Waits for a read permit while sending keepalives, then starts reading. Stops if the client disconnects.
     async fn wait_and_start(self, turns: Arc<Semaphore>) {
         loop {
             if let Ok(turn) = timeout(SIGN_OF_LIFE, Arc::clone(&turns).acquire_owned()).await {
-                // Whoever waits sees that the answer ends too early.
+                // If the thread cannot start, the client sees a truncated response.
                 let _ = self.start(turn.ok());
                 return;
             }
@@ -256,7 +253,7 @@ impl Reader {
         started.map(drop)
     }
 
-    /// Ends early when nobody takes the pieces any more.
+    /// Reads and sends the records. Stops early if the client disconnects.
     fn read(&self) -> Result<(), StorageError> {
         let ContentsWanted { partition, is_digest, alive_at_ms, bytes_per_second, .. } =
             self.wanted;
@@ -266,7 +263,7 @@ impl Reader {
         let mut paced = 0;
         let (mut piece, mut digest) = (BytesMut::new(), ContentDigest::default());
         let is_complete = point.records(partition, generation, |key, record: Record| {
-            // Some only want to know which moment it is.
+            // Some clients need only the snapshot's index and version, and disconnect immediately.
             if self.pieces.is_closed() {
                 return ControlFlow::Break(());
             }
@@ -305,7 +302,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Sends a large record in slices, so that the queue does not hold several such records.
+    /// Sends a chunk. A large record is sent in slices, so that the queue cannot hold several such records.
     fn hand_on(&self, piece: &mut BytesMut) -> ControlFlow<()> {
         let mut rest = piece.split().freeze();
         let _memory = self.store.core.memory().pool(Purpose::Scans).charge(rest.len());

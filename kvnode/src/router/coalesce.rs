@@ -1,7 +1,6 @@
-//! Requests that callers share: of all who ask the same at a time, one sends the request, and the others wait for its
-//! answer.
+//! Coalesces concurrent identical requests: one caller sends the request, and the others share its response.
 //!
-//! A caller joins only a request that has not left yet, so the answer is as new as if it had sent one of its own.
+//! A caller joins only a request that has not been sent yet, so the response is as fresh as if the caller had sent its own request.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -11,25 +10,25 @@ use std::time::Duration;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
 
-/// A request leaves when the one before it has its answer, or after this long: that one may hang.
+/// A request is sent when the previous request completes, or after this long, since the previous request may hang.
 const PATIENCE: Duration = Duration::from_millis(10);
 
-/// Requests that can be joined, by what they ask.
+/// Requests that callers can join, by key.
 #[derive(Debug)]
 pub(super) struct Coalesced<K, V> {
     lanes: Mutex<HashMap<K, Arc<Lane<V>>>>,
 }
 
-/// The requests that ask the same.
+/// The requests for one key.
 #[derive(Debug)]
 struct Lane<V> {
-    /// Held by the one that is under way.
+    /// Held by the request in flight.
     turn: Semaphore,
-    /// The one that has not left yet.
+    /// The request that has not been sent yet.
     next: Mutex<Option<Arc<OnceCell<V>>>>,
 }
 
-/// A caller's place in a lane, which goes with the last one.
+/// A caller's reference to a lane. Dropping the last guard removes the lane.
 struct Place<'a, K: Hash + Eq, V> {
     joined: &'a Coalesced<K, V>,
     key: &'a K,
@@ -43,14 +42,14 @@ impl<K, V> Default for Coalesced<K, V> {
 }
 
 impl<K: Hash + Eq + Clone, V: Clone> Coalesced<K, V> {
-    /// The answer to `request`, or to an equal one that leaves after this call.
+    /// Returns the response to `request`, or to an identical request that is sent after this call starts.
     pub async fn ask(&self, key: &K, request: impl Future<Output = V>) -> V {
         let place = self.enter(key);
         let lane = &place.lane;
         let shared = Arc::clone(lock(&lane.next).get_or_insert_default());
         let send = async || {
             let _turn = timeout(PATIENCE, lane.turn.acquire()).await;
-            // From here on nobody joins it any more.
+            // From this point on, no caller can join the request.
             lock(&lane.next).take_if(|next| Arc::ptr_eq(next, &shared));
             request.await
         };
@@ -74,7 +73,7 @@ impl<K: Hash + Eq + Clone, V: Clone> Coalesced<K, V> {
 impl<K: Hash + Eq, V> Drop for Place<'_, K, V> {
     fn drop(&mut self) {
         let mut lanes = lock(&self.joined.lanes);
-        // The table's and this one.
+        // Only the map and this guard refer to the lane.
         if Arc::strong_count(&self.lane) == 2 {
             lanes.remove(self.key);
         }
@@ -119,7 +118,7 @@ mod tests {
     #[tokio::test]
     async fn when_the_sender_gives_up_another_caller_sends() {
         let joined = Coalesced::default();
-        // The request in flight holds the turn, so the next two callers share one request.
+        // The request in flight holds the permit, so the next two callers share one request.
         let mut in_flight = Box::pin(joined.ask(&1, std::future::pending()));
         let mut sender = Box::pin(joined.ask(&1, async { "from the sender" }));
         let mut waiter = Box::pin(joined.ask(&1, async { "from the waiter" }));

@@ -1,34 +1,32 @@
-//! Whole partitions for backups: what is asked for, and what the parts of the node hand on.
+//! The request and response types for exporting a whole partition.
 
 use bytes::Bytes;
 use kvcore::{LogIndex, Version};
 use placement::PartitionId;
 use tokio::sync::mpsc::Receiver;
 
-/// How a partition is to be read.
+/// Options for exporting a partition.
 #[derive(Clone, Copy, Debug)]
 pub struct ContentsWanted {
-    /// The partition.
     pub partition: PartitionId,
-    /// Whether the leader is asked first how far it is, so that everything committed is in.
+    /// Whether to get a read index from the leader first, so that the export includes every committed write.
     pub is_newest: bool,
-    /// Whether only the number of records and their digest are wanted.
+    /// Whether to return only the record count and the digest.
     pub is_digest: bool,
-    /// Records that expire before this time are left out, in unix milliseconds.
+    /// Records that expire before this time, in Unix milliseconds, are omitted.
     pub alive_at_ms: u64,
-    /// Bytes that are read in a second, at most.
+    /// The maximum read rate.
     pub bytes_per_second: u64,
 }
 
-/// A partition as it was at one applied index.
+/// A partition's contents at one applied index.
 #[derive(Debug)]
 pub struct Contents {
-    /// The index.
     pub index: LogIndex,
-    /// The last version given out.
+    /// The last version that the partition assigned.
     pub version: Version,
-    /// What time it was for the partition, in unix milliseconds.
+    /// The partition's time, in Unix milliseconds.
     pub clock_ms: u64,
-    /// Its records as `backup` encodes them. They end with their digest, unless reading failed.
+    /// The records in the `backup` encoding. The stream ends with their digest, unless the read failed.
     pub pieces: Receiver<Bytes>,
 }

@@ -1,5 +1,6 @@
-//! What a node counts of the way of requests: how long the ring takes to say where a key lives, and how many
-//! requests went to other nodes, or to one that did not lead. There are few of the last unless routes are outdated.
+//! Routing metrics: the latency of ring lookups, and the number of forwarded and misrouted requests.
+//!
+//! A request is misrouted if it first goes to a node that is not the leader. That is rare unless routes are outdated.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,17 +8,17 @@ use std::time::Instant;
 
 use metrics::{Counter, Histogram, counter, histogram};
 
-/// Fewer requests than this say nothing about routes.
+/// With fewer requests than this, the misrouted share is not meaningful.
 const ROUTED_MIN: u64 = 50;
 
-/// One look at the ring in so many is timed: to read the clock takes as long as to look.
+/// Only one in this many ring lookups is timed, because reading the clock costs as much as a lookup.
 const TIMED_EVERY: u32 = 64;
 
 thread_local! {
     static LOOKS: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Requests that were not answered from memory at once, and looks at the ring.
+/// Metrics for ring lookups and for routed requests. Reads served on the local fast path are not counted.
 #[derive(Debug)]
 pub(super) struct RouteCounts {
     routed: AtomicU64,
@@ -40,7 +41,7 @@ impl Default for RouteCounts {
 }
 
 impl RouteCounts {
-    /// Notes a client's request that was answered.
+    /// Counts a client request that was served.
     pub fn note(&self, is_misrouted: bool, is_forwarded: bool) {
         self.routed.fetch_add(1, Ordering::Relaxed);
         if is_forwarded {
@@ -52,7 +53,7 @@ impl RouteCounts {
         }
     }
 
-    /// The share, per mille, of requests that went to a wrong node first, since the last call.
+    /// Returns the share of requests misrouted since the last call, per mille.
     pub fn take_per_mille(&self) -> u32 {
         let misrouted = self.misrouted.swap(0, Ordering::Relaxed);
         let routed = self.routed.swap(0, Ordering::Relaxed).max(misrouted);
@@ -62,7 +63,7 @@ impl RouteCounts {
         u32::try_from(misrouted.saturating_mul(1000) / routed).unwrap_or(1000)
     }
 
-    /// Looks at the ring, and notes now and then how long that took.
+    /// Runs a ring lookup, and samples its latency.
     pub fn time<T>(&self, look: impl FnOnce() -> T) -> T {
         let number = LOOKS.get();
         LOOKS.set(number.wrapping_add(1));
@@ -89,6 +90,6 @@ mod tests {
         assert_eq!(counts.take_per_mille(), 100);
         assert_eq!(counts.take_per_mille(), 0);
         counts.note(true, true);
-        assert_eq!(counts.take_per_mille(), 0, "one request says nothing");
+        assert_eq!(counts.take_per_mille(), 0, "one request is too small a sample");
     }
 }

@@ -1,4 +1,4 @@
-//! Routes the requests of watches to the nodes that have the events.
+//! Routes watch requests to the nodes that have the events.
 
 use std::time::{Duration, Instant};
 
@@ -17,10 +17,10 @@ use crate::rpc::error::RequestError;
 use crate::rpc::events::{EventCursor, EventsFound, Kept, ON_THE_WAY, Probe};
 use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
-/// Peers that are queried at a time for the leaders that this node cannot reach.
+/// Number of peers queried at a time about leaders that this node cannot reach.
 const WITNESSES: usize = 4;
 
-/// A request to have a partition's events kept.
+/// A request to retain a partition's events.
 #[derive(Clone, Copy, Debug)]
 struct Keep {
     partition: PartitionId,
@@ -28,7 +28,7 @@ struct Keep {
 
 impl Request for Keep {
     type Answer = Kept;
-    /// Done twice, it is the same.
+    /// Not a read, but repeating the request is harmless.
     const IS_READ: bool = true;
 
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Kept, Rejection> {
@@ -49,7 +49,7 @@ impl Request for Keep {
 }
 
 impl Router {
-    /// Makes a partition keep its events. Also returns the leader.
+    /// Starts or renews the retention of a partition's events. Also returns the leader.
     pub(crate) async fn keep_events(
         &self,
         partition: PartitionId,
@@ -59,8 +59,7 @@ impl Router {
         self.route(GroupId::of_partition(partition), Keep { partition }, options).await
     }
 
-    /// Requests events from a node, which waits for some until `wait_until`. If a peer has not responded `grace` after
-    /// that, all partitions are `elsewhere`.
+    /// Requests events from a node, which waits for new events until `wait_until`. If a peer has not responded `grace` after that, all partitions are returned as `unserved`.
     pub(crate) async fn events(
         &self,
         node: NodeId,
@@ -84,7 +83,7 @@ impl Router {
         }
     }
 
-    /// Those of these partitions whose leader some peer reaches. It queries a few peers at random.
+    /// Returns the partitions whose leader is reachable from a peer. Queries a few random peers.
     pub(crate) async fn with_leaders_elsewhere(
         &self,
         partitions: Vec<PartitionId>,
@@ -108,8 +107,7 @@ impl Router {
         responses.into_iter().flatten().collect()
     }
 
-    /// The node to poll for a partition's events: this node if its replica is current, else the node that served them
-    /// `last`, else another replica. None once all have `failed`.
+    /// Returns the node to poll for a partition's events: this node if its replica is current, else `last`, the node that served them last, else another replica. Returns `None` once all replicas are in `failed`.
     pub(crate) fn event_source(
         &self,
         partition: PartitionId,
@@ -145,7 +143,7 @@ impl Router {
         probe
     }
 
-    /// Reads a key's record as one node has it. None if that node cannot serve it.
+    /// Reads a key's record from one node's replica, as a stale read. Returns `None` if that node cannot serve it.
     pub(crate) async fn read_replica(
         &self,
         node: NodeId,

@@ -1,8 +1,6 @@
-//! Linearizable reads of what another node leads.
+//! Linearizable reads of partitions that another node leads.
 //!
-//! A read that is alone goes to the leader. Those that come while another one of the same partition waits for it share
-//! its work: a follower asks how far the leader is, once for all of them, and reads what it has itself as soon as it has
-//! that. Elsewhere, reads of the same key share one request.
+//! A lone read is forwarded to the leader. Reads that arrive while another read of the same partition is waiting use a follower read instead: the follower requests one read index for all of them, waits until it has applied that index, and reads locally. If that is not possible, as on a node without a replica, reads of the same key share one forwarded request.
 
 use std::time::{Duration, Instant};
 
@@ -18,23 +16,23 @@ use crate::replica::store::Stored;
 use crate::rpc::error::RequestError;
 use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
-/// Time for the leader to say how far it is; later, it is asked for the value, and others after it.
+/// Timeout for a read index. After it, the read is routed as usual: to the leader, then to other nodes. Scaled with the election timeout.
 const INDEX_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A follower that is further behind leaves reads to the leader.
+/// The longest that a follower waits to apply the read index before it forwards the read.
 const BEHIND_MAX: Duration = Duration::from_millis(10);
-/// Pause between two looks whether it has caught up.
+/// Interval for checking whether the follower has caught up.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 
 impl Router {
-    /// Reads a key of a partition that this node does not lead.
+    /// Performs a linearizable read that the local fast path could not serve.
     pub(super) async fn read_elsewhere(
         &self,
         partition: PartitionId,
         key: Bytes,
         options: RequestOptions,
     ) -> Result<(Stored, NodeId), RequestError> {
-        // Whoever sent a shared request may have more time than this caller.
+        // The sender of a shared request may have a later deadline than this caller.
         let read = timeout_at(options.deadline.into(), self.read_together(partition, key, options));
         read.await.unwrap_or_else(|_elapsed| Err(no_leader(GroupId::of_partition(partition))))
     }
@@ -53,16 +51,16 @@ impl Router {
         }
         let (group, consistency) = (GroupId::of_partition(partition), Consistency::Linearizable);
         let request = Read { partition, key: key.clone(), consistency };
-        // Boxed, since it is large and passed on several times.
+        // Boxed, because the future is large and is moved several times.
         let alone = Box::pin(self.route(group, request.clone(), options));
         match self.reads.ask(&key, alone).await {
-            // Or less.
+            // The sender of the shared request may have had an earlier deadline, so retry with this caller's.
             Err(RequestError::NoLeader { .. }) => self.route(group, request, options).await,
             answer => answer,
         }
     }
 
-    /// Reads what this replica has once it has all that the leader had; none if the leader has to be asked.
+    /// Reads from the local replica once it has applied the leader's read index. Returns `None` if the read must go to the leader.
     async fn read_as_follower(
         &self,
         partition: PartitionId,
@@ -93,11 +91,11 @@ impl Router {
             sleep(LOOK_EVERY).await;
         }
         let record = self.store.read_as_follower(partition, key, index).await?;
-        // Only what it heard from this leader is the same history.
+        // The read index is valid only for this leader's log, so check that the replica still follows it.
         (self.store.followed(partition) == Some(leader)).then_some(record)
     }
 
-    /// Asks the leader how far it is.
+    /// Requests a read index from the leader.
     pub(super) async fn read_index(
         &self,
         leader: NodeId,

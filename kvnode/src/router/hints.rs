@@ -1,5 +1,6 @@
-//! Leaders of groups without a replica here, as other nodes named them. A hint saves a detour when
-//! it is right and costs one when it is wrong.
+//! Cached leaders of the groups that have no replica on this node, as reported by other nodes.
+//!
+//! A correct hint saves a round trip, and a wrong hint costs one.
 
 use std::collections::HashMap;
 
@@ -7,7 +8,7 @@ use arc_swap::ArcSwap;
 use kvcore::GroupId;
 use placement::NodeId;
 
-/// The last leader that was named for each group.
+/// The last known leader of each group.
 #[derive(Debug, Default)]
 pub(super) struct LeaderHints {
     hints: ArcSwap<HashMap<GroupId, NodeId>>,
@@ -18,12 +19,12 @@ impl LeaderHints {
         self.hints.load().get(&group).copied()
     }
 
-    /// Notes who leads, or that whoever was thought to lead does not.
+    /// Records a group's leader. `None` clears the hint.
     pub fn set(&self, group: GroupId, leader: Option<NodeId>) {
         if self.get(group) == leader {
             return;
         }
-        // Leaders change seldom: copying the table then is cheaper than a lock on every read.
+        // Leaders rarely change, so copying the table on a change is cheaper than locking on every read.
         self.hints.rcu(|hints| {
             let mut hints = HashMap::clone(hints);
             match leader {

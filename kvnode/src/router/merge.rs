@@ -4,43 +4,43 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-/// Lists that are merged. `S` is where a list comes from, and `T` what stands beside each key.
+/// A k-way merge of sorted lists. `S` identifies a list's source, and `T` is the value of each key.
 #[derive(Debug)]
 pub struct Merge<S, T> {
-    /// Whether the keys descend.
+    /// Whether keys are in descending order.
     reverse: bool,
     lists: Vec<List<S, T>>,
-    /// The first key of each list that has any.
+    /// The first key of each non-empty list, with the list's index.
     heads: BTreeSet<(Bytes, usize)>,
-    /// Lists that are used up although there is more where they come from.
+    /// Sources whose lists are exhausted but which have more keys.
     used_up: Vec<(S, Option<Bytes>)>,
 }
 
 #[derive(Debug)]
 struct List<S, T> {
     items: VecDeque<(Bytes, T)>,
-    /// Where there is more, and after which key.
+    /// The source that has more keys, and the key to continue after.
     rest: Option<(S, Option<Bytes>)>,
 }
 
-/// What comes next.
+/// The next step of a merge.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Next<S, T> {
-    /// The next key, with what stands beside it.
+    /// The next key and its value.
     Item(Bytes, T),
-    /// First more is needed from there, after this key: add it.
+    /// The caller must first fetch more keys from this source, after this key, and add them.
     Missing(S, Option<Bytes>),
-    /// That was all.
+    /// All sources are exhausted.
     End,
 }
 
 impl<S, T> Merge<S, T> {
-    /// A merge of lists that ascend, or with `reverse`, descend.
+    /// Creates a merge of ascending lists, or of descending lists if `reverse` is set.
     pub fn new(reverse: bool) -> Self {
         Self { reverse, lists: Vec::new(), heads: BTreeSet::new(), used_up: Vec::new() }
     }
 
-    /// Adds a list; `rest` says where there is more, and after which key.
+    /// Adds a list. If its source has more keys, `rest` is the source and the key to continue after.
     pub fn add(&mut self, items: Vec<(Bytes, T)>, rest: Option<(S, Option<Bytes>)>) {
         match items.first() {
             Some((key, _)) => {
@@ -51,7 +51,6 @@ impl<S, T> Merge<S, T> {
         }
     }
 
-    /// Takes what comes next.
     pub fn next(&mut self) -> Next<S, T> {
         if let Some((from, after)) = self.used_up.pop() {
             return Next::Missing(from, after);
@@ -59,7 +58,7 @@ impl<S, T> Merge<S, T> {
         let head = if self.reverse { self.heads.pop_last() } else { self.heads.pop_first() };
         let Some((_, place)) = head else { return Next::End };
         let list = &mut self.lists[place];
-        let (key, item) = list.items.pop_front().expect("it has a head");
+        let (key, item) = list.items.pop_front().expect("a list in heads is not empty");
         match list.items.front() {
             Some((next, _)) => {
                 self.heads.insert((next.clone(), place));
@@ -69,7 +68,7 @@ impl<S, T> Merge<S, T> {
         Next::Item(key, item)
     }
 
-    /// Whether there may be more.
+    /// Whether there may be more keys.
     pub fn has_more(&self) -> bool {
         !self.heads.is_empty() || !self.used_up.is_empty()
     }
@@ -89,7 +88,7 @@ mod tests {
             share in 1_usize..5,
             reverse in any::<bool>(),
         ) {
-            // Each key belongs to one list alone.
+            // The list's index is appended, so that each key is in only one list.
             let of = |place: usize, key: u16| -> Bytes {
                 [&key.to_be_bytes()[..], &[u8::try_from(place).unwrap()]].concat().into()
             };

@@ -1,9 +1,9 @@
-//! Where a request is executed: here, on the leader, or nowhere.
+//! Routes each request to the node that executes it: this node, or the leader of the request's Raft group.
 //!
-//! Invariants
-//! * A request that another node sent is executed or refused here, never forwarded again.
-//! * A write goes to another node only after an explicit "not applied", or if no byte of it left.
-//! * The view chooses whom to ask; whether the asked may answer is Raft's decision.
+//! Invariants:
+//! - A request from another node is executed or rejected here, and never forwarded again.
+//! - A write that is not idempotent is retried only after an explicit "not applied" response, or if it was never sent.
+//! - The view decides which node to try. Raft decides whether that node may serve the request.
 
 mod backup;
 mod coalesce;
@@ -56,43 +56,39 @@ use request::{Order, Read, Shares, Transfer, Write};
 pub use scan::KeyPage;
 use silent::SilentNodes;
 
-/// How a request is to be served.
+/// Per-request routing options.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestOptions {
-    /// Execute it here or refuse it, instead of forwarding it.
+    /// Execute the request on this node or reject it, instead of forwarding it.
     pub direct: bool,
-    /// When to give up.
     pub deadline: Instant,
 }
 
-/// An answer with where it came from.
+/// A response, with metadata about where it was served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Served<T> {
-    /// The answer.
     pub value: T,
-    /// The key's partition.
     pub partition: PartitionId,
     /// The node that executed the request.
     pub served_by: NodeName,
-    /// The epoch in force here when the request was answered.
+    /// This node's epoch at the time of the response.
     pub epoch: Epoch,
-    /// For a stale read: milliseconds since the replica that served it last had everything
-    /// committed, 0 on the leader. What was committed later than that may be missing.
+    /// For a stale read: milliseconds since the serving replica last had every committed entry, or 0 on the leader. Later writes may be missing.
     pub staleness_ms: Option<u64>,
-    /// For a write that took long: where the time went.
+    /// The latency breakdown of a slow write.
     pub spent: Option<WriteTimings>,
 }
 
-/// Where a key lives, and who leads there.
+/// A key's placement and its partition's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Located {
-    /// The ring's word.
+    /// The placement according to the ring.
     pub placement: Placement,
-    /// The leader, as far as this node knows.
+    /// The leader, if this node knows it.
     pub leader: Option<NodeId>,
 }
 
-/// Executes requests for keys, on this node or on the one that leads.
+/// Executes key requests on this node, or forwards them to the leader.
 #[derive(Debug)]
 pub struct Router {
     node: LocalNode,
@@ -103,17 +99,17 @@ pub struct Router {
     outages: Outages,
     routed: RouteCounts,
     listings: Semaphore,
-    /// Turns of the listings that do not fit into their memory pool.
+    /// Limits the concurrent scans that do not fit in the scan pool.
     large_listings: Semaphore,
-    /// Places for those who read whole partitions.
+    /// Limits concurrent reads of whole partitions.
     readers: Arc<Semaphore>,
-    /// Places for those who have a snapshot of one, and wait to read it.
+    /// Limits the store snapshots held for partition digests, including those still waiting to be read.
     snapshots: Arc<Semaphore>,
-    /// Reads of a key that wait for its leader.
+    /// Coalesces concurrent forwarded reads of the same key.
     reads: Coalesced<Bytes, Result<(Stored, NodeId), RequestError>>,
-    /// Questions how far the leader of a partition is.
+    /// Coalesces concurrent read index requests to a partition's leader.
     indexes: Coalesced<(PartitionId, NodeId), Option<LogIndex>>,
-    /// Whether the node has been ready since it started.
+    /// Whether the node has been ready at any time since it started.
     was_ready: AtomicBool,
 }
 
@@ -143,10 +139,10 @@ impl Router {
         }
     }
 
-    /// Executes a command of a client.
+    /// Executes a client write on the leader of the key's partition.
     ///
     /// # Errors
-    /// [`RequestError`], which knows what became of the command.
+    /// [`RequestError::outcome`] shows whether the write may have been applied.
     pub async fn write(
         &self,
         command: Command,
@@ -161,10 +157,7 @@ impl Router {
         Ok(Served { spent, ..self.served(outcome, partition, node, None) })
     }
 
-    /// Reads a key's record.
-    ///
-    /// # Errors
-    /// [`RequestError`]; a read that fails has changed nothing.
+    /// Reads a key's record with the requested consistency.
     pub async fn read(
         &self,
         key: Bytes,
@@ -176,7 +169,7 @@ impl Router {
         let (stored, node) = match self.read_here(partition, &key, consistency, options).await {
             Some(stored) => (stored, self.node.id()),
             None if !options.direct && consistency == Consistency::Linearizable => {
-                // Boxed, as all that is rare: the reads that memory answers would carry its room around.
+                // Box the slow paths, to keep the future small for reads served from memory.
                 Box::pin(self.read_elsewhere(partition, key, options)).await?
             }
             None => {
@@ -190,7 +183,7 @@ impl Router {
         Ok(self.served(record, partition, node, staleness_ms))
     }
 
-    /// Executes a command for group 0, wherever its leader is.
+    /// Executes a command on group 0's leader.
     pub(crate) async fn cluster(
         &self,
         command: ClusterCommand,
@@ -201,7 +194,7 @@ impl Router {
         Ok(outcome)
     }
 
-    /// Asks group 0's leader for this node's shares of the rate limits, by what clients ask of it.
+    /// Requests this node's shares of the rate limits from group 0's leader, given its clients' demand.
     pub(crate) async fn rate_shares(
         &self,
         asked: RatesByPrefix,
@@ -212,11 +205,10 @@ impl Router {
         Ok(self.route(GroupId::CLUSTER, request, options).await?.0)
     }
 
-    /// Moves the leadership of a partition to another of its nodes; returns when it has moved.
+    /// Transfers a partition's leadership to another of its nodes, and waits until the transfer is complete.
     ///
     /// # Errors
-    /// [`RequestError::NoLeader`] if nobody could be made to move it in time; it may still move after
-    /// [`RequestError::OutcomeUnknown`].
+    /// [`RequestError::NoLeader`] if no leader performed the transfer in time. After [`RequestError::OutcomeUnknown`], the transfer may still happen.
     pub async fn transfer(
         &self,
         partition: PartitionId,
@@ -232,31 +224,31 @@ impl Router {
         Ok(())
     }
 
-    /// What time it is for the cluster, in unix milliseconds.
+    /// Returns the cluster's wall time in Unix milliseconds.
     #[must_use]
     pub fn clock_ms(&self) -> u64 {
         self.store.clock.unix_ms(clock::now())
     }
 
-    /// The view in force; none before the node knows a cluster.
+    /// Returns the current view, or `None` before the node belongs to a cluster.
     #[must_use]
     pub fn view(&self) -> Option<Arc<View>> {
         self.node.view().load()
     }
 
-    /// The epoch in force; 0 before the node knows a cluster.
+    /// Returns the current epoch, or 0 before the node belongs to a cluster.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.node.view().epoch()
     }
 
-    /// Whether a load balancer should send requests to this node.
+    /// Checks whether a load balancer should send requests to this node.
     ///
     /// # Errors
-    /// The reasons why not.
+    /// The reasons why the node is not ready.
     pub fn ready(&self) -> Result<(), Vec<String>> {
         let view = self.view().ok_or_else(|| vec!["the cluster is not initialised".to_owned()])?;
-        // The core cannot run meanwhile, so what it knows of leaders is outdated.
+        // The core is blocked while the store waits for space, so the leaders in the group table are outdated.
         if self.store.database.is_waiting_for_space() {
             return Err(vec!["the disk has no free space: waiting for space".to_owned()]);
         }
@@ -272,7 +264,7 @@ impl Router {
         Ok(())
     }
 
-    /// Where a key lives; none before the node knows a cluster.
+    /// Returns a key's placement and leader, or `None` before the node belongs to a cluster.
     #[must_use]
     pub fn locate(&self, key: &[u8]) -> Option<Located> {
         let placement = self.node.view().with(|view| view.map(|view| view.ring.locate(key)))?;
@@ -280,7 +272,7 @@ impl Router {
         Some(Located { placement, leader })
     }
 
-    /// The node that leads a group, as far as this node knows.
+    /// Returns a group's leader according to the local replica, or the cached hint if there is no local replica.
     #[must_use]
     pub fn known_leader(&self, group: GroupId) -> Option<NodeId> {
         let groups = self.store.groups.load();
@@ -290,12 +282,12 @@ impl Router {
         }
     }
 
-    /// How the requests that were routed since the last call found their way.
+    /// Returns the share of requests misrouted since the last call, per mille.
     pub(crate) fn take_misrouted_per_mille(&self) -> u32 {
         self.routed.take_per_mille()
     }
 
-    /// Executes nothing here any more; requests still go to other nodes.
+    /// Stops executing requests locally. Requests are still forwarded to other nodes.
     pub(crate) fn close(&self) {
         self.store.closing.store(true, Ordering::Release);
     }
@@ -309,7 +301,7 @@ impl Router {
         self.routed.time(look).ok_or(RequestError::NotInitialised)
     }
 
-    /// A read that this node can answer by itself: of what it leads under a lease, or stale.
+    /// Tries to serve a read locally: a linearizable read from memory under the lease, or a stale read.
     async fn read_here(
         &self,
         partition: PartitionId,
@@ -319,7 +311,7 @@ impl Router {
     ) -> Option<Stored> {
         let answer = match (self.store.read_quickly(partition, key, consistency), consistency) {
             (Some(answer), _) => answer,
-            // Only the disk knows: still nearer than any other node.
+            // The value is not in memory, but the local disk is still closer than another node.
             (None, Consistency::Stale) => {
                 Box::pin(self.store.read(partition, key, consistency, options.deadline)).await
             }

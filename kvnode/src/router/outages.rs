@@ -1,8 +1,6 @@
-//! Limits what requests for a partition without a leader may hold while they wait.
+//! Bounds the memory of requests that wait for a partition without a leader.
 //!
-//! Every request waits out an election. Once a partition has failed all requests for longer than that, its requests
-//! need memory from a small pool to keep waiting. Without that memory, a request fails with `no-leader`, but only after
-//! a probe that started after the request has found no leader either.
+//! Any request may wait for an election. Once a partition has failed all requests for longer than an election takes, its requests need memory from a small pool to keep waiting. If the pool is full, a request fails with `no-leader`, but only after a probe that started after the request has also found no leader.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -26,25 +24,25 @@ use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
 use crate::transport::CallError;
 
-/// A partition is unavailable after it has failed all requests for this long: several election timeouts. Scaled.
+/// A partition is unavailable after it has failed all requests for this long, which is more than two election timeouts. Scaled with the election timeout.
 const UNAVAILABLE_AFTER: Duration = Duration::from_secs(2);
-/// Failures that are further apart belong to different outages. Longer than any attempt. Scaled.
+/// Failures further apart than this belong to different outages. Longer than any attempt. Scaled with the election timeout.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
-/// How long a probe waits for a node that is up, and for a node that is down. Scaled.
+/// How long a probe waits for a node that is up, and for a node that is down. Scaled with the election timeout.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const PROBE_TIMEOUT_DOWN: Duration = Duration::from_millis(50);
-/// What a waiting request is assumed to hold beside its payload.
+/// Estimated memory of a waiting request, excluding its payload.
 const REQUEST_BYTES: usize = 16 << 10;
-/// A forwarded request of this size may be abandoned if its leader hangs.
+/// A forwarded request of at least this size may be abandoned if the leader hangs.
 pub(super) const LARGE_REQUEST_BYTES: usize = 64 << 10;
 
-/// The partitions whose last request has failed.
+/// The partitions whose last request failed.
 #[derive(Debug)]
 pub(super) struct Outages {
     by_partition: RwLock<HashMap<PartitionId, Outage>>,
     /// The number of outages. Requests skip the lock while there are none.
     count: AtomicUsize,
-    /// The requests that wait for an unavailable partition or a hung leader.
+    /// Memory for the requests that wait for an unavailable partition or a hung leader.
     pub waiting: Pool,
     probes: Coalesced<PartitionId, bool>,
 }
@@ -60,7 +58,7 @@ impl Outages {
         Self {
             by_partition: RwLock::default(),
             count: AtomicUsize::new(0),
-            // An eighth of the default request buffer, where the payloads are counted too.
+            // An eighth of the default request buffer, which also counts the payloads.
             waiting: Pool::new(memory.pool(Purpose::Writes).limit() / 4),
             probes: Coalesced::default(),
         }
@@ -68,7 +66,7 @@ impl Outages {
 }
 
 impl Router {
-    /// Records that a request to each of these partitions has not reached a leader.
+    /// Records that a request failed to reach the leader of each of these partitions.
     pub(super) fn note_failures(&self, partitions: &[PartitionId]) {
         if partitions.is_empty() {
             return;
@@ -98,7 +96,7 @@ impl Router {
         self.outages.count.store(outages.len(), Ordering::Relaxed);
     }
 
-    /// The first of these partitions that has failed all requests for longer than an election takes.
+    /// Returns the first of these partitions that has failed all requests for longer than an election takes.
     pub(super) fn first_unavailable(&self, partitions: &[PartitionId]) -> Option<PartitionId> {
         self.find_outage(partitions, |outage| {
             outage.first_failure.elapsed() >= self.node.view().scaled(UNAVAILABLE_AFTER)
@@ -118,7 +116,7 @@ impl Router {
         partitions.iter().copied().find(|it| outages.get(it).copied().is_some_and(&is_wanted))
     }
 
-    /// Lets a request for an unavailable partition continue: with a permit to wait, or because there is a leader again.
+    /// Admits a request for an unavailable partition. Returns a permit to wait, or `None` if the pool is full but a probe has found a leader.
     pub(super) async fn admit_in_outage(
         &self,
         partition: PartitionId,
@@ -148,7 +146,7 @@ impl Router {
         Err(no_leader(GroupId::of_partition(partition)))
     }
 
-    /// Those of these partitions whose leader this node reaches. Concurrent callers share probes.
+    /// Returns the partitions whose leader this node can reach. Concurrent callers share probes.
     pub(crate) async fn with_leaders(&self, partitions: Vec<PartitionId>) -> Vec<PartitionId> {
         let probe = async |partition: PartitionId| {
             let found = self.outages.probes.ask(&partition, Box::pin(self.find_leader(partition)));
@@ -183,7 +181,7 @@ impl Router {
     }
 
     async fn leads(&self, node: NodeId, partition: PartitionId, timeout: Duration) -> bool {
-        // Older nodes cannot be probed.
+        // Nodes below feature level 4 cannot be probed.
         if self
             .node
             .view()
@@ -198,8 +196,7 @@ impl Router {
         }
     }
 
-    /// Forwards a large request. The call ends early, with an unknown outcome, if the node no longer confirms that it
-    /// leads and too many other requests are waiting already.
+    /// Forwards a large request. Abandons the call, with an unknown outcome, if the node stops confirming its leadership and the pool for waiting requests is full.
     pub(super) async fn forward_large(
         &self,
         node: NodeId,

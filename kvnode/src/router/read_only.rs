@@ -1,7 +1,6 @@
-//! Making a cluster read-only, and writable again.
+//! Switches the cluster's read-only mode on and off.
 //!
-//! The partitions' logs decide it, not the nodes' views: once a partition has said so, no write takes effect there that
-//! has not before, whoever leads. So whoever reads everything then misses nothing.
+//! The mode is decided by each partition's log, not by the nodes' views. Once a partition has applied the command, no further write takes effect there under any leader. A full read after that therefore misses no write.
 
 use std::time::Instant;
 
@@ -13,15 +12,14 @@ use super::request::Write;
 use super::{RequestOptions, Router};
 use crate::rpc::error::RequestError;
 
-/// Partitions that are asked at a time.
+/// Maximum partitions switched concurrently.
 const ASKED_AT_ONCE: usize = 256;
 
 impl Router {
-    /// Has all partitions take no writes of clients for so many milliseconds; with 0 they take them again. Returns the
-    /// version of each since when that holds.
+    /// Makes all partitions reject client writes for `millis` milliseconds. 0 makes them writable again. Returns each partition's version at the switch.
     ///
     /// # Errors
-    /// [`RequestError`]; some of the partitions may have done it.
+    /// After an error, some partitions may have switched.
     pub async fn set_read_only(
         &self,
         millis: u64,

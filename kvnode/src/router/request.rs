@@ -1,4 +1,4 @@
-//! What the leader of a group can be asked for, on this node or over the wire.
+//! The requests that the router can execute locally or send to another node.
 
 use std::future::Future;
 use std::time::Instant;
@@ -16,42 +16,41 @@ use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
 /// A request to the leader of a group.
 pub(super) trait Request: Clone + Send + Sync {
-    /// What it is answered with.
     type Answer: Send;
 
-    /// Whether it changes nothing.
+    /// Whether the request has no side effects.
     const IS_READ: bool = false;
 
-    /// Whether it may be asked of another node although the one before may have executed it.
+    /// Whether the request may be retried after an attempt with an unknown outcome.
     fn is_repeatable(&self) -> bool {
         Self::IS_READ
     }
 
-    /// Whether only a leader can execute it.
+    /// Whether only the leader can execute the request.
     fn needs_leader(&self) -> bool {
         true
     }
 
-    /// The bytes of its payload, if they depend on a client's data.
+    /// Returns the payload size if it depends on client data, and 0 otherwise.
     fn bytes(&self) -> usize {
         0
     }
 
-    /// Executes it on this node.
+    /// Executes the request on this node.
     fn execute(
         self,
         store: &LocalStore,
         deadline: Instant,
     ) -> impl Future<Output = Result<Self::Answer, Rejection>> + Send;
 
-    /// The request on the wire.
+    /// Converts the request to an RPC request.
     fn to_peer(self) -> PeerRequest;
 
-    /// What another node's answer means.
+    /// Converts another node's RPC response to this request's result.
     fn answer(answer: PeerAnswer) -> Result<Self::Answer, Rejection>;
 }
 
-/// A client's command.
+/// A client write.
 #[derive(Clone, Debug)]
 pub(super) struct Write {
     pub partition: PartitionId,
@@ -87,7 +86,7 @@ impl Request for Write {
     }
 }
 
-/// A client's read.
+/// A client read.
 #[derive(Clone, Debug)]
 pub(super) struct Read {
     pub partition: PartitionId,
@@ -147,7 +146,7 @@ impl Request for Order {
     }
 }
 
-/// A node's question for its shares of the rate limits.
+/// A node's request for its shares of the rate limits.
 #[derive(Clone, Debug)]
 pub(super) struct Shares {
     pub node: NodeId,
@@ -174,7 +173,7 @@ impl Request for Shares {
     }
 }
 
-/// A leadership that is to be given away.
+/// A request to transfer a group's leadership.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
     pub group: GroupId,

@@ -1,4 +1,4 @@
-//! One request's way through the nodes that may execute it.
+//! The routing loop: tries candidate nodes until one executes the request or the deadline passes.
 
 use std::mem;
 use std::time::{Duration, Instant};
@@ -17,33 +17,30 @@ use crate::rpc::messages::PeerRequest;
 use crate::transport::{CallError, NotSent};
 use crate::view::View;
 
-/// Pause after every node that might lead was asked in vain; doubled each time.
+/// Initial backoff after every candidate has been tried without success. It doubles each time.
 pub(super) const PAUSE_FIRST: Duration = Duration::from_millis(5);
-/// The longest such pause: an election takes longer, a transfer of leadership does not.
+/// Maximum backoff: shorter than an election, but long enough for a leadership transfer.
 pub(super) const PAUSE_LONGEST: Duration = Duration::from_millis(80);
 
-/// What can be repeated and has no answer after this long is asked of another node: the one asked may hang, or
-/// lead a group without a quorum. Twice an election's time, so that a new leader is there by then. Scaled.
+/// Initial timeout for one attempt of an idempotent request. The request then goes to another node, because the first may be hung or may lead without a quorum. Longer than the election timeout, so that a new leader can be elected meanwhile. Scaled with the election timeout.
 pub(super) const ATTEMPT: Duration = Duration::from_secs(1);
 
-/// The longest that a request waits which can be repeated, before it is.
+/// Maximum timeout for one attempt of an idempotent request. Scaled with the election timeout.
 const ATTEMPT_LONGEST: Duration = Duration::from_secs(8);
 
-/// While replicas respond that they do not lead, a node that seems to hang is tried only if it is named as the leader:
-/// a write that is sent there times out with an unknown outcome. After this time, the replicas may be the ones that are
-/// cut off. Scaled, up to half of the request's remaining time.
+/// How long to avoid unhealthy nodes after the first `NotLeader` response, unless they are reported as the leader. A write sent to a hung node would time out with an unknown outcome. After this time, the responding replicas may themselves be cut off. Scaled with the election timeout, and capped at half of the request's remaining time.
 const LEADER_CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What an attempt that served nothing leaves to do.
+/// What to do after a failed attempt.
 enum Next {
-    /// The request was not applied: ask this node, or else another one.
+    /// The request is safe to retry: on this node if one is given, otherwise on the next candidate.
     Ask(Option<NodeId>),
-    /// There is no point in asking anybody else.
+    /// Retrying would be useless or unsafe.
     Give(RequestError),
 }
 
 impl Router {
-    /// Finds the node that executes a request, and returns its answer.
+    /// Executes a request on a node that can serve it. Returns the response and that node.
     pub(super) async fn route<Q: Request>(
         &self,
         group: GroupId,
@@ -52,11 +49,11 @@ impl Router {
     ) -> Result<(Q::Answer, NodeId), RequestError> {
         let mut is_open = false;
         let answer = self.route_noting(group, request, options, &mut is_open).await;
-        // What a later node refused, an earlier one may have done.
+        // An earlier attempt may have applied the write, even though a later attempt was rejected.
         answer.map_err(|error| if is_open { RequestError::OutcomeUnknown } else { error })
     }
 
-    /// As [`Router::route`]; notes whether a node may have executed a write without saying so.
+    /// The loop of [`Router::route`]. Sets `is_outcome_unknown` if any attempt may have applied a write without confirming it.
     async fn route_noting<Q: Request>(
         &self,
         group: GroupId,
@@ -74,7 +71,7 @@ impl Router {
         let mut leader_change_deadline = None;
         let expected = self.known_leader(group);
         let tracked = group.partition().filter(|_| !direct && request.needs_leader());
-        // Lets the request wait for an unavailable partition.
+        // The permit to keep waiting for an unavailable partition.
         let mut permit = None;
         loop {
             if permit.is_none()
@@ -92,7 +89,7 @@ impl Router {
                     && ![named, self.known_leader(group)].contains(&Some(*to))
             };
             let Some(to) = to.filter(|to| !should_skip(to)) else {
-                // Everybody was asked: an election is under way, or nobody can be reached.
+                // Every candidate has been tried: an election is in progress, or no node is reachable.
                 if Instant::now() + pause >= deadline {
                     return Err(unreadable.unwrap_or_else(|| no_leader(group)));
                 }
@@ -120,8 +117,7 @@ impl Router {
             let may_have_written = !Q::IS_READ && is_left_open(&answer);
             *is_open |= may_have_written;
             let is_late = !matches!(answer, Ok(Ok(_))) && Instant::now() >= give_up;
-            // A write may take long only because there is much to write, and each time there is more. A leader that is late
-            // again would have been replaced by now if it hung: it is slow, or far away.
+            // Double the attempt timeout. A write may be slow only because of write load, which each retry adds to. And a leader that times out twice is slow or distant, because a hung leader would have been replaced by then.
             if may_have_written || (is_late && mem::replace(&mut was_late, true)) {
                 attempt = (2 * attempt).min(self.node.view().scaled(ATTEMPT_LONGEST));
             }
@@ -137,7 +133,7 @@ impl Router {
                 leader_change_deadline.get_or_insert(now + timeout.min(remaining / 2));
             }
             let next = match answer {
-                // That node is about to let another one lead.
+                // A node that cannot read its store is about to hand over leadership, so try another replica.
                 Ok(Err(Rejection::Storage { reason }))
                     if Q::IS_READ && view.state.members(group).len() > 1 =>
                 {
@@ -149,7 +145,7 @@ impl Router {
                     self.note_leader(group, Some(to));
                     self.note_successes(tracked.as_slice());
                     if group.partition().is_some() {
-                        // A leader that was asked last for its silence was known all the same.
+                        // Trying the known leader last, because it was unresponsive, does not count as misrouting.
                         let is_misrouted = asked.len() > 1 && expected != Some(to);
                         self.routed.note(is_misrouted, to != here);
                     }
@@ -172,8 +168,7 @@ impl Router {
         }
     }
 
-    /// Whom to ask next: who was named, who is known to lead, then the owners in order. Nodes that hang
-    /// or are not up come last.
+    /// Picks the next untried node: the `hint`, then the known leader, then the group's members in order. Unresponsive nodes and nodes that are not up come last.
     pub(super) fn choose(
         &self,
         view: &View,
@@ -194,7 +189,7 @@ impl Router {
         is_up && !self.silent.contains(node)
     }
 
-    /// Remembers who leads a group of which no replica is here to know it.
+    /// Caches a group's leader, unless a local replica already tracks it.
     pub(super) fn note_leader(&self, group: GroupId, leader: Option<NodeId>) {
         let groups = self.store.groups.load();
         if groups.get(group).is_none_or(|known| known.replica.is_none()) {
@@ -230,7 +225,7 @@ impl Router {
         }
     }
 
-    /// Why the leader refuses what this node would take: it takes smaller values, or knows the values that are to change.
+    /// Returns the client error for a request that passed this node's limits but exceeds the leader's. Either the leader's value limit is lower, or the batch rewrites values whose sizes only the leader knows.
     fn out_of_limits<Q: Request>(&self, request: &Q) -> RequestError {
         let request = request.clone().to_peer();
         if let PeerRequest::Write { command: command @ Command::Batch(_), .. } = &request
@@ -268,7 +263,7 @@ fn after_failure<Q: Request>(request: &Q, error: CallError) -> Next {
     }
 }
 
-/// What changes nothing the second time may be asked of somebody else.
+/// Handles an unknown outcome: only an idempotent request may be retried.
 fn after_unknown<Q: Request>(request: &Q) -> Next {
     match request.is_repeatable() {
         true => Next::Ask(None),
@@ -276,7 +271,7 @@ fn after_unknown<Q: Request>(request: &Q) -> Next {
     }
 }
 
-/// Whether the node may have executed a request.
+/// Whether the attempt's outcome is unknown.
 fn is_left_open<T>(answer: &Result<Result<T, Rejection>, CallError>) -> bool {
     matches!(
         answer,

@@ -1,10 +1,8 @@
-//! Scans in either direction: over all partitions in key order, or one partition after another.
+//! Scans across partitions in either direction: in key order, or one partition after another.
 //!
-//! Every leader merges what its own partitions have; the node that was asked merges what the leaders answer. All is
-//! asked for in small shares and again where a share is used up, so that a page costs about what is on it.
+//! Each leader merges the keys of its own partitions, and the coordinating node merges the leaders' responses. It requests a small share of the page from each leader, and requests more only where a share is exhausted. The cost of a page is therefore roughly proportional to its size.
 //!
-//! The shares count against the memory pool for scans as they arrive. A listing that does not fit drops what it has, and
-//! starts again with one of a few turns for large listings.
+//! Responses are charged to the scan pool as they arrive. A scan that does not fit drops its results, and restarts with one of the few permits for large scans.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -27,45 +25,44 @@ use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::runtime::memory::{Permit, Pool, Purpose};
 use crate::transport::{CallError, NotSent};
 
-/// Listings that a node puts together at a time; the others wait. Each holds some pages in memory.
+/// Maximum scans that a node coordinates concurrently. Further scans wait, because each holds several pages in memory.
 pub(super) const LISTINGS_MAX: usize = 32;
-/// Listings that may exceed the memory pool at a time.
+/// Maximum concurrent scans that may exceed the scan pool.
 pub(super) const LARGE_LISTINGS_MAX: usize = 2;
-/// A listing may hold this much even if the pool is full.
+/// A scan may hold this much even if the pool is full.
 const SMALL_LISTING_BYTES: usize = 128 << 10;
-/// The most that a large listing fetches from several partitions at once, if each returns a value of the maximum size.
+/// The most that a large scan fetches from several partitions concurrently, assuming that each returns a value of the maximum size.
 const LARGE_FETCH_BYTES_MAX: usize = 16 << 20;
-/// Listings that may wait for unavailable partitions at a time.
+/// Maximum concurrent scans that may wait for unavailable partitions.
 const WAITING_LISTINGS_MAX: usize = LISTINGS_MAX / 4;
-/// Partitions that are asked at a time where the last ones had next to nothing.
+/// Maximum partitions queried concurrently. The concurrency doubles up to this limit while the page is not full.
 const PARTITIONS_AT_ONCE_MAX: usize = 32;
 
-/// The longest that a node is waited for that does not answer: a share of a long listing takes its time.
+/// Maximum timeout for one node's response. It is long because a share of a large scan can be slow.
 const PATIENCE_LONGEST: Duration = Duration::from_secs(30);
 
-/// A page of a listing.
+/// A page of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyPage {
-    /// The keys with their records.
     pub records: Vec<(Bytes, Record)>,
-    /// Whether there may be more after the last one.
+    /// Whether there may be more keys after the last record.
     pub more: bool,
 }
 
-/// Partitions that one node answered for.
+/// One node's result, with the partitions that it covers.
 type Answered = (Vec<PartitionId>, Listed);
 
 /// One attempt to assemble a page.
 struct Listing<'a> {
     deadline: Instant,
-    /// Whether it has a turn for large listings.
+    /// Whether the scan holds a permit for large scans.
     is_large: bool,
     pool: &'a Pool,
     memory: Mutex<Permit>,
 }
 
 impl Listing<'_> {
-    /// Counts a share that has arrived, or drops it if it does not fit.
+    /// Charges a node's result to the pool. Fails with `Overloaded` if it does not fit.
     fn admit(&self, listed: Listed) -> Result<Listed, RequestError> {
         let bytes: usize = listed.records.iter().map(|(key, it)| key.len() + it.len()).sum();
         let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
@@ -80,11 +77,10 @@ impl Listing<'_> {
 }
 
 impl Router {
-    /// Lists keys with their records. Each partition's part is as new as a linearizable read; there is no snapshot
-    /// over partitions.
+    /// Returns one page of keys with their records. Each partition's part is as fresh as a linearizable read, but there is no snapshot across partitions.
     ///
     /// # Errors
-    /// [`RequestError`]: a partition that does not answer is left out only if it is `skipped`.
+    /// An unavailable partition fails the scan, unless it is in `skipped`.
     pub async fn list(
         &self,
         range: KeyRange,
@@ -99,7 +95,7 @@ impl Router {
             let listing = Listing { deadline, is_large, pool, memory: Mutex::new(pool.charge(0)) };
             match self.list_once(range.clone(), order, skipped, &listing).await {
                 Err(RequestError::Overloaded) if Instant::now() < deadline => {}
-                // The listing has spent its time in queues, so the timeout says nothing about the leader.
+                // The scan spent its time queuing, so the timeout does not imply that the leader is missing.
                 Err(RequestError::NoLeader { partition })
                     if is_contended && self.first_unavailable(&[partition]).is_none() =>
                 {
@@ -172,7 +168,7 @@ impl Router {
         }
         let (mut start, mut is_begun) = (range.start().cloned(), false);
         if let Some(start) = &start {
-            // The last key says how far the listing is.
+            // The previous page's last key identifies the partition to resume in.
             let reached = self.partition_of(start)?;
             partitions.retain(|it| if range.reverse { *it <= reached } else { *it >= reached });
             is_begun = partitions.first() == Some(&reached);
@@ -230,14 +226,14 @@ impl Router {
         Ok(answers.pop().map(|(_, listed)| listed).unwrap_or_default())
     }
 
-    /// Asks the leaders of these partitions for their shares of a range, until each partition has been answered for.
+    /// Fetches a share of the range from the leaders of these partitions, and retries until every partition is covered.
     async fn ask(
         &self,
         mut partitions: Vec<PartitionId>,
         range: &KeyRange,
         listing: &Listing<'_>,
     ) -> Result<Vec<Answered>, RequestError> {
-        // The permit lets the listing wait for an unavailable partition.
+        // The permit is needed to keep waiting for an unavailable partition.
         let (deadline, mut permit) = (listing.deadline, None);
         let mut answers = Vec::new();
         let mut asked: BTreeMap<PartitionId, Vec<NodeId>> = BTreeMap::new();
@@ -257,7 +253,7 @@ impl Router {
             let mut in_vain = false;
             let groups = self.store.groups.load_full();
             for partition in partitions.drain(..) {
-                // Thousands of partitions have a few leaders, and one that was chosen before is good again.
+                // Fast path: thousands of partitions share a few leaders, so reuse a leader that was already chosen.
                 let leader = groups.of_partition(partition).and_then(|group| group.leader);
                 if let Some(chosen) =
                     leader.filter(|_| asked.is_empty()).and_then(|it| by_node.get_mut(&it))
@@ -269,7 +265,7 @@ impl Router {
                     self.choose(&view, GroupId::of_partition(partition), None, asked)
                 };
                 let node = choose(asked.get(&partition).map_or(&[], Vec::as_slice)).or_else(|| {
-                    // Everybody was asked: an election is under way, or nobody can be reached.
+                    // Every candidate has been tried: an election is in progress, or no node is reachable.
                     in_vain = true;
                     asked.remove(&partition);
                     choose(&[])
@@ -281,7 +277,7 @@ impl Router {
                 pause = (pause * 2).min(PAUSE_LONGEST);
             }
             let share = share_of(range, by_node.len());
-            // In order, so that a node recognises the partitions of the page before.
+            // Sort the partitions, so that each node can match them to its cursor from the previous page.
             by_node.values_mut().for_each(|partitions| partitions.sort_unstable());
             let give_up = deadline.min(Instant::now() + patience);
             patience = (patience * 2).min(PATIENCE_LONGEST);
@@ -308,7 +304,7 @@ impl Router {
         Ok(answers)
     }
 
-    /// Lets only a few listings keep their turns while they wait for an unavailable partition, and no large ones.
+    /// Admits a scan of an unavailable partition. Only a few scans may keep their permits while they wait, and no large scan may.
     async fn admit_listing_in_outage(
         &self,
         partition: PartitionId,
@@ -321,7 +317,7 @@ impl Router {
         self.admit_in_outage(partition, bytes, listing.deadline).await
     }
 
-    /// Asks one node. If it does not answer, somebody else has to be asked for all of its partitions.
+    /// Scans partitions on one node. If the node does not respond, all of them are returned as `unserved`.
     async fn ask_node(
         &self,
         node: NodeId,
@@ -358,9 +354,9 @@ impl Router {
     }
 }
 
-/// What each of so many nodes is asked for: somewhat more than its part, since some have more than others.
+/// Returns the range to request from each of `nodes` nodes: 1.5 times an even share, because keys are unevenly distributed.
 fn share_of(range: &KeyRange, nodes: usize) -> KeyRange {
-    /// Where the parts are this small, a second question costs more than these.
+    /// Minimum shares. Below these sizes, a second request costs more than the extra keys.
     const KEYS_MIN: u32 = 16;
     const BYTES_MIN: u32 = 64 << 10;
     if nodes <= 1 {
@@ -375,13 +371,13 @@ fn share_of(range: &KeyRange, nodes: usize) -> KeyRange {
     }
 }
 
-/// A page that is being filled.
+/// A page under construction.
 #[derive(Debug)]
 struct PageInMaking {
     records: Vec<(Bytes, Record)>,
     keys_left: u32,
     bytes_left: u32,
-    /// A record had no room any more.
+    /// Whether a record did not fit.
     is_cut: bool,
 }
 
@@ -395,12 +391,12 @@ impl PageInMaking {
         self.keys_left == 0 || self.bytes_left == 0 || self.is_cut
     }
 
-    /// What is still wanted of a range.
+    /// Returns `range` with its limits reduced to the page's remaining capacity.
     fn rest(&self, range: &KeyRange) -> KeyRange {
         KeyRange { keys_max: self.keys_left, bytes_max: self.bytes_left, ..range.clone() }
     }
 
-    /// Adds a record. One that has no room any more ends the page; a first one is never too long.
+    /// Adds a record. A record that does not fit ends the page, except that the first record is always added.
     fn add(&mut self, key: Bytes, record: Bytes) -> Result<(), RequestError> {
         let bytes = u32::try_from(key.len() + record.len()).unwrap_or(u32::MAX);
         if bytes > self.bytes_left && !self.records.is_empty() {

@@ -49,7 +49,7 @@ impl Request for ReadKeys {
 }
 
 impl Router {
-    /// Reads keys of one tag atomically. Returns none if the values exceed the limit of a reply.
+    /// Reads keys with the same tag atomically. Returns `None` if the values exceed the reply size limit.
     pub(crate) async fn read_keys(
         &self,
         read: KeysRead,

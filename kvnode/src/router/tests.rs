@@ -1,4 +1,4 @@
-//! The router between a core and peers that do as they are told.
+//! Tests of the router against a scripted core and scripted peers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -32,22 +32,22 @@ use crate::runtime::memory::Pool;
 use crate::transport::tests::support::{CLUSTER, member, registration, socket, state};
 use crate::transport::{Answerer, Listener, PeerService, Peers};
 
-/// What a node does with the next request for a key.
+/// How a node handles its next request.
 #[derive(Debug)]
 enum Reaction {
-    /// Applies it.
+    /// Applies the request.
     Apply,
-    /// Finds the key of a read absent, after so long.
+    /// Responds to a read with "not found" after this delay.
     Late(Duration),
-    /// Does not lead, and names who does.
+    /// Responds with `NotLeader` and this leader hint.
     Name(Option<u128>),
-    /// Refuses it.
+    /// Rejects the request.
     Refuse(Rejection),
-    /// Takes it and never answers.
+    /// Accepts the request and never responds.
     Hold,
 }
 
-/// Reactions of one node, in order; the last one is for all that follow.
+/// A node's reactions, in order. Once they run out, the node responds with `NotLeader` and no hint.
 #[derive(Clone, Debug, Default)]
 struct Script {
     reactions: Arc<Mutex<VecDeque<Reaction>>>,
@@ -106,7 +106,7 @@ impl PeerService for Peer {
     fn epoch_seen(&self, _: &str, _: Epoch) {}
 }
 
-/// Stands in for the core of node 1.
+/// Starts a scripted core for node 1.
 fn fake_core(script: Script) -> CoreHandle {
     let handle = CoreHandle::new(kvcore::Shards::ONE, Default::default());
     let core = handle.clone();
@@ -141,7 +141,7 @@ fn fake_core(script: Script) -> CoreHandle {
     handle
 }
 
-/// Node 1 with its router; nodes 2 and 3 beside it.
+/// Node 1's router, with nodes 2 and 3 as peers.
 struct Setup {
     router: Router,
     scripts: [Script; 3],
@@ -196,7 +196,7 @@ async fn setup(scripts: [Script; 3]) -> Setup {
     Setup { router: Router::new(local, store, peers), scripts, listeners, _dir: dir }
 }
 
-/// A key whose owners are nodes in this order.
+/// Returns a key whose first owners are these nodes, in order.
 fn key_of(router: &Router, owners: &[u128]) -> Bytes {
     let wanted: Vec<_> = owners.iter().copied().map(NodeId::from_u128).collect();
     let view = router.view().unwrap();
@@ -235,7 +235,7 @@ async fn a_write_goes_to_the_leader_that_a_refusal_names() {
     let served = setup.router.write(put(&key), within(LONG)).await.unwrap();
     assert_eq!(served.value, WriteOutcome::Put(Version(7)));
     assert_eq!(served.served_by.as_str(), "n3");
-    // The next one goes there at once.
+    // The next write goes directly to the leader.
     setup.router.write(put(&key), within(LONG)).await.unwrap();
     assert_eq!(setup.scripts.each_ref().map(Script::asked), [0, 1, 2]);
 }
@@ -318,7 +318,7 @@ async fn only_an_outdated_route_counts_as_misrouting_and_a_way_around_a_silent_l
     let (router, key) = (&setup.router, key_of(&setup.router, &[2, 3]));
     router.write(put(&key), within(LONG)).await.unwrap();
     for _ in 0..50 {
-        // As after a request of a client with little patience.
+        // As if a request with a short timeout had just timed out.
         router.silent.add(NodeId::from_u128(2));
         router.write(put(&key), within(LONG)).await.unwrap();
     }
@@ -372,7 +372,7 @@ async fn only_so_many_requests_keep_waiting_for_a_partition_without_a_leader() {
     let patient = within(12 * LONG);
     let error = router.write(put(&key), patient).await.unwrap_err();
     assert!(matches!(error, RequestError::NoLeader { .. }), "{error:?}");
-    assert!(Instant::now() + LONG < patient.deadline, "it has waited for its deadline");
+    assert!(Instant::now() + LONG < patient.deadline, "the write waited until its deadline");
 
     drop(others);
     let partitions = [router.partition_of(&key).unwrap()];
@@ -433,7 +433,7 @@ async fn a_write_that_takes_effect_once_does_not_wait_for_a_leader_that_hangs() 
     let served = setup.router.write(once(&key), within(LONG)).await.unwrap();
     assert_eq!(served.served_by.as_str(), "n3");
 
-    // Nobody else can say what became of it.
+    // If no other node can serve the retry, the outcome stays unknown.
     let setup = self::setup([Script::default(), hangs(), Script::default()]).await;
     let key = key_of(&setup.router, &[2, 3]);
     let error = setup.router.write(once(&key), within(2 * ATTEMPT)).await.unwrap_err();

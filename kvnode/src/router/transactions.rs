@@ -64,7 +64,7 @@ impl Router {
         Ok(self.route(GroupId::of_partition(partition), request, options).await?.0)
     }
 
-    /// The script with a digest, if this node or another one has it cached.
+    /// Returns the script with this digest from the cache of this node or any other.
     pub(crate) async fn find_script(&self, id: ScriptId) -> Option<Script> {
         if let Some(script) = self.store.scripts.get(id) {
             return Some(script);

@@ -1,38 +1,37 @@
-//! Requests and responses for the compactions that an operator starts.
+//! Requests and responses for manual compactions, which an operator starts.
 //!
-//! The store runs these compactions. They are not replicated, and a restart forgets them.
+//! The store runs these compactions. They are not replicated, and do not survive a restart.
 
 use serde::{Deserialize, Serialize};
 use storage::{CompactionProgress, Database};
 
-/// What a node is asked to do. Stored on the wire by position.
+/// A compaction request. Variants are encoded by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CompactionCall {
-    /// Start a compaction unless one is in progress, then report.
+    /// Start a compaction unless one is in progress, then report its progress.
     Start,
-    /// Only report.
+    /// Only report progress.
     Report,
 }
 
-/// The last compaction that was requested on a node. Stored on the wire by position.
+/// The state of a node's last manual compaction. Variants are encoded by position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CompactionReport {
-    /// None was requested since the node started.
+    /// No compaction was requested since the node started.
     Idle,
-    /// It is waiting to start, or in progress.
+    /// The compaction is queued or in progress.
     Running(CompactionBytes),
-    /// It has ended.
+    /// The compaction has finished or failed.
     Ended {
-        /// How far it came.
         bytes: CompactionBytes,
-        /// Size of the store afterwards; 0 if unknown.
+        /// Size of the store afterward, or 0 if unknown.
         disk_bytes_after: u64,
-        /// Why it ended early.
+        /// The reason, if the compaction ended early.
         error: Option<String>,
     },
 }
 
-/// The progress of a compaction. All are 0 while it waits to start.
+/// The progress of a compaction. All fields are 0 while it is queued.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompactionBytes {
     /// Bytes of files that have been processed.
@@ -44,7 +43,7 @@ pub struct CompactionBytes {
 }
 
 impl CompactionCall {
-    /// Executes the call on this node's store. It does not wait for the disk.
+    /// Executes the call on this node's store without blocking on the disk.
     #[must_use]
     pub fn execute(self, database: &Database) -> CompactionReport {
         match self {

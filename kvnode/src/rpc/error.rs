@@ -6,72 +6,60 @@ use thiserror::Error;
 
 use crate::rate_limits::UsedUp;
 
-/// What became of a request that was not served.
+/// Whether a failed request took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was not applied and will not be.
+    /// The request was not applied and never will be.
     NotApplied,
-    /// It may have been applied, or may still be.
+    /// The request may have been applied, or may be applied later.
     Unknown,
 }
 
 /// Why a request was not served.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RequestError {
-    /// The node knows no cluster yet.
+    /// The node does not belong to a cluster yet.
     #[error("the cluster is not initialised")]
     NotInitialised,
-    /// The request was to be executed here or not at all, and another node leads.
+    /// The request must not be forwarded, and this node cannot serve it.
     #[error("this node does not lead partition {partition}")]
     NotLeader {
-        /// The key's partition.
         partition: PartitionId,
-        /// The leader that this node knows.
+        /// The leader, if this node knows it.
         leader: Option<NodeId>,
-        /// The owners, the primary first.
+        /// The partition's owners, primary first.
         owners: Vec<NodeId>,
-        /// The epoch that names them.
+        /// The epoch of `owners`.
         epoch: Epoch,
     },
     /// No leader with a quorum could be found before the deadline.
     #[error("partition {partition} has no reachable leader")]
-    NoLeader {
-        /// The key's partition.
-        partition: PartitionId,
-    },
-    /// Group 0, which decides about members, plans and settings, has no leader with a quorum.
+    NoLeader { partition: PartitionId },
+    /// Group 0, which manages members, plans and settings, has no leader with a quorum.
     #[error("cannot reach a majority of the membership service")]
     NoClusterLeader,
-    /// A queue is full.
+    /// A queue or memory budget is full.
     #[error("the node is overloaded")]
     Overloaded,
-    /// Flow control: too few nodes of the partition keep up with writes.
+    /// Flow control rejected the write, because too few of the partition's nodes keep up.
     #[error("writes are arriving faster than the nodes can store them: {0}")]
     Throttled(kvcore::flow::Limit),
-    /// The deadline passed, or the leader or the connection to it was lost, with the write on its way.
+    /// The deadline passed, or the leader or its connection was lost, while the write was in flight.
     #[error("the outcome of the write is unknown")]
     OutcomeUnknown,
     /// The key is empty or too long.
     #[error("the key is {bytes} bytes long; it must be 1 to {} bytes", Limits::KEY_BYTES_MAX)]
-    KeyLength {
-        /// Its length.
-        bytes: usize,
-    },
-    /// The value is larger than this node takes.
+    KeyLength { bytes: usize },
+    /// The value exceeds the size limit.
     #[error("the value is {bytes} bytes, more than the limit of {bytes_max}")]
-    ValueTooLarge {
-        /// Its length.
-        bytes: usize,
-        /// The limit in force.
-        bytes_max: usize,
-    },
-    /// Operations that take effect together would write too much.
+    ValueTooLarge { bytes: usize, bytes_max: usize },
+    /// An atomic batch would rewrite too many bytes.
     #[error(
         "the total size of the values that the batch appends to or touches exceeds {} bytes",
         Limits::BATCH_REWRITTEN_BYTES_MAX
     )]
     BatchTooLarge,
-    /// Clients use keys that begin alike more often than they may.
+    /// The rate limit of a key prefix is exceeded.
     #[error(transparent)]
     RateLimited(#[from] UsedUp),
     /// The content type is too long.
@@ -79,32 +67,25 @@ pub enum RequestError {
         "the content type is {bytes} bytes, more than the limit of {}",
         Limits::CONTENT_TYPE_BYTES_MAX
     )]
-    ContentTypeTooLong {
-        /// Its length.
-        bytes: usize,
-    },
-    /// The disk of the node that should execute the request has no room.
+    ContentTypeTooLong { bytes: usize },
+    /// The node that would execute the request is out of disk space.
     #[error("not enough free disk space")]
     DiskFull,
-    /// The cluster takes no writes for now.
+    /// The cluster is in read-only mode.
     #[error("the cluster is read-only{}", ending(*until_ms))]
     ReadOnly {
-        /// Until when, in unix milliseconds; [`u64::MAX`] if somebody has to end it.
+        /// The end of read-only mode in Unix milliseconds, or [`u64::MAX`] if it lasts until it is switched off.
         until_ms: u64,
     },
     /// The local store could not be read.
     #[error("cannot read from the store: {reason}")]
-    Storage {
-        /// The store's own words.
-        reason: String,
-    },
-    /// The node is about to stop.
+    Storage { reason: String },
     #[error("the node is shutting down")]
     ShuttingDown,
 }
 
 impl RequestError {
-    /// What became of the request.
+    /// Returns whether the request may have taken effect.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         match self {

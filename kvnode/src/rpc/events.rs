@@ -9,75 +9,71 @@ use kvcore::{LogIndex, Time, Version};
 use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
-/// Time for an answer to reach the node that asked: it is sent that much before that node gives up.
+/// Time allowed for a response to reach the requester. A long poll responds this long before the requester's deadline.
 pub const ON_THE_WAY: Duration = Duration::from_millis(1500);
 
-/// A replica that has not heard from a leader for longer may lack events, and reports that. Scaled.
+/// A replica without leader contact for longer than this may be missing events, and reports that. Scaled with the election timeout.
 pub const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Partitions in one request for their leaders.
+/// Maximum partitions in one `FindLeaders` request.
 pub const LEADER_SEARCHES_MAX: usize = 16;
 
-/// From when on a partition keeps its events.
+/// The range of versions for which a partition retains events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
-    /// All events after this version are there.
+    /// All events after this version are retained.
     pub after: Version,
-    /// A replica that has this version keeps them, too.
+    /// A replica that has reached this version retains the events too.
     pub since: Version,
-    /// What the leader had applied when it responded. Since feature level 8.
+    /// The leader's applied log at the time of the response. Since feature level 8.
     pub log: Option<AppliedLog>,
 }
 
-/// How far somebody has followed a partition.
+/// A position in a partition's event stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventCursor {
-    /// The partition.
     pub partition: PartitionId,
-    /// Its events after this version are wanted.
+    /// Return the events after this version.
     pub after: Version,
-    /// The version with which events came to be kept: a replica that does not have it knows nothing of that yet.
+    /// The version at which retention started. A replica below this version has not applied the retention command yet.
     pub kept_since: Version,
-    /// Nothing is new before an entry after this one.
+    /// Log entries up to this index contain no new events.
     pub seen: LogIndex,
 }
 
-/// What a node can tell those who follow partitions.
+/// A node's response to a request for events.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventsFound {
-    /// Partitions in which something happened.
+    /// The partitions that have advanced.
     pub news: Vec<PartitionNews>,
-    /// Partitions that do not have all of the wanted events any more.
+    /// The partitions that have discarded some of the requested events.
     pub gone: Vec<PartitionId>,
-    /// Partitions whose replica is missing or has no leader. Such a replica may still have news.
+    /// The partitions whose replica on this node is missing or has no leader. Such a replica may still appear in `updates`.
     pub elsewhere: Vec<PartitionId>,
-    /// For partitions with news, an entry that is at least as new. On the wire, these follow separately.
+    /// For partitions in `updates`, a log entry at least as new as their events. Encoded separately on the wire.
     #[serde(skip)]
     pub anchors: BTreeMap<PartitionId, Anchor>,
-    /// Until when the partitions are complete with this response. On the wire, these follow separately. Peers send them
-    /// since feature level 14.
+    /// For each partition, the time up to which this response is complete. Encoded separately on the wire. Peers send confirmations since feature level 14.
     #[serde(skip)]
     pub confirmations: Option<Vec<Confirmation>>,
 }
 
-/// A leader has confirmed that a partition had no further events until a certain time.
+/// A leader's confirmation that a partition had no further events up to a certain time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confirmation {
-    /// The partition.
     pub partition: PartitionId,
-    /// The time in milliseconds after the arrival of the request, or before it if negative. So a delayed response
-    /// cannot make it look later.
+    /// The time in milliseconds relative to the request's arrival, negative if earlier. It is relative so that a delayed response cannot make it look later.
     pub offset_ms: i32,
 }
 
 impl Confirmation {
-    /// None if the time is too far from the arrival.
+    /// Returns `None` if the offset from `arrived_at` overflows.
     #[must_use]
     pub fn new(partition: PartitionId, time: Time, arrived_at: Time) -> Option<Self> {
         let nanos = i128::from(time.as_nanos()) - i128::from(arrived_at.as_nanos());
         Some(Self { partition, offset_ms: nanos.div_euclid(1_000_000).try_into().ok()? })
     }
 
-    /// A lower bound of the time, on the clock of the node that sent the request.
+    /// Returns a lower bound of the confirmed time, on the requester's clock.
     #[must_use]
     pub fn time(self, requested_at: Time) -> Time {
         let offset = Duration::from_millis(self.offset_ms.unsigned_abs().into());
@@ -85,37 +81,35 @@ impl Confirmation {
     }
 }
 
-/// What happened in a partition.
+/// The new events of one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionNews {
-    /// The partition.
     pub partition: PartitionId,
-    /// Its events, in order.
+    /// The events, in version order.
     pub events: Vec<KeyEvent>,
-    /// Nothing else happened up to this version.
+    /// There are no other events up to this version.
     pub through: Version,
-    /// The entry that was the last one applied.
+    /// The log index up to which all events have been returned.
     pub seen: LogIndex,
 }
 
-/// What the replicas of a partition report without a leader's help.
+/// The state that a partition's replicas report without involving a leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Probe {
-    /// The highest version that a replica has applied, and its node.
+    /// The highest version that any replica has applied, and that replica's node.
     pub newest: Option<(Version, NodeId)>,
-    /// Whether a replica has recently heard from a leader.
+    /// Whether any replica was recently in contact with a leader.
     pub has_leader: bool,
 }
 
 impl EventCursor {
-    /// Requests a replica's version, as news without events. No replica has reached this `kept_since`, so a node
-    /// that does not know probes reports no news.
+    /// Creates a cursor that requests only a replica's version, as an update without events. No replica can reach this `kept_since`, so a node that does not support probes returns no update.
     #[must_use]
     pub fn probe(partition: PartitionId) -> Self {
         Self { partition, after: Version(0), kept_since: Version(u64::MAX), seen: LogIndex(0) }
     }
 
-    /// Whether it is a [probe](Self::probe).
+    /// Whether this cursor is a [probe](Self::probe).
     #[must_use]
     pub fn is_probe(&self) -> bool {
         *self == Self::probe(self.partition)
@@ -123,7 +117,7 @@ impl EventCursor {
 }
 
 impl Kept {
-    /// What the outcome of the command says, without the log.
+    /// Extracts the retention from the command's outcome. `log` is left unset.
     #[must_use]
     pub fn of(outcome: WriteOutcome) -> Option<Self> {
         let WriteOutcome::EventsKept { after, version } = outcome else { return None };
@@ -132,13 +126,13 @@ impl Kept {
 }
 
 impl EventsFound {
-    /// Whether there is nothing to tell.
+    /// Whether there is nothing to report.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.news.is_empty() && self.gone.is_empty() && self.elsewhere.is_empty()
     }
 
-    /// Bytes on the wire, roughly.
+    /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         let events = self.news.iter().flat_map(|news| &news.events);

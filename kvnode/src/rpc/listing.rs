@@ -4,10 +4,10 @@ use bytes::Bytes;
 use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
-/// Which keys a page lists.
+/// The key range and limits of one page of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRange {
-    /// Only keys that begin with this.
+    /// Only keys with this prefix are returned.
     pub prefix: Bytes,
     /// The exclusive lower bound.
     pub after: Option<Bytes>,
@@ -15,15 +15,15 @@ pub struct KeyRange {
     pub before: Option<Bytes>,
     /// Whether the page starts at the highest key and descends.
     pub reverse: bool,
-    /// At most so many.
+    /// The maximum number of keys.
     pub keys_max: u32,
-    /// No further key once there are so many bytes.
+    /// No further key is added once the page has this many bytes.
     pub bytes_max: u32,
-    /// Whether the values are left out.
+    /// Whether values are omitted.
     pub keys_only: bool,
 }
 
-/// A [`KeyRange`] that ascends and has no upper bound, as nodes below feature level 14 encode it.
+/// An ascending [`KeyRange`] without an upper bound, as nodes below feature level 14 encode it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardRange {
     prefix: Bytes,
@@ -34,13 +34,13 @@ pub struct ForwardRange {
 }
 
 impl KeyRange {
-    /// The exclusive bound at which the scan starts. Paging moves this bound.
+    /// Returns the exclusive bound at which the scan starts. Paging advances this bound.
     #[must_use]
     pub fn start(&self) -> Option<&Bytes> {
         if self.reverse { self.before.as_ref() } else { self.after.as_ref() }
     }
 
-    /// The exclusive bound at which the scan ends.
+    /// Returns the exclusive bound at which the scan ends.
     #[must_use]
     pub fn end(&self) -> Option<&Bytes> {
         if self.reverse { self.after.as_ref() } else { self.before.as_ref() }
@@ -52,7 +52,7 @@ impl KeyRange {
         if self.reverse { Self { before: start, ..self } } else { Self { after: start, ..self } }
     }
 
-    /// The same range in the encoding that all nodes support, if that can express it.
+    /// Converts the range to the encoding that all nodes support, if that encoding can express it.
     #[must_use]
     pub fn to_forward(&self) -> Option<ForwardRange> {
         let Self { prefix, after, before, reverse, keys_max, bytes_max, keys_only } = self.clone();
@@ -60,14 +60,14 @@ impl KeyRange {
         (before.is_none() && !reverse).then_some(forward)
     }
 
-    /// The bytes of the prefix and the bounds.
+    /// Returns the size of the prefix and the bounds in bytes.
     pub(super) fn size(&self) -> usize {
         self.prefix.len() + self.after.iter().chain(&self.before).map(Bytes::len).sum::<usize>()
     }
 }
 
 impl ForwardRange {
-    /// The bytes of the prefix and the bound.
+    /// Returns the size of the prefix and the bound in bytes.
     pub(super) fn size(&self) -> usize {
         self.prefix.len() + self.after.as_ref().map_or(0, Bytes::len)
     }
@@ -80,13 +80,13 @@ impl From<ForwardRange> for KeyRange {
     }
 }
 
-/// What the leader of some partitions has of a range.
+/// One node's result for a scan of the partitions that it leads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
-    /// Keys in scan order, with their records as they are stored.
+    /// Keys in scan order, with their encoded records.
     pub records: Vec<(Bytes, Bytes)>,
-    /// Whether there may be more after the last one.
+    /// Whether there may be more keys after the last record.
     pub more: bool,
-    /// Partitions that somebody else has to be asked for, and who leads them if that is known.
+    /// The partitions that must be requested from another node, with their leader if known.
     pub elsewhere: Vec<(PartitionId, Option<NodeId>)>,
 }

@@ -1,7 +1,6 @@
-//! The requests and responses between nodes, apart from the messages of their cores.
+//! The RPC requests and responses between nodes. Raft and other core-to-core messages are not defined here.
 //!
-//! Both enums are encoded by position, so add new variants at the end. A node that does not know a variant rejects that
-//! request as malformed and continues.
+//! Variants are encoded by position, so add new variants at the end. A node rejects a request with an unknown variant as malformed, and continues.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,237 +27,196 @@ use crate::observability::hot_keys::HottestKeys;
 use crate::observability::traffic::{History, StepNumber};
 use crate::rate_limits::RatesByPrefix;
 
-/// A request from one node to another. None is ever forwarded by its receiver, but for
-/// [`PeerRequest::Register`], which goes to group 0's leader as [`PeerRequest::Cluster`].
+/// A request from one node to another. The receiver never forwards a request, except for [`PeerRequest::Register`], which it sends to group 0's leader as [`PeerRequest::Cluster`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerRequest {
-    /// A client's command; executed if the receiver leads the partition.
+    /// A client write. The receiver must lead the partition.
     Write {
-        /// The key's partition, as the sender's ring has it.
+        /// The key's partition according to the sender's ring.
         partition: PartitionId,
-        /// The command.
         command: Command,
     },
-    /// A client's read.
+    /// A client read.
     Read {
-        /// The key's partition, as the sender's ring has it.
+        /// The key's partition according to the sender's ring.
         partition: PartitionId,
-        /// The key.
         key: Bytes,
-        /// How fresh the value must be.
         consistency: Consistency,
     },
-    /// Who the receiver is.
+    /// Return the receiver's identity.
     Identify,
-    /// Accept this founding for ever, and found the receiver's replicas.
+    /// Permanently accept this bootstrap state, and create the receiver's initial replicas.
     AcceptFounding(Box<ClusterState>),
-    /// Enter a node into the directory.
+    /// Add a node to the cluster's node directory.
     Register(Registration),
-    /// A command for group 0; executed if the receiver leads it.
+    /// A command for group 0. The receiver must lead group 0.
     Cluster(ClusterCommand),
-    /// The receiver's view, if it is newer.
+    /// Return the receiver's view, if it is newer than the sender's.
     FetchView {
         /// Revision of the sender's view.
         newer_than: Revision,
     },
-    /// A chunk of a snapshot that the receiver holds.
+    /// Return a chunk of a snapshot that the receiver holds.
     SnapshotChunk {
-        /// The snapshot's group.
         group: GroupId,
-        /// The file.
         id: SnapshotId,
-        /// Which piece, counted from 0.
+        /// The zero-based chunk number.
         number: u32,
     },
-    /// Give the leadership of a group away; executed if the receiver leads it.
+    /// Transfer a group's leadership. The receiver must lead the group.
     TransferLeadership {
-        /// The group.
         group: GroupId,
-        /// The node to lead it.
+        /// The new leader.
         to: NodeId,
     },
-    /// The founding that the receiver accepted.
+    /// Return the bootstrap state that the receiver accepted.
     FetchFounding,
-    /// What the receiver tells of its disk and its replicas.
+    /// Return the receiver's report on its disk and replicas.
     Report,
-    /// The newest feature level that the receiver supports. Who refuses it as malformed supports the first.
+    /// Return the newest feature level that the receiver supports. A node that rejects this request as malformed supports only level 1.
     SupportedLevel,
-    /// Have group 0, which has lost its majority, go on from the receiver alone. Since feature level 2.
+    /// Recover group 0, which has lost its majority, from the receiver's replica alone. Since feature level 2.
     RecoverGroup0 {
-        /// Nodes that are given up for it.
+        /// The nodes that the recovery evicts.
         gone: BTreeSet<NodeId>,
     },
-    /// Replace the receiver's data of these partitions by that of other nodes. Since feature level 3.
-    ReplaceData {
-        /// The partitions.
-        partitions: Vec<PartitionId>,
-    },
-    /// List keys of these partitions, as far as the receiver leads them. Since feature level 4.
-    List {
-        /// The partitions.
-        partitions: Vec<PartitionId>,
-        /// Which keys.
-        range: ForwardRange,
-    },
-    /// Have a partition keep its events; executed if the receiver leads it. Since feature level 4.
-    KeepEvents {
-        /// The partition.
-        partition: PartitionId,
-    },
-    /// Tell what happened after these cursors, or wait until something does. Since feature level 4.
-    Events {
-        /// How far the sender is.
-        cursors: Vec<EventCursor>,
-    },
-    /// Tell which keys are read and written most at the receiver. Since feature level 4.
+    /// Replace the receiver's replicas of these partitions with data from other nodes. Since feature level 3.
+    ReplaceData { partitions: Vec<PartitionId> },
+    /// Scan those of the given partitions that the receiver leads. Since feature level 4.
+    List { partitions: Vec<PartitionId>, range: ForwardRange },
+    /// Start or renew the retention of a partition's events. The receiver must lead the partition. Since feature level 4.
+    KeepEvents { partition: PartitionId },
+    /// Return the events after these cursors, or wait for new events. Since feature level 4.
+    Events { cursors: Vec<EventCursor> },
+    /// Return the receiver's most frequently read and written keys. Since feature level 4.
     HotKeys,
-    /// The last entry that the receiver, which leads the partition, has applied: who has it too has all that was
-    /// committed when the request left. Since feature level 4.
-    ReadIndex {
-        /// The partition.
-        partition: PartitionId,
-    },
-    /// Tell the sender its shares of the rate limits; answered if the receiver leads group 0. Since feature level 4.
+    /// Return the applied index of the receiver, which must lead the partition. A replica that has applied this index has everything that was committed when the request was sent. Since feature level 4.
+    ReadIndex { partition: PartitionId },
+    /// Return the sender's shares of the rate limits. The receiver must lead group 0. Since feature level 4.
     RateShares {
-        /// What clients ask of the sender.
+        /// The request rates of the sender's clients.
         asked: RatesByPrefix,
     },
-    /// Tell how many requests of clients the receiver answered in the steps after this one. Since feature level 5.
+    /// Return how many client requests the receiver served in each time step after `after`. Since feature level 5.
     Traffic {
-        /// The last step that the sender knows.
+        /// The last step that the sender has.
         after: StepNumber,
     },
     /// Start a compaction of the receiver's store, or report its progress. Since feature level 7.
     Compaction(CompactionCall),
-    /// The sender is about to stop. Since feature level 8.
+    /// The sender has been fenced and is about to stop. Since feature level 8.
     Fenced {
-        /// Why.
+        /// The reason.
         fence: Fence,
-        /// Its name and address; the receiver's directory may not have it.
+        /// The sender's name and address, which may be missing from the receiver's node directory.
         sender: String,
     },
-    /// A client's transaction; executed if the receiver leads the partition. Since feature level 11.
+    /// A client transaction. The receiver must lead the partition. Since feature level 11.
     Transact {
-        /// The partition of its tag, as the sender's ring has it.
+        /// The tag's partition according to the sender's ring.
         partition: PartitionId,
-        /// The transaction.
         transaction: Box<Transaction>,
     },
     /// Return a script from the receiver's cache. Since feature level 11.
     FindScript(ScriptId),
     /// Empty the receiver's script cache. Since feature level 11.
     FlushScripts,
-    /// Report which of these partitions have a leader that the receiver reaches. Since feature level 14.
-    FindLeaders {
-        /// The partitions.
-        partitions: Vec<PartitionId>,
-    },
-    /// As [`PeerRequest::List`], in reverse or with an upper bound. Since feature level 14.
-    ListRange {
-        /// The partitions.
-        partitions: Vec<PartitionId>,
-        /// Which keys.
-        range: KeyRange,
-    },
-    /// Read several keys from one snapshot; executed if the receiver leads the partition. Since feature level 14.
+    /// Return which of these partitions have a leader that the receiver can reach. Since feature level 14.
+    FindLeaders { partitions: Vec<PartitionId> },
+    /// Like [`PeerRequest::Scan`], but in reverse or with an upper bound. Since feature level 14.
+    ListRange { partitions: Vec<PartitionId>, range: KeyRange },
+    /// Read several keys from one snapshot. The receiver must lead the partition. Since feature level 14.
     ReadKeys {
-        /// The partition of their tag, as the sender's ring has it.
+        /// The tag's partition according to the sender's ring.
         partition: PartitionId,
-        /// The keys.
         read: KeysRead,
     },
 }
 
-/// The answer to a [`PeerRequest`].
+/// The response to a [`PeerRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerAnswer {
     /// The command was applied.
     Written(WriteOutcome),
     /// The value that was read.
     Value {
-        /// The record as it is stored; none if the key is absent.
+        /// The encoded record, or `None` if the key does not exist.
         record: Option<Bytes>,
-        /// For a stale read: milliseconds since the replica last had everything committed.
+        /// For a stale read: milliseconds since the replica last had every committed entry.
         staleness_ms: Option<u64>,
     },
-    /// Who the answering node is.
+    /// The responder's identity.
     Identity(Box<Identity>),
-    /// The founding is accepted, durably.
+    /// The bootstrap state was durably accepted.
     FoundingAccepted,
     /// The command for group 0 was applied, with this outcome.
     Cluster(ClusterOutcome),
-    /// The node stands in the directory; here is the cluster it belongs to now.
+    /// The node was added to the node directory. Contains the state of the cluster that it has joined.
     Registered(Box<ClusterState>),
-    /// What the answering node knows of the cluster.
+    /// The responder's view of the cluster.
     View {
-        /// Its view, if newer than what was asked for.
+        /// The view, if it is newer than the requester's.
         newer: Option<Box<ClusterState>>,
-        /// Whether it leads group 0 or hears from the node that does, so that what it has is new.
+        /// Whether the responder leads group 0 or is in contact with its leader, so that its view is up to date.
         confirmed: bool,
     },
     /// A chunk of a snapshot.
     Chunk(Bytes),
     /// The request was not served.
     Refused(Rejection),
-    /// The leadership moved.
+    /// The leadership was transferred.
     Transferred,
-    /// The founding that the answering node accepted; none if it came to its cluster otherwise.
+    /// The bootstrap state that the responder accepted, or `None` if it joined its cluster later.
     Founding(Option<Box<ClusterState>>),
-    /// The answering node's disk and replicas.
+    /// The responder's report on its disk and replicas.
     Report(Box<NodeReport>),
-    /// The number of the newest feature level that the answering node supports, which may be newer than any
-    /// that is known here.
+    /// The newest feature level that the responder supports. It is a raw number, because it may be newer than any level that this binary knows.
     SupportedLevel(u8),
-    /// The command was applied, and took long. Since feature level 2.
-    WrittenSlowly {
-        /// The command's outcome.
-        outcome: WriteOutcome,
-        /// Where the time went.
-        spent: WriteTimings,
-    },
-    /// What was ordered is done, or has begun. Since feature level 2.
+    /// The command was applied, but slowly. Since feature level 2.
+    WrittenSlowly { outcome: WriteOutcome, spent: WriteTimings },
+    /// The requested operation has completed or started. Since feature level 2.
     Done,
-    /// The keys that were found, in order. Since feature level 4.
+    /// The result of a scan. Since feature level 4.
     Listed(Listed),
-    /// What happened. Since feature level 4.
+    /// The events after the requested cursors. Since feature level 4.
     Events(EventsFound),
     /// The hottest keys. Since feature level 4.
     HotKeys(HottestKeys),
-    /// The last entry that was applied. Since feature level 4.
+    /// The leader's applied index. Since feature level 4.
     ReadIndex(LogIndex),
-    /// Shares of the rate limits; empty if they stay as they are. Since feature level 4.
+    /// The requester's shares of the rate limits. Empty if they are unchanged. Since feature level 4.
     RateShares(RatesByPrefix),
-    /// The requests of clients that were answered. Since feature level 5.
+    /// The counts of served client requests. Since feature level 5.
     Traffic(History),
-    /// The last compaction that was requested. Since feature level 7.
+    /// The state of the last manual compaction. Since feature level 7.
     Compaction(CompactionReport),
-    /// The partition keeps its events. Since feature level 8.
+    /// The partition retains its events. Since feature level 8.
     Kept(Kept),
-    /// What happened, with [`EventsFound::anchors`]. Since feature level 8.
+    /// Events, with [`EventsFound::anchors`]. Since feature level 8.
     AnchoredEvents(EventsFound, BTreeMap<PartitionId, Anchor>),
     /// The result of a transaction. Since feature level 11.
     Transacted(Verdict),
     /// The text of a script, if it is cached. Since feature level 11.
     Script(Option<Bytes>),
-    /// What happened, with [`EventsFound::anchors`] and [`EventsFound::confirmations`]. Since feature level 14.
+    /// Events, with [`EventsFound::anchors`] and [`EventsFound::confirmations`]. Since feature level 14.
     ConfirmedEvents(EventsFound, BTreeMap<PartitionId, Anchor>, Vec<Confirmation>),
     /// The partitions that have a reachable leader. Since feature level 14.
     Leaders(Vec<PartitionId>),
-    /// One reply for each key that was read; none if the values exceed the limit of a reply. Since feature level 14.
+    /// One reply per key, or `None` if the values exceed the reply size limit. Since feature level 14.
     Replies(Option<Vec<Reply>>),
 }
 
-/// Who a node is.
+/// A node's identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// What it says of itself.
+    /// The node's description of itself.
     pub registration: Registration,
-    /// The cluster that it accepted, for ever.
+    /// The cluster that the node has permanently accepted, if any.
     pub cluster: Option<ClusterId>,
 }
 
 impl PeerRequest {
-    /// Bytes that the request takes in memory and in a frame, roughly; used for limits only.
+    /// Returns the approximate size in memory and on the wire. Used only for limits.
     #[must_use]
     pub fn size(&self) -> usize {
         const OVERHEAD: usize = 64;
@@ -321,15 +279,13 @@ impl From<EventsFound> for PeerAnswer {
 }
 
 impl PeerAnswer {
-    /// Why this is not the answer that was waited for: a refusal says so, and an answer to something else leaves
-    /// everything open.
+    /// Converts an unexpected response to a rejection. Any response other than `Rejected` becomes `OutcomeUnknown`.
     #[must_use]
     pub fn into_refusal(self) -> Rejection {
         if let Self::Refused(refusal) = self { refusal } else { Rejection::OutcomeUnknown }
     }
 
-    /// The newest feature level that both nodes support, from the answer to [`PeerRequest::SupportedLevel`]. A
-    /// program that does not know the question supports the first.
+    /// Returns the newest feature level that both nodes support, given the response to [`PeerRequest::SupportedLevel`]. A binary that does not know that request supports only level 1.
     #[must_use]
     pub fn supported_level(&self) -> Level {
         match self {
@@ -338,7 +294,7 @@ impl PeerAnswer {
         }
     }
 
-    /// Bytes that the answer takes in memory and in a frame, roughly; used for limits only.
+    /// Returns the approximate size in memory and on the wire. Used only for limits.
     #[must_use]
     pub fn size(&self) -> usize {
         const OVERHEAD: usize = 64;
@@ -390,7 +346,7 @@ fn rates_size(rates: &RatesByPrefix) -> usize {
     rates.keys().map(|prefix| 24 + prefix.len()).sum()
 }
 
-/// Bytes of a cluster state on the wire, roughly.
+/// Returns the approximate encoded size of a cluster state.
 pub(crate) fn state_size(state: &ClusterState) -> usize {
     let members: usize = state.replicas.iter().map(|replicas| 8 + 24 * replicas.len()).sum();
     members + 48 * state.history.len() + 512 * state.nodes.len() + 16 * state.ring.tokens().len()

@@ -1,4 +1,4 @@
-//! The requests that nodes send each other, their responses and their errors. [`crate::transport`] carries them.
+//! The RPC requests, responses and errors that nodes exchange. [`crate::transport`] carries them.
 
 pub mod compaction;
 pub mod error;

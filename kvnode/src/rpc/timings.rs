@@ -1,4 +1,4 @@
-//! The timings of a slow write, measured on the node that executed it.
+//! The latency breakdown of a slow write, measured on the node that executed it.
 
 use std::time::Duration;
 
@@ -6,22 +6,22 @@ use kvcore::Time;
 use kvcore::event::Steps;
 use serde::{Deserialize, Serialize};
 
-/// Writes that take less are not broken down: nobody asks about them.
+/// Faster writes get no breakdown.
 const WORTH_TELLING: Duration = Duration::from_millis(100);
 
-/// The parts of a write's time, in milliseconds. What is left of the whole it spent queueing.
+/// The phases of a write, in milliseconds. The rest of its latency was spent queuing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteTimings {
-    /// Until its entry was durable on the leader, or committed without that.
+    /// From the proposal until the entry was durable on the leader, or committed if that came first.
     pub syncing_ms: u32,
-    /// Until a majority had it as well.
+    /// From then until the entry was committed.
     pub replicating_ms: u32,
-    /// Until its outcome was written and answered.
+    /// From the commit until the outcome was written and the reply was issued.
     pub applying_ms: u32,
 }
 
 impl WriteTimings {
-    /// The parts of a write that is answered now; none if it was quick.
+    /// Returns the timings of a write that completes at `now`, or `None` if it was fast.
     #[must_use]
     pub fn of(steps: &Steps, now: Time) -> Option<Self> {
         if now.since(steps.proposed) < WORTH_TELLING {
@@ -35,7 +35,7 @@ impl WriteTimings {
         })
     }
 
-    /// All parts together.
+    /// Returns the sum of all phases.
     #[must_use]
     pub fn total(&self) -> Duration {
         let parts = [self.syncing_ms, self.replicating_ms, self.applying_ms];

@@ -1,7 +1,7 @@
 //! Keeps the allocators from holding much more memory than is in use. RocksDB allocates with the C library, Rust code
 //! with mimalloc.
 
-/// Tunes what does not depend on the configuration. Call it first.
+/// Applies the settings that do not depend on the configuration. Call it first.
 pub(crate) fn tune() {
     #[cfg(target_os = "linux")]
     disable_huge_pages();

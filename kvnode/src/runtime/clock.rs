@@ -1,4 +1,4 @@
-//! The clocks of a node: the only place of this crate that reads time for the core.
+//! The node's clocks. This is the only module of the crate that reads the time for the core.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -6,14 +6,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use kvcore::Time;
 use rustix::time::{ClockId, clock_gettime};
 
-/// A monotonic clock that counts suspension: a lease must end on a machine that sleeps.
+/// A monotonic clock that counts suspended time: a lease must expire while the machine sleeps.
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::Boottime;
-/// Elsewhere the monotonic clock is the nearest there is.
+/// The closest equivalent on other systems.
 #[cfg(not(target_os = "linux"))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
-/// Now, on the core's clock.
+/// Returns the current time on the core's clock.
 #[must_use]
 pub fn now() -> Time {
     let time = clock_gettime(CLOCK);
@@ -23,14 +23,14 @@ pub fn now() -> Time {
     Time::from_nanos(seconds.saturating_mul(1_000_000_000).saturating_add(nanos))
 }
 
-/// Now, in unix milliseconds by the system's clock: for people, never for order.
+/// Returns the system time in Unix milliseconds. Use it for display, never for ordering.
 #[must_use]
 pub fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Waits for the next full second. Tasks that run every second use it, so that they wake an idle node once together.
+/// Waits for the next full second. Tasks that run every second share this tick, so that an idle node wakes only once.
 pub async fn next_second() {
     const SECOND: Duration = Duration::from_secs(1);
     static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -38,13 +38,13 @@ pub async fn next_second() {
     tokio::time::sleep_until(next.into()).await;
 }
 
-/// Reads a decimal number without sign.
+/// Parses an unsigned decimal number.
 fn parse_number(text: &str) -> Option<u64> {
     let is_decimal = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     if is_decimal { text.parse().ok() } else { None }
 }
 
-/// Reads a time such as `500ms`, `30s`, `10m` or `1h`: a whole number and a unit.
+/// Parses a duration such as `500ms`, `30s`, `10m` or `1h`: an integer and a unit.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let unit_at = text.find(|character: char| !character.is_ascii_digit())?;

@@ -1,7 +1,6 @@
-//! The end of the process when one of its threads panics.
+//! Aborts the process when one of its threads panics.
 
-/// Ends the process if the thread that holds it panics: a node without one of its threads would
-/// look alive and do nothing. The panic itself has said why.
+/// A guard that aborts the process if its thread panics. A node that has lost a thread would look alive but do nothing. The panic has already printed the cause.
 pub(crate) struct AbortOnPanic(pub &'static str);
 
 impl Drop for AbortOnPanic {

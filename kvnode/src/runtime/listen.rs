@@ -1,5 +1,4 @@
-//! Addresses that are taken when the program starts, and listened on once it can answer: until then whoever
-//! connects is refused at once, and tries another node.
+//! Sockets that are bound at startup, but listen only once the node can respond. Until then, clients get "connection refused" immediately, and try another node.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,22 +8,19 @@ use tokio::net::{TcpListener, TcpSocket};
 /// Connections that may wait to be accepted.
 const BACKLOG: u32 = 1024;
 
-/// Takes an address; port 0 takes a free one.
-///
-/// # Errors
-/// The system's, for instance if somebody listens there.
+/// Binds a socket without listening. Port 0 picks a free port.
 pub fn take(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // A port on which connections have just ended is free.
+    // Allow a port that still has connections in `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     Ok(socket)
 }
 
-/// Listens on an address that was taken.
+/// Listens on a bound socket.
 ///
 /// # Errors
-/// The system's, for instance if another process took the address as well and was faster.
+/// Fails if another process has bound the same address and listened first.
 pub fn listen(socket: TcpSocket) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 const MIB: usize = 1 << 20;
 
-/// What a pool's memory is used for.
+/// The use of a pool's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// Writes that this node has accepted as a leader and has not responded to.
@@ -36,7 +36,6 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// All purposes.
     pub const ALL: [Self; 9] = [
         Self::Writes,
         Self::Log,
@@ -49,7 +48,7 @@ impl Purpose {
         Self::Connections,
     ];
 
-    /// Its label in metrics.
+    /// Returns the label for metrics.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -65,7 +64,7 @@ impl Purpose {
         }
     }
 
-    /// Its share of a node's memory. More than the cap would only lengthen queues.
+    /// Returns this pool's share of a node's memory. More than the cap would only lengthen queues.
     #[must_use]
     pub fn share_of(self, memory_bytes: usize) -> usize {
         let (one_in, cap) = match self {
@@ -86,13 +85,12 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Empty pools for a node with this `memory_bytes`.
+    /// Creates empty pools for a node with `memory_bytes` of memory.
     #[must_use]
     pub fn new(memory_bytes: usize) -> Self {
         Self { pools: Arc::new(Purpose::ALL.map(|it| Pool::new(it.share_of(memory_bytes)))) }
     }
 
-    /// One of the pools.
     #[must_use]
     pub fn pool(&self, purpose: Purpose) -> &Pool {
         &self.pools[purpose as usize]
@@ -116,7 +114,7 @@ pub struct Pool {
 struct Shared {
     limit: usize,
     used: AtomicUsize,
-    /// Tasks in [`Pool::reserve`]. Without any, a release skips the notification and its lock.
+    /// The number of tasks in [`Pool::reserve`]. If it is zero, a release skips the notification and its lock.
     waiting: AtomicUsize,
     released: Notify,
 }
@@ -130,20 +128,19 @@ pub struct Permit {
 }
 
 impl Pool {
-    /// An empty pool.
     #[must_use]
     pub fn new(limit: usize) -> Self {
         let (used, waiting, released) = Default::default();
         Self { shared: Arc::new(Shared { limit, used, waiting, released }) }
     }
 
-    /// Its size in bytes.
+    /// Returns the limit in bytes.
     #[must_use]
     pub fn limit(&self) -> usize {
         self.shared.limit
     }
 
-    /// The bytes in use.
+    /// Returns the bytes in use.
     #[must_use]
     pub fn used(&self) -> usize {
         self.shared.used.load(Relaxed)
@@ -180,13 +177,12 @@ impl Pool {
 }
 
 impl Permit {
-    /// The bytes that it holds.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Changes the bytes that it holds, even beyond the pool's limit.
+    /// Resizes the permit, even beyond the pool's limit.
     pub fn resize(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if bytes > before {

@@ -1,7 +1,6 @@
-//! Threads for long work, apart from those that reads and writes of single keys wait on.
+//! Thread pools for long-running work, separate from the threads that single-key reads and writes depend on.
 //!
-//! No thread of a node has a low priority. Any thread that uses the store takes locks that clients' requests need, and
-//! on a busy CPU it would hold them for as long as it waits for its turn. The pacer limits background work instead.
+//! No thread of a node has a low priority. Any thread that uses the store takes locks that client requests need, and on a busy CPU it would hold them while it waits to be scheduled. The pacer limits background work instead.
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use thiserror::Error;
@@ -11,24 +10,21 @@ use super::fatal::AbortOnPanic;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Runs work on some threads. Cheap to clone; the threads end with the last clone.
+/// A thread pool. Cheap to clone. The threads exit when the last clone is dropped.
 ///
-/// The queue has no bound: whoever uses it has a limited number of jobs at a time.
+/// The queue is unbounded, because each caller limits its own concurrent jobs.
 #[derive(Clone, Debug)]
 pub(crate) struct Threads {
     jobs: Sender<Job>,
 }
 
-/// The threads have ended, and the node with them.
+/// The threads have exited, because the node is stopping.
 #[derive(Clone, Copy, Debug, Error)]
 #[error("the node is stopping")]
 pub(crate) struct Stopping;
 
 impl Threads {
-    /// Starts so many threads.
-    ///
-    /// # Errors
-    /// When the system starts no thread.
+    /// Starts `count` threads.
     pub fn spawn(name: &str, count: usize) -> std::io::Result<Self> {
         let (jobs, receiver) = unbounded::<Job>();
         for number in 0..count {
@@ -50,7 +46,7 @@ impl Threads {
     ) -> Result<T, Stopping> {
         let (sender, receiver) = oneshot::channel();
         let job: Job = Box::new(move || {
-            // Whoever asked may have been told to end.
+            // The caller may have been canceled.
             let _ = sender.send(work());
         });
         self.jobs.send(job).map_err(|_| Stopping)?;
@@ -58,8 +54,7 @@ impl Threads {
     }
 }
 
-/// Lets the calling thread wait for its turn when it wakes up, with its share of the CPU unchanged. For threads that
-/// wake thousands of times a second, and would interrupt the core's thread each time.
+/// Stops the calling thread from preempting other threads when it wakes up. Its CPU share is unchanged. Use it for threads that wake thousands of times a second, and would interrupt a core thread each time.
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "no safe wrapper exists for sched_setscheduler")]
 pub(crate) fn never_preempt() {

@@ -1,7 +1,6 @@
-//! Admits incoming snapshots to the disk, so that together they stay clear of the reserve.
+//! Reserves disk space for incoming snapshots, so that together they stay clear of the disk reserve.
 //!
-//! A returning node installs each snapshot beside the old data of its partition, which is freed afterwards. So transfers
-//! advance no faster than space comes back, and leave room for the compactions that free it.
+//! A returning node installs each snapshot beside the old data of its partition, which is freed afterward. So transfers advance no faster than space is reclaimed, and leave headroom for the compactions that reclaim it.
 
 use std::io;
 use std::sync::Arc;
@@ -14,12 +13,11 @@ use storage::{Database, DiskGuard};
 use super::receive::CopyError;
 use crate::runtime::threads::Threads;
 
-/// Transfers always leave one part in so many of the reserve on top of it, for what is written meanwhile.
+/// Transfers leave an extra 1/16 of the reserve free, for concurrent writes.
 const MARGIN_SHARE: u64 = 16;
-/// While space is being reclaimed, a new transfer leaves this part of the data's size for compactions, up to the size of
-/// the reserve. A disk of the recommended size has twice as much.
+/// While space is being reclaimed, a new transfer leaves 1/4 of the data's size free for compactions, capped at the size of the reserve. A disk of the recommended size has twice as much.
 const COMPACTION_SHARE: u64 = 4;
-/// No disk is larger. It keeps the sum of the claims from overflowing, whatever size a peer announces.
+/// Larger than any disk. Keeps the sum of the claims from overflowing, whatever size a peer announces.
 const CLAIM_BYTES_MAX: u64 = 1 << 50;
 /// How long a transfer waits for disk space that is being reclaimed. After that, the leader retries it.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,7 +42,7 @@ pub(super) struct Claim {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fit {
     Now,
-    /// Perhaps when space has been reclaimed, or other transfers have ended.
+    /// The claim may fit once space has been reclaimed, or other transfers have ended.
     Later,
     No,
 }
@@ -54,13 +52,12 @@ impl DiskClaims {
         Self { database, disk, total: Arc::default() }
     }
 
-    /// A claim of no bytes.
+    /// Creates an empty claim.
     pub fn claim(&self) -> Claim {
         Claim { claims: self.clone(), bytes: 0 }
     }
 
-    /// Waits until a snapshot with `bytes` of uncompressed data may start. It is expected to take as much space as the
-    /// old data of its partition. The source can drop a snapshot that waits here, but not one that is being read.
+    /// Waits until a snapshot with `bytes` of uncompressed data may start. The snapshot is expected to take as much space as the old data of its partition. The source can drop a snapshot that waits here, but not a snapshot that is being read.
     pub async fn admit(
         &self,
         partition: PartitionId,
@@ -83,7 +80,7 @@ impl DiskClaims {
 }
 
 impl Claim {
-    /// Changes the claim, and waits for that as long as space is coming back.
+    /// Resizes the claim. If it does not fit, waits while space is being reclaimed, up to `SPACE_TIMEOUT`.
     pub async fn wait_for(self, bytes: u64, threads: &Threads) -> Result<Self, CopyError> {
         self.wait_until(bytes, Instant::now() + SPACE_TIMEOUT, threads).await
     }
@@ -110,7 +107,7 @@ impl Claim {
         }
     }
 
-    /// Changes the claim, or releases it if it does not fit. Queries the file system, and may flush the memtables.
+    /// Resizes the claim, or releases it if it does not fit. Queries the file system, and may flush the memtables.
     pub fn resize(&mut self, bytes: u64, may_wait: bool) -> io::Result<Fit> {
         let DiskClaims { database, disk, total } = &self.claims;
         let bytes = bytes.min(CLAIM_BYTES_MAX);
@@ -133,12 +130,12 @@ impl Claim {
             return Ok(Fit::Now);
         }
         total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
-        // Without the other claims it may fit once those have freed the old data of their partitions.
+        // The claim may fit once the other transfers have freed the old data of their partitions.
         let can_improve = is_reclaiming || (may_wait && others > 0 && disk.has_room_for(0)?);
         if can_improve {
             return Ok(Fit::Later);
         }
-        // An idle node never flushes, so its WAL and its memtables would also keep the next attempt out.
+        // An idle node never flushes, so its WAL and its memtables would also block the next attempt.
         database.free_log_files(disk.reserve() / 8, disk.space()?.available);
         Ok(Fit::No)
     }
@@ -150,8 +147,7 @@ impl Drop for Claim {
     }
 }
 
-/// The disk space for the rest of a snapshot of `total` bytes, if it compresses like the `received` bytes, which took
-/// `on_disk`.
+/// Estimates the disk space for the rest of a snapshot of `total` bytes, assuming that it compresses like the `received` bytes, which took `on_disk`.
 pub(super) fn disk_bytes_left(total: u64, received: u64, on_disk: u64) -> u64 {
     let ratio = (on_disk as f64 / received.max(1) as f64).min(1.0);
     (total.saturating_sub(received) as f64 * ratio) as u64

@@ -8,7 +8,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::core_handle::CoreHandle;
 
-/// Sets the limits of a node's copies. Cheap to clone.
+/// Sets the limits of a node's snapshot transfers. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct CopyControl {
     limits: Arc<watch::Sender<CopyLimits>>,
@@ -16,14 +16,13 @@ pub struct CopyControl {
 }
 
 impl CopyControl {
-    /// A control with the default limits in force.
+    /// Starts with the default limits.
     #[must_use]
     pub fn new(core: CoreHandle) -> Self {
         Self { limits: Arc::new(watch::Sender::new(CopyLimits::default())), core }
     }
 
-    /// Puts limits in force, at once also for copies under way. Where they allow more than before,
-    /// copies that wait after a failure are tried again without waiting longer.
+    /// Applies new limits immediately, including to running transfers. If a limit was raised, transfers that are backing off after a failure are retried immediately.
     pub fn set(&self, limits: CopyLimits) {
         let mut more = false;
         self.limits.send_if_modified(|current| {
@@ -36,7 +35,6 @@ impl CopyControl {
         }
     }
 
-    /// The limits in force.
     #[must_use]
     pub fn get(&self) -> CopyLimits {
         *self.limits.borrow()
@@ -47,15 +45,14 @@ impl CopyControl {
     }
 }
 
-/// Limits on copies that bring a voter back. Neither a pause nor a rate of 0 touches them: until the voter has
-/// caught up, the next failure may stop its partition.
+/// Returns the limits for transfers that restore a voter. A pause or a rate of 0 does not affect them: until the voter has caught up, the next failure may make its partition unavailable.
 #[must_use]
 pub(crate) fn of_voters() -> watch::Receiver<CopyLimits> {
-    // They do not change: nobody keeps the sender.
+    // These limits never change, so the sender is dropped.
     watch::Sender::new(CopyLimits::PACED).subscribe()
 }
 
-/// Room for as many copies at a time as the limits allow.
+/// A semaphore for concurrent transfers, whose size follows the limits.
 #[derive(Clone, Debug)]
 pub(super) struct Slots {
     limits: watch::Receiver<CopyLimits>,
@@ -68,7 +65,7 @@ struct Used {
     freed: Notify,
 }
 
-/// A place among the copies at a time, given back when it is dropped.
+/// A slot for one transfer, released when it is dropped.
 #[derive(Debug)]
 pub(super) struct Slot(Arc<Used>);
 
@@ -77,7 +74,7 @@ impl Slots {
         Self { limits, used: Arc::default() }
     }
 
-    /// Waits for a place.
+    /// Waits for a free slot.
     pub async fn take(&self) -> Slot {
         let mut limits = self.limits.clone();
         loop {
@@ -101,7 +98,7 @@ impl Slots {
 impl Drop for Slot {
     fn drop(&mut self) {
         *self.0.count.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
-        // Whoever does not find room after all waits for the next.
+        // Waiters that do not get the slot wait for the next release.
         self.0.freed.notify_waiters();
     }
 }

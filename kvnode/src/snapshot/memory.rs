@@ -1,8 +1,6 @@
 //! Bounds the memory of snapshot chunks by the pool [`Purpose::Transfers`].
 //!
-//! Serving, receiving for moves and receiving for voters each have a third of the pool. With one queue for all, two nodes
-//! that receive from each other could use up the memory that they need for serving, and a paused move would hold up a
-//! voter.
+//! Serving, receiving for moves and receiving for voters each have a third of the pool. With a single queue, two nodes that receive from each other could use up the memory that they need for serving, and a paused move would block a voter.
 
 use std::sync::Arc;
 
@@ -34,7 +32,7 @@ impl ChunkMemory {
         Self { pool, limit, free: Arc::new(Semaphore::new(limit)) }
     }
 
-    /// The size of the share in bytes.
+    /// Returns the size of the share in bytes.
     pub fn limit(&self) -> usize {
         self.limit
     }

@@ -39,23 +39,23 @@ use crate::runtime::threads::{Stopping, Threads};
 use crate::transport::{CallError, NotSent, Peers};
 use crate::view::{View, ViewHandle};
 
-/// Chunks that are requested at a time, if the memory allows.
+/// The most chunk requests in flight, if the memory allows.
 const WINDOW: usize = 3;
 /// A round requests no further chunk after this time, so that the next transfer gets the memory.
 const ROUND: Duration = Duration::from_millis(500);
-/// The least and the most memory that is reserved for a chunk, whatever the source announces.
+/// Bounds on the memory that is reserved for a chunk, whatever size the source announces.
 const CHUNK_BYTES_MIN: usize = 64 << 10;
 const CHUNK_BYTES_MAX: usize = 32 << 20;
 /// An attempt ends if a chunk takes longer. Time in which this node or the source waits for its budget does not count.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// A source that refuses connections for this long is gone, not restarting: another one takes over.
+/// A source that is unreachable for this long is considered down, not restarting. Another source takes over.
 const AWAY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pauses between attempts to get one chunk.
+/// Pause between attempts to fetch a chunk.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// A chunk that arrives damaged is asked for again this often.
+/// The most retries for a chunk that arrives corrupt.
 const DAMAGE_RETRIES_MAX: u32 = 3;
 
-/// What a receiver works with.
+/// The dependencies of a `SnapshotReceiver`.
 #[derive(Clone, Debug)]
 pub(crate) struct ReceiverParts {
     pub node: NodeId,
@@ -67,7 +67,7 @@ pub(crate) struct ReceiverParts {
     pub disk: Arc<DiskGuard>,
 }
 
-/// Starts copies for the core. Lives on a shard's thread.
+/// Starts incoming transfers for the core. Owned by a shard's thread.
 #[derive(Debug)]
 pub(crate) struct SnapshotReceiver {
     copier: Copier,
@@ -78,21 +78,21 @@ pub(crate) struct SnapshotReceiver {
 #[derive(Clone, Debug)]
 struct Copier {
     parts: ReceiverParts,
-    /// For the moves of plans.
+    /// The budget for the moves of plans.
     moves: Budget,
-    /// For replicas that vote and fell behind.
+    /// The budget for restoring voters that are behind or lost.
     voters: Budget,
     claims: DiskClaims,
     failures: LogOnce<NodeId>,
 }
 
-/// What copies of one kind may use together.
+/// The resources that transfers of one kind share.
 #[derive(Clone, Debug)]
 struct Budget {
     slots: Slots,
     memory: ChunkMemory,
     throttle: Arc<Throttle>,
-    /// Each kind has its own probes, because a paused move would keep a shared one from voters.
+    /// Each kind has its own probes, because a paused move would hold a shared probe and block voters.
     stalled: StalledSources,
 }
 
@@ -104,23 +104,23 @@ impl Budget {
     }
 }
 
-/// One copy.
+/// One incoming transfer.
 #[derive(Clone, Debug)]
 struct Copy {
     group: GroupId,
     source: NodeId,
     id: SnapshotId,
     generation: Generation,
-    /// How many chunks there are, at most.
+    /// An upper bound on the number of chunks.
     chunks: u32,
-    /// Bytes of a chunk, on average.
+    /// The average size of a chunk.
     chunk_bytes: u64,
     budget: Budget,
-    /// Whether it is the one transfer that tries a stalled source again.
+    /// Whether this is the single transfer that retries a stalled source.
     is_probe: bool,
 }
 
-/// What the next round of a transfer expects.
+/// The estimates for the next round of a transfer.
 #[derive(Clone, Copy, Debug)]
 struct Forecast {
     chunk_bytes: usize,
@@ -128,7 +128,7 @@ struct Forecast {
     is_uncertain: bool,
 }
 
-/// Why an attempt was given up.
+/// The reason why a transfer attempt failed.
 #[derive(Debug, Error)]
 pub(super) enum CopyError {
     #[error("the snapshot is no longer available on the source node")]
@@ -153,7 +153,7 @@ impl CopyError {
     fn into_failure(self) -> CopyFailure {
         match self {
             Self::Gone => CopyFailure::SourceGone,
-            // A node that stops has to do with its copies when it is back.
+            // A node that is stopping deals with its transfers after the restart.
             Self::Stalled { .. } | Self::SourceDown | Self::Stopping(_) => CopyFailure::Stalled,
             Self::DiskFull => CopyFailure::DiskFull,
             Self::Install(InstallError::Chunk { number, .. }) => {
@@ -181,7 +181,7 @@ fn is_out_of_space(error: &InstallError) -> bool {
 }
 
 impl SnapshotReceiver {
-    /// A receiver without copies. It must be made within a tokio runtime, on which copies run.
+    /// Creates a receiver. Must be called within the tokio runtime on which the transfers run.
     pub fn new(parts: ReceiverParts, limits: watch::Receiver<CopyLimits>) -> Self {
         let copier = Copier {
             moves: Budget::new(limits, &parts.core),
@@ -193,12 +193,12 @@ impl SnapshotReceiver {
         Self { copier, runtime: Handle::current(), running: HashMap::new() }
     }
 
-    /// A receiver for another shard, with the same budgets.
+    /// Creates a receiver for another shard, which shares the same budgets.
     pub fn another(&self) -> Self {
         Self { copier: self.copier.clone(), runtime: self.runtime.clone(), running: HashMap::new() }
     }
 
-    /// Starts a copy in place of any other of the same group.
+    /// Starts a transfer, and aborts any earlier transfer of the same group.
     pub fn receive(&mut self, group: GroupId, manifest: SnapshotManifest, generation: Generation) {
         if let Some((_, earlier)) = self.running.remove(&group) {
             earlier.abort();
@@ -216,7 +216,7 @@ impl SnapshotReceiver {
         self.running.insert(group, (generation, task.abort_handle()));
     }
 
-    /// Ends the copy into a generation: nobody wants it any more.
+    /// Aborts the transfer into a generation that is not needed any more.
     pub fn cancel(&mut self, group: GroupId, generation: Generation) {
         if self.running.get(&group).is_some_and(|(of, _)| *of == generation)
             && let Some((_, task)) = self.running.remove(&group)
@@ -234,7 +234,7 @@ impl Drop for SnapshotReceiver {
     }
 }
 
-/// Counts a copy among those that run, until it is dropped.
+/// Counts a transfer in the gauge of running transfers until it is dropped.
 struct Running;
 
 impl Running {
@@ -356,7 +356,7 @@ impl Copier {
         Ok(installer)
     }
 
-    /// Tells of a copy that failed, once for all that fail alike.
+    /// Logs a failed transfer. Repeats of the same failure from the same source are logged at debug level.
     fn tell(&self, group: GroupId, source: NodeId, error: Option<&CopyError>) {
         let Some(error) = error else {
             self.failures.succeeded(&source);
@@ -376,7 +376,7 @@ impl Copier {
         self.parts.core.hint(Event::SnapshotTaken { group: copy.group, generation, bytes });
     }
 
-    /// Adds a chunk, and asks for it again if it is damaged.
+    /// Adds a chunk, and fetches it again if it is corrupt.
     async fn add(
         &self,
         copy: &Copy,
@@ -420,7 +420,7 @@ impl Copier {
         }
     }
 
-    /// Gets one chunk, over as many connections as it takes. Returns `None` if the source has no budget for it now.
+    /// Fetches one chunk, and retries across reconnections. Returns `None` if the source has no budget for it now.
     async fn fetch(&self, copy: &Copy, number: u32) -> Result<Option<Bytes>, CopyError> {
         let Copy { group, source, id, chunk_bytes, .. } = *copy;
         let Budget { throttle, stalled, .. } = &copy.budget;

@@ -23,18 +23,16 @@ use crate::runtime::threads::Threads;
 use crate::transport::Answerer;
 use crate::view::ViewHandle;
 
-/// Chunks that are read at a time, for all receivers, if the memory allows.
+/// The most concurrent chunk reads for all receivers, if the memory allows.
 const SERVED_MAX: usize = 4;
 /// The size of a chunk without a large value.
 const USUAL_CHUNK_BYTES: usize = 1 << 20;
-/// A taker that asked for nothing for this long does not count among the copies at a time, unless
-/// it has taken the last chunk and does not count from then on.
+/// A receiver that has requested nothing for this long stops counting toward the concurrency limit. It also stops counting once it has fetched the last chunk.
 const TAKER_IDLE_MAX: Duration = Duration::from_secs(5);
-/// A request waits this long for the budget before its sender is told that it waits: less than the
-/// sender's own patience.
+/// How long a request waits for the budget before it is rejected as throttled. Shorter than the receiver's chunk timeout.
 const BUDGET_PATIENCE: Duration = Duration::from_secs(2);
 
-/// A fault of tests: the first so many chunks leave with a flipped bit.
+/// Fault injection for tests: flips a bit in each of the first N chunks that are served.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ChunkFault(Arc<AtomicU32>);
 
@@ -57,19 +55,19 @@ impl ChunkFault {
     }
 }
 
-/// When each copy that is served last asked for a chunk.
+/// The time of the last chunk request of each outgoing transfer.
 type Takers = HashMap<(NodeId, GroupId), Instant>;
 
-/// Gives chunks of this node's snapshots to others. Cheap to clone.
+/// Serves chunks of this node's snapshots. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotSource {
     snapshots: Snapshots,
     core: CoreHandle,
     threads: Threads,
     views: ViewHandle,
-    /// For the moves of plans.
+    /// The budget for the moves of plans.
     moves: Budget,
-    /// For replicas that vote and fell behind.
+    /// The budget for restoring voters that are behind or lost.
     voters: Budget,
     memory: ChunkMemory,
     /// The size of the largest recent chunk. A chunk's size is known only once it has been read.
@@ -77,7 +75,7 @@ pub(crate) struct SnapshotSource {
     fault: ChunkFault,
 }
 
-/// What copies of one kind may use together.
+/// The resources that transfers of one kind share.
 #[derive(Clone, Debug)]
 struct Budget {
     throttle: Arc<Throttle>,
@@ -107,7 +105,7 @@ impl SnapshotSource {
         }
     }
 
-    /// Answers with a chunk, and tells the core that the copy goes on.
+    /// Responds with a chunk, and reports the transfer's progress to the core.
     pub async fn serve(
         self,
         to: NodeId,
@@ -122,7 +120,7 @@ impl SnapshotSource {
             return;
         }
         let room = async {
-            // In this order: who waits for its budget must not keep others from reading.
+            // Throttle first: a request that waits for its rate limit must not hold memory that other reads need.
             budget.throttle.acquire(0).await;
             let least = USUAL_CHUNK_BYTES.max(self.memory.limit() / SERVED_MAX);
             self.memory.reserve(least.max(self.chunk_bytes.load(Ordering::Relaxed))).await
@@ -166,7 +164,7 @@ impl SnapshotSource {
         }
     }
 
-    /// Forgets takers that are gone: without a request nobody else does.
+    /// Forgets idle receivers, and updates the gauge of running transfers. Otherwise only a request would do that.
     pub fn tidy(&self) {
         let count = |budget: &Budget| budget.with_takers(|takers| takers.len());
         let running = count(&self.moves) + count(&self.voters);
@@ -180,7 +178,7 @@ impl Budget {
         Self { throttle, limits, takers: Arc::default() }
     }
 
-    /// Works on the takers that are not idle, and tells how many there are afterwards.
+    /// Removes the idle receivers, and runs `work` on the rest.
     fn with_takers<T>(&self, work: impl FnOnce(&mut Takers) -> T) -> T {
         let now = Instant::now();
         let mut takers = self.takers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -188,7 +186,7 @@ impl Budget {
         work(&mut takers)
     }
 
-    /// Whether this copy is among those that are served at a time.
+    /// Admits a transfer if it is already being served, or if the concurrency limit allows another.
     fn admit(&self, to: NodeId, group: GroupId) -> bool {
         let allowed = self.limits.borrow().moves_per_node as usize;
         self.with_takers(|takers| {

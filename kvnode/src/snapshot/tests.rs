@@ -19,7 +19,7 @@ use crate::runtime::memory::{Memory, Purpose};
 const CHUNK: u64 = 1 << 20;
 const STEP: Duration = Duration::from_millis(1);
 
-/// Bytes that move in so much time, with a rate for each moment.
+/// Returns the bytes that pass the bucket in `steps` steps, with `rate` giving the rate at each step.
 fn moved(mut bucket: Bucket, start: Instant, steps: u32, rate: impl Fn(u32) -> u64) -> u64 {
     let mut moved = 0;
     for step in 0..steps {
@@ -35,7 +35,7 @@ fn twice_the_rate_moves_twice_the_bytes() {
     let start = Instant::now();
     let at = |rate: u64| moved(Bucket::new(start, rate), start, 10_000, |_| rate);
     let (slow, fast) = (at(10 << 20), at(20 << 20));
-    // Over ten seconds, but for the one chunk that a burst is.
+    // The rate over ten seconds, plus a burst of at most one chunk.
     assert!((100 * CHUNK..=101 * CHUNK).contains(&slow), "{slow}");
     assert!((200 * CHUNK..=201 * CHUNK).contains(&fast), "{fast}");
 }
@@ -52,7 +52,7 @@ fn a_rate_of_less_than_a_chunk_a_second_is_kept_too() {
 fn nothing_moves_while_paused_and_no_burst_follows() {
     let start = Instant::now();
     let rate = 10 << 20;
-    // Two seconds, then eight paused, then two again.
+    // Two seconds running, eight paused, and two running.
     let paused = |step| if (2000..10_000).contains(&step) { 0 } else { rate };
     let with_a_pause = moved(Bucket::new(start, rate), start, 12_000, paused);
     let without = moved(Bucket::new(start, rate), start, 4000, |_| rate);
@@ -77,7 +77,7 @@ fn limits(bytes_per_second: u64, moves_per_node: u32) -> CopyLimits {
     CopyLimits { bytes_per_second, moves_per_node }
 }
 
-/// Lets other tasks of this thread run until they all wait.
+/// Yields until the other tasks on this thread are blocked.
 async fn settle() {
     for _ in 0..100 {
         tokio::task::yield_now().await;
@@ -97,7 +97,7 @@ async fn whoever_waits_while_paused_goes_on_at_once_when_resumed() {
     sender.send_replace(limits(CHUNK, 1));
     waiting.await.unwrap();
 
-    // A rate at which the next chunk would take years gives way to one at which it does not.
+    // Raising the rate also wakes a waiter that would have waited for years at the old rate.
     sender.send_replace(limits(1, 1));
     throttle.charge(CHUNK << 10);
     let waiting = tokio::spawn({

@@ -10,7 +10,7 @@ use kvcore::cluster::CopyLimits;
 use metrics::histogram;
 use tokio::sync::watch;
 
-/// Which way the bytes go.
+/// The direction of a transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
     /// To this node.
@@ -28,26 +28,24 @@ impl Direction {
     }
 }
 
-/// What was moved and is not yet paid for. Who moves bytes first waits until there is no debt, and
-/// then makes some: bursts are as long as what is moved at once, and the rate is exact over time.
+/// A token bucket that tracks debt. A caller waits until the debt is zero, and then adds its bytes to the debt. So a burst is at most one request, and the long-term rate is exact.
 #[derive(Debug)]
 pub(super) struct Bucket {
-    /// Byte-nanoseconds: bytes times the nanoseconds of a second.
+    /// In bytes times 10^9, so that a nanosecond pays off a whole number of units.
     debt: u128,
-    /// When the debt was that.
+    /// When `debt` was last updated.
     at: Instant,
     /// The rate since then, in bytes per second.
     rate: u64,
 }
 
-/// What to do before bytes may move.
+/// The result of a request to transfer bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Nothing.
     Go,
-    /// Wait that long, or until the rate changes.
+    /// Wait for this long, or until the rate changes.
     Wait(Duration),
-    /// Wait until the rate is not zero any more.
+    /// Wait until the rate is above zero.
     Paused,
 }
 
@@ -58,7 +56,7 @@ impl Bucket {
         Self { debt: 0, at: now, rate }
     }
 
-    /// Asks to move `bytes` at a rate; they count as moved if the answer is [`Verdict::Go`].
+    /// Tries to acquire `bytes` at `rate`. The bytes are charged only if the result is [`Verdict::Proceed`].
     pub fn ask(&mut self, now: Instant, rate: u64, bytes: u64) -> Verdict {
         let paid = now.saturating_duration_since(self.at).as_nanos() * u128::from(self.rate);
         self.debt = self.debt.saturating_sub(paid);
@@ -75,21 +73,21 @@ impl Bucket {
         Verdict::Go
     }
 
-    /// Counts bytes that were moved beyond those asked for.
+    /// Charges bytes that were transferred beyond the acquired amount.
     pub fn charge(&mut self, bytes: u64) {
         self.debt += u128::from(bytes) * SECOND;
     }
 
-    /// Takes back bytes that were asked for and not moved.
+    /// Refunds bytes that were acquired but not transferred.
     pub fn refund(&mut self, bytes: u64) {
         self.debt = self.debt.saturating_sub(u128::from(bytes) * SECOND);
     }
 }
 
-/// The longest a waiter sleeps before it looks again.
+/// The longest sleep before a waiter checks again.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-/// Keeps copies in one direction below the limit in force.
+/// Keeps the transfers in one direction below the current rate limit.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     direction: Direction,
@@ -104,7 +102,7 @@ impl Throttle {
         Self { direction, limits, bucket }
     }
 
-    /// Waits until `bytes` may be moved, however long that is, and counts them as moved.
+    /// Waits, without a timeout, until `bytes` may be transferred, and charges them.
     pub async fn acquire(&self, bytes: u64) {
         let mut limits = self.limits.clone();
         loop {
@@ -118,7 +116,7 @@ impl Throttle {
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 changed = limits.changed() => if changed.is_err() {
-                    // Nobody is left to change them.
+                    // The sender was dropped, so the limits cannot change.
                     tokio::time::sleep(wait).await;
                 },
             }
@@ -129,12 +127,12 @@ impl Throttle {
         }
     }
 
-    /// Counts bytes that were moved beyond those asked for.
+    /// Charges bytes that were transferred beyond the acquired amount.
     pub fn charge(&self, bytes: u64) {
         self.with(|bucket| bucket.charge(bytes));
     }
 
-    /// Takes back bytes that were asked for and not moved.
+    /// Refunds bytes that were acquired but not transferred.
     pub fn refund(&self, bytes: u64) {
         self.with(|bucket| bucket.refund(bytes));
     }

@@ -1,5 +1,4 @@
-//! The next step for an operator. A command in it must be accepted in the state that it is given for; the simulator
-//! checks that.
+//! Suggests the operator's next step. The cluster must accept every suggested command in the state for which it is suggested. The simulator checks this.
 
 use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
 use kvapi::upkeep::TimingStatus;
@@ -18,20 +17,20 @@ use super::words::{all_of, sorted};
 use crate::observability::alarms::{Notice, Standing};
 use crate::view::View;
 
-/// The next step where changes are staged and nothing is known against them.
+/// The next step if changes are staged and no problem with them is known.
 pub const APPLY_STAGED: &str = "changes are staged: `kvctl plan show`, then `kvctl plan apply`";
 
 /// The flag that overrides the rule `disk-space`.
 pub const IGNORE_DISK_SPACE: &str = "--ignore-disk-space";
 
-/// What to do about a disk that is too small, up to the command that overrides the rule.
+/// Returns advice for a disk that is too small. The caller appends the command that overrides the rule.
 #[must_use]
 pub fn lacks_space(view: &View, shortage: Shortage) -> String {
     let shortage = with_names(&shortage, view);
     format!("{shortage}: give it more disk space, or override this estimate with")
 }
 
-/// What an operator would do next; none if there is nothing to do.
+/// Returns the operator's next step, or `None` if there is nothing to do.
 pub fn next_step(
     view: &View,
     nodes: &[NodeStatus],
@@ -79,7 +78,7 @@ pub fn next_step(
         .or_else(|| plan.and_then(|plan| grace(view, plan)))
 }
 
-/// A node that seems down and is not.
+/// Advice for a node that appears down although a peer still receives its heartbeats.
 fn reconnect(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Option<String> {
     let (node, by) = nodes.iter().find_map(|node| Some((node, witness(reports, node.id)?)))?;
     let (name, by) = (&node.name, name_of(view, by));
@@ -106,7 +105,7 @@ fn slow_down(timing: &TimingStatus) -> Option<String> {
     Some(format!("{}: fix that, or run `{}`", timing.slow.first()?, timing.recommended_command()?))
 }
 
-/// Nodes that are down come first, unless they are being given up: they are why the rest does not go on.
+/// Advice for nodes that are down, unless they are being evicted. It has high priority because such nodes block other steps.
 fn restart(
     view: &View,
     nodes: &[NodeStatus],
@@ -134,11 +133,11 @@ fn restart(
         moving.map(|it| format!(", which cancels plan {} and stages its changes again", it.id));
     let cancels = cancels.unwrap_or_default();
     let replace = |name| format!("{clear}`kvctl replace {name} --now`{cancels}");
-    // A replacement would cancel the drain, and keep a node that the operator wants to be rid of.
+    // A replacement would cancel the drain and keep a node that the operator wants to remove.
     let is_draining =
         |node: NodeId| moving.is_some_and(|it| it.changes.contains(&Change::Drain(node)));
     let remove = |name| format!("{clear}`kvctl remove {name} --now`");
-    // Spares hold nothing, and can wait.
+    // Spares hold no data, so they can wait.
     let can_wait = down.iter().all(|node| node.state == NodeState::Spare);
     if let Some(NodeStatus { id, name, .. }) = succeeded.first().filter(|_| can_wait) {
         if is_draining(*id) {
@@ -154,7 +153,7 @@ fn restart(
         return Some(format!("a new {name} is ready to replace the dead one: {}", replace(name)));
     }
     let first = down.first()?;
-    // A dead node and its replacement have one name.
+    // A dead node and its replacement share a name.
     let names = down
         .iter()
         .enumerate()
@@ -167,7 +166,7 @@ fn restart(
     }
     let is_displaced = is_displaced(reports, first.id);
     Some(match first.stage {
-        // A majority has to be back before anything else helps.
+        // Nothing else helps until a majority is back.
         _ if availability.partitions_without_leader > availability.partitions_electing
             || !availability.can_change_membership =>
         {
@@ -202,7 +201,7 @@ fn restart(
     })
 }
 
-/// A plan waits for a node that will not return: it has started again with a new disk.
+/// Advice for a joining node that restarted with an empty disk. The plan would wait for it forever.
 fn join_again(view: &View, node: NodeId) -> Option<String> {
     let name = must_join_again(view, node)?;
     Some(format!(
@@ -210,7 +209,7 @@ fn join_again(view: &View, node: NodeId) -> Option<String> {
     ))
 }
 
-/// Full disks: writes stop when there are more of them.
+/// Advice for full disks. Writes stop if more disks fill up.
 fn free_space(nodes: &[NodeStatus]) -> Option<String> {
     let full: Vec<_> = nodes.iter().filter(has_full_disk).map(|node| &node.name).collect();
     (!full.is_empty()).then(|| format!("free disk space on {}", all_of(full)))
@@ -227,7 +226,7 @@ fn given_up(change: &Change) -> Option<NodeId> {
     }
 }
 
-/// What to do about a plan that has not ended.
+/// Returns the next step for an unfinished plan.
 pub fn plan_step(view: &View, plan: &Plan) -> Option<String> {
     let blocked = plan.moves.iter().any(|moved| matches!(moved.stage, Stage::Blocked { .. }));
     let id = plan.id;
@@ -265,7 +264,7 @@ fn is_in_grace(view: &View, plan: &Plan) -> bool {
     plan.is_serving() && grace_ends_at(view, plan).is_some()
 }
 
-/// Nothing has to be done while old copies are kept; what can be done are opposite things.
+/// Advice during the grace period. No action is required, and the two possible actions have opposite effects.
 fn grace(view: &View, plan: &Plan) -> Option<String> {
     let until = grace_ends_at(view, plan).filter(|_| plan.is_serving()).map(kvapi::moment::utc)?;
     let back = match plan.kind {
@@ -300,7 +299,7 @@ fn staged(view: &View) -> Option<String> {
     is_staged.then(|| APPLY_STAGED.to_owned())
 }
 
-/// A member that was started with settings that it cannot have, or with data of another history.
+/// Returns the first alarm with `code` as advice. Used for members started with invalid settings or with data of another history.
 fn correct(nodes: &[NodeStatus], code: &str) -> Option<String> {
     nodes.iter().find_map(|node| {
         let alarms = &node.info.as_ref()?.alarms;
@@ -314,7 +313,7 @@ fn end_maintenance(view: &View) -> Option<String> {
     Some(format!("{name} is in maintenance: `kvctl node maintenance off {name}` when you are done"))
 }
 
-/// Spares to use, and nodes that are missing.
+/// Advice to join spares, or to start missing nodes.
 fn grow(
     view: &View,
     nodes: &[NodeStatus],

@@ -1,7 +1,6 @@
-//! The task that logs changes of the cluster's state.
+//! The task that logs changes of the cluster state.
 //!
-//! It polls what the node knows and logs what differs from the previous poll. Nothing waits for this task or reports to
-//! it.
+//! It polls the node's state and logs the differences from the previous poll. Nothing waits for this task or reports to it.
 
 mod cluster;
 mod disk;
@@ -32,12 +31,12 @@ use line::Line;
 use peers::Reached;
 use replicas::Replicas;
 
-/// How often it is told how far the moves of a plan are.
+/// Minimum interval between log lines about a plan's progress.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
-/// Time for the last look.
+/// Timeout for the final poll at shutdown.
 const LAST_LOOK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the task looks at.
+/// The sources that the task polls.
 pub(crate) struct Observer {
     pub node: NodeId,
     pub view: ViewHandle,
@@ -47,11 +46,11 @@ pub(crate) struct Observer {
     pub peers: Peers,
     pub disk: Arc<DiskGuard>,
     pub syncs: SyncWatch,
-    /// A sync that takes longer makes the node hand its leaderships on.
+    /// A longer sync makes the node transfer its leaderships.
     pub disk_stall: Duration,
 }
 
-/// The running task.
+/// A handle to the running task.
 #[derive(Debug)]
 pub(crate) struct Observing {
     stop: oneshot::Sender<()>,
@@ -59,15 +58,15 @@ pub(crate) struct Observing {
 }
 
 impl Observing {
-    /// Tells what is left to tell, and ends the task.
+    /// Logs the pending changes and stops the task.
     pub async fn finish(self) {
-        // A task that has ended needs no word.
+        // The send fails only if the task has already ended.
         let _ = self.stop.send(());
         let _ = timeout(LAST_LOOK_TIMEOUT, self.task).await;
     }
 }
 
-/// What was told so far.
+/// The state as of the last logged lines.
 struct Told {
     view: Option<Arc<View>>,
     replicas: Replicas,
@@ -79,7 +78,7 @@ struct Told {
 }
 
 impl Observer {
-    /// Starts the task. What is the case now is not told.
+    /// Starts the task. The initial state is not logged.
     pub fn start(self) -> Observing {
         let (stop, stopped) = oneshot::channel();
         Observing { stop, task: tokio::spawn(self.run(stopped)) }
@@ -99,7 +98,7 @@ impl Observer {
         };
         loop {
             tokio::select! {
-                // The sender lives as long as the view that is held here.
+                // This cannot fail: the sender lives as long as `self.view`.
                 _ = changes.changed() => write(self.cluster(&mut told)),
                 () = &mut look => {
                     write(self.look(&mut told));
@@ -114,7 +113,7 @@ impl Observer {
         write(told.replicas.tell(name));
     }
 
-    /// What changed in the view of the cluster.
+    /// Returns the lines for changes in the view.
     fn cluster(&self, told: &mut Told) -> Vec<Line> {
         let Some(now) = self.view.load() else { return Vec::new() };
         match told.view.replace(Arc::clone(&now)) {
@@ -149,7 +148,7 @@ impl Observer {
     }
 }
 
-/// How far the moves are, from time to time and only if they got on.
+/// Returns a progress line if the moves have advanced, at most once per `PROGRESS_INTERVAL`.
 fn progress(told: &mut Told, at: Instant) -> Option<Line> {
     let now = told.view.as_ref().and_then(|view| cluster::progress(&view.state));
     if now.is_none() {

@@ -25,44 +25,40 @@ pub enum DiskRule {
     Ignore,
 }
 
-/// What is staged, as a plan: none if nothing is.
+/// The plan for the staged changes.
 pub struct Draft {
-    /// The view that it is made from.
+    /// The view from which the plan was computed.
     pub view: Arc<View>,
-    /// The plan, or the rule that forbids it.
+    /// The plan or its rejection. `None` if nothing is staged.
     pub prepared: Option<Result<Prepared, DraftRefusal>>,
 }
 
-/// Why staged changes make no plan.
+/// Why the staged changes are rejected.
 #[derive(Clone, Debug, Error)]
 pub enum DraftRefusal {
-    /// They break a rule of placement.
+    /// The changes violate a placement rule.
     #[error(transparent)]
     Rule(#[from] PlanRefusal),
-    /// What a node would receive does not fit on its disk.
+    /// The replicas that a node would receive do not fit on its disk.
     #[error(
         "{0}. Free disk space, or override this rule with --ignore-disk-space (HTTP: \
          ?ignore_disk_space=true)"
     )]
     DiskSpace(Shortage),
-    /// A node that is to be evicted lives.
+    /// A node that would be evicted is alive.
     #[error("node {node} is up: {witness} still receives its heartbeats. Fix the network")]
     StillHeard {
-        /// The node.
         node: NodeId,
-        /// One that hears it.
+        /// A node that still receives its heartbeats.
         witness: NodeId,
     },
-    /// A node that is to enter the ring will not return: a node with another disk has its address.
+    /// A node that would enter the ring cannot return, because a node with another data directory has its address.
     #[error("node {node} was restarted without its data, and must be removed before it can join")]
-    Displaced {
-        /// The node.
-        node: NodeId,
-    },
+    Displaced { node: NodeId },
 }
 
 impl DraftRefusal {
-    /// The rule, as a word that stays the same in every release.
+    /// Returns the name of the violated rule, which is stable across releases.
     pub fn rule(&self) -> &'static str {
         match self {
             Self::Rule(refusal) => refusal.rule(),
@@ -73,19 +69,17 @@ impl DraftRefusal {
     }
 }
 
-/// A plan, and what the nodes hold that it is about.
+/// A plan, with the sizes and node reports that it was checked against.
 #[derive(Debug)]
 pub struct Prepared {
-    /// The plan.
     pub plan: RingPlan,
-    /// How much the nodes hold, receive and give up.
+    /// Bytes that the nodes hold, gain and lose.
     pub sizes: Sizes,
-    /// What the nodes have reported.
     pub reports: Reports,
 }
 
 impl Prepared {
-    /// The command that starts the plan.
+    /// Returns the proposal that starts the plan.
     #[must_use]
     pub fn proposal(&self, level: Level, at_ms: u64) -> PlanProposal {
         let mut proposal = PlanProposal::of(&self.plan, at_ms);
@@ -96,12 +90,12 @@ impl Prepared {
     }
 }
 
-/// Makes the plan for some changes. It takes time on a large ring, so it is nothing for an async thread.
+/// Computes the plan for `draft`. This is slow on a large ring, so do not call it on an async thread.
 pub fn prepare(view: &View, draft: &[Change], reports: Reports) -> Result<Prepared, DraftRefusal> {
     prepare_with(view, draft, reports, DiskRule::Enforce)
 }
 
-/// As [`prepare`], for a command that may override the rule `disk-space`.
+/// Like [`prepare`], for a command that may override the rule `disk-space`.
 pub fn prepare_with(
     view: &View,
     draft: &[Change],

@@ -1,8 +1,6 @@
-//! How long a plan will take until its ring is in use, before there is any progress to measure.
+//! Estimates how long a plan will take until its ring is in use, before there is any progress to measure.
 //!
-//! The busiest node decides. It sends or receives snapshots, and reads each moved partition that it holds to verify it.
-//! The pacer gives all of that one rate, which depends on the clients. The constants were measured with four nodes on
-//! one machine with two cores.
+//! The busiest node determines the duration. It sends or receives snapshots, and reads each moved partition that it holds to verify it. The pacer limits all of this work to one rate, which depends on the client load. The constants were measured with four nodes on one machine with two cores.
 
 use std::collections::BTreeMap;
 
@@ -13,15 +11,15 @@ use placement::NodeId;
 use super::draft::Prepared;
 use crate::view::View;
 
-/// Bytes per second that a node transfers and verifies: without clients, beside clients, and at the pacer's floor.
+/// Bytes per second that a node transfers and verifies: without clients, with clients, and at the pacer's floor.
 const IDLE_RATE: u64 = 240 << 20;
 const LOADED_RATE: u64 = 56 << 20;
 const LOWEST_RATE: u64 = 32 << 20;
 /// With fewer requests per second, the clients do not slow the plan.
 const LOADED_REQUESTS_MIN: u64 = 20;
-/// The round trips from the start of a transfer to the start of the next one in its slot.
+/// Overhead of the round trips between the start of a transfer and the start of the next transfer in its slot.
 const TURN_MS: u64 = 400;
-/// From the last verification until all partitions have their new voters.
+/// Time from the last verification until all partitions have their new voters.
 const PUBLICATION_MS: u64 = 1500;
 
 /// The estimates for a plan.
@@ -33,7 +31,7 @@ pub(super) struct Durations {
     longest_ms: u64,
 }
 
-/// What a plan makes one node do.
+/// The work that a plan causes on one node.
 #[derive(Clone, Copy, Debug, Default)]
 struct Work {
     sent: Transfers,
@@ -48,7 +46,7 @@ struct Transfers {
 }
 
 impl Durations {
-    /// None if transfers are paused.
+    /// Returns `None` if transfers are paused.
     pub fn of(view: &View, prepared: &Prepared) -> Option<Self> {
         let settings = &view.state.settings;
         let throttle = settings.copy_rate(&prepared.plan.changes);
@@ -77,7 +75,7 @@ impl Durations {
         Some(Self { expected_ms, idle_ms: at(IDLE_RATE)?, longest_ms: at(LOWEST_RATE)? })
     }
 
-    /// A sentence about the effect of load, if that can double the duration.
+    /// Returns a sentence about the effect of load, if load can double the duration.
     pub fn range(self) -> Option<String> {
         (self.longest_ms / 2 > self.idle_ms).then(|| {
             format!(

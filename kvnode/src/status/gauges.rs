@@ -17,11 +17,10 @@ use crate::observability::hot_keys::HottestKeys;
 use crate::observability::metrics::gauge;
 use crate::view::View;
 
-/// The cluster state is confirmed every two seconds. One that is older than this shows that its group
-/// cannot be reached from here, also where hanging nodes still take connections.
+/// The cluster state is confirmed every two seconds. A view older than this means that group 0 is unreachable from this node, even if hung nodes still accept connections.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(10);
 
-/// The gauges in Prometheus' text format; `own` holds this node's report alone.
+/// Renders the gauges in the Prometheus text format. `own` holds only this node's report.
 pub fn render(view: &View, here: NodeId, own: &Reports, view_age: Duration) -> String {
     let mut text = String::new();
     availability(&mut text, view, here, own, view_age < CONFIRMED_WITHIN);
@@ -38,7 +37,7 @@ pub fn render(view: &View, here: NodeId, own: &Reports, view_age: Duration) -> S
     text
 }
 
-/// How much the hottest keys of a node are used. Which they are is not for labels: they may be private, and many.
+/// Renders the rates of the node's hottest keys. The keys are not used as labels, because they may be private and have high cardinality.
 pub fn hottest_keys(keys: &HottestKeys) -> String {
     let per_second = 1000.0 / keys.span_ms.max(1) as f64;
     let kinds = [("reads", &keys.reads), ("writes", &keys.writes), ("bytes", &keys.bytes)];
@@ -58,7 +57,7 @@ pub fn hottest_keys(keys: &HottestKeys) -> String {
     text
 }
 
-/// How much this node has to carry, to be compared with others.
+/// Renders this node's load, for comparison with other nodes.
 pub fn load(report: &NodeReport) -> String {
     let mut text = String::new();
     type Figure = fn(&ReplicaReport) -> u64;
@@ -146,8 +145,7 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
         let labels = format!("node=\"{}\",zone=\"{}\"", node.name, node.zone);
         gauge(text, "ringkv_node_info", "Name and zone of this node.", &[(labels, 1.0)]);
     }
-    // Nobody misses a node that was given up. One that lost its disk and its replacement share a name: until that has
-    // taken over, the node is down.
+    // Skip evicted nodes. A node that lost its disk shares its name with its replacement, and counts as down until the replacement has taken over.
     let mut up: BTreeMap<String, f64> = BTreeMap::new();
     let mut maintained = Vec::new();
     for (id, record) in view.state.nodes.iter().filter(|(id, _)| !view.state.is_barred(**id)) {
@@ -165,7 +163,7 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
     gauge(text, "ringkv_node_maintenance", help, &maintained);
 }
 
-/// Plans that have not ended; without one, every number is 0.
+/// Renders the gauges of unfinished plans. All are 0 if there is no such plan.
 fn plans(text: &mut String, view: &View) {
     let open: Vec<&Plan> = view.state.plans.iter().filter(|plan| !plan.is_over()).collect();
     let mut stages: BTreeMap<MoveStage, u32> = BTreeMap::new();

@@ -44,7 +44,7 @@ use self::words::count;
 use crate::router::Located;
 use crate::view::View;
 
-/// A node as the leader of something; none if the directory does not have it.
+/// Returns the leader hint for `node`, or `None` if the node is not in the directory.
 #[must_use]
 pub fn leader(view: &View, node: NodeId) -> Option<LeaderHint> {
     let registration = &view.node(node)?.registration;
@@ -55,7 +55,7 @@ pub fn leader(view: &View, node: NodeId) -> Option<LeaderHint> {
     })
 }
 
-/// Owners of a partition, the primary first. One that the directory does not have is left out.
+/// Returns hints for a partition's owners, primary first. Owners that are not in the directory are omitted.
 #[must_use]
 pub fn owners(view: &View, owners: impl IntoIterator<Item = NodeId>) -> Vec<OwnerHint> {
     let hint = |(rank, node)| {
@@ -71,7 +71,7 @@ pub fn owners(view: &View, owners: impl IntoIterator<Item = NodeId>) -> Vec<Owne
     owners.into_iter().enumerate().filter_map(hint).collect()
 }
 
-/// The answer of `GET /v1/locate/{key}`.
+/// The response to `GET /v1/locate/{key}`.
 #[must_use]
 pub fn located(view: &View, located: &Located) -> LocateAnswer {
     let placement = &located.placement;
@@ -85,7 +85,7 @@ pub fn located(view: &View, located: &Located) -> LocateAnswer {
     }
 }
 
-/// The answer of `GET /v1/ring`.
+/// The response to `GET /v1/ring`.
 #[must_use]
 pub fn ring_document(state: &ClusterState, ring: &RingSnapshot) -> RingDocument {
     let mut nodes: Vec<_> = state.nodes.values().map(|it| directory_node(state, it)).collect();
@@ -115,14 +115,14 @@ fn health(health: kvcore::cluster::Health) -> Health {
     }
 }
 
-/// The ring of an epoch, if it is in force or a plan keeps it for a way back.
+/// Returns the ring of `epoch`, if it is the current ring or a plan retains it for a rollback.
 #[must_use]
 pub fn kept_ring(state: &ClusterState, epoch: Epoch) -> Option<&RingSnapshot> {
     let bases = state.plans.iter().filter_map(|plan| plan.base.as_ref());
     bases.chain([&state.ring]).find(|ring| ring.epoch() == epoch)
 }
 
-/// The answer of `GET /v1/admin/ring`.
+/// The response to `GET /v1/admin/ring`.
 #[must_use]
 pub fn ring_history(view: &View) -> RingHistory {
     let state = &view.state;
@@ -155,7 +155,7 @@ pub fn ring_history(view: &View) -> RingHistory {
     RingHistory { entries: entries.collect() }
 }
 
-/// The answer of `POST /v1/admin/init`.
+/// The response to `POST /v1/admin/init`.
 #[must_use]
 pub fn founded(founded: &Founded) -> InitAnswer {
     InitAnswer {
@@ -166,7 +166,7 @@ pub fn founded(founded: &Founded) -> InitAnswer {
     }
 }
 
-/// The answer of `GET /v1/admin/status`. Whoever has no report did not answer in time.
+/// The response to `GET /v1/admin/status`. A node that is missing from `reports` did not respond in time.
 #[must_use]
 pub fn status(
     view: &View,
@@ -241,7 +241,7 @@ fn redis_rejected(reports: &Reports) -> BTreeMap<String, u64> {
     sums
 }
 
-/// Until when clients cannot write to some partition, by what its leader says.
+/// Returns the latest time until which a partition leader reports being read-only, in Unix milliseconds.
 fn read_only_until(reports: &Reports) -> Option<u64> {
     let until = |report: &NodeReport| {
         let leading = report.replicas.iter().filter(|replica| replica.raft.part == Part::Leader);
@@ -251,7 +251,7 @@ fn read_only_until(reports: &Reports) -> Option<u64> {
     reports.values().filter_map(until).max()
 }
 
-/// Earlier versions keep a node on this list that has left.
+/// Returns the names of the nodes in maintenance. Skips nodes that have left, which earlier releases keep on the list.
 fn in_maintenance(view: &View) -> Vec<NodeName> {
     let names = view.state.maintenance.iter().filter_map(|node| view.name_of(*node).cloned());
     let mut names: Vec<_> = names.collect();
@@ -259,7 +259,7 @@ fn in_maintenance(view: &View) -> Vec<NodeName> {
     names
 }
 
-/// Changes that were valid when they were staged may not be any more.
+/// Replaces the hint to apply the staged changes with the reason why they are rejected. Changes can become invalid after they are staged.
 pub fn add_refusal(status: &mut ClusterStatus, view: &View, refusal: &draft::DraftRefusal) {
     if status.hint.as_deref() == Some(advice::APPLY_STAGED) {
         let why = plans::with_names(refusal, view);
@@ -268,7 +268,7 @@ pub fn add_refusal(status: &mut ClusterStatus, view: &View, refusal: &draft::Dra
     }
 }
 
-/// Adds that the cluster can do more than it does: whoever answers supports a newer feature level.
+/// Adds the upgrade status, for when the responding node supports a newer feature level than the cluster uses.
 pub fn add_upgrade(status: &mut ClusterStatus, view: &View, not_upgraded: &[NodeId]) {
     let names = not_upgraded.iter().filter_map(|node| view.name_of(*node).cloned());
     let mut waiting_for: Vec<NodeName> = names.collect();
@@ -281,7 +281,7 @@ pub fn add_upgrade(status: &mut ClusterStatus, view: &View, not_upgraded: &[Node
     status.upgrade = Some(UpgradeStatus { waiting_for });
 }
 
-/// The group that replicates the cluster state, by what its replicas say.
+/// Returns the status of group 0, as reported by its replicas.
 fn group0(view: &View, reports: &Reports) -> GroupZeroStatus {
     let replicas =
         reports.iter().filter_map(|(node, report)| Some((node, report.cluster_group.as_ref()?)));
@@ -297,7 +297,7 @@ fn group0(view: &View, reports: &Reports) -> GroupZeroStatus {
     }
 }
 
-/// All nodes of the directory, by zone and name.
+/// Returns all nodes in the directory, sorted by zone and name.
 fn nodes(view: &View, reports: &Reports, with_replicas: bool) -> Vec<NodeStatus> {
     let loads = loads(view);
     let status = |record: &NodeRecord| {
@@ -325,13 +325,13 @@ fn nodes(view: &View, reports: &Reports, with_replicas: bool) -> Vec<NodeStatus>
     nodes
 }
 
-/// Whole milliseconds of a time.
+/// Converts a duration to whole milliseconds, saturating.
 #[must_use]
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What the ring gives to a node.
+/// The number of primaries and replicas that the ring assigns to a node.
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
     primaries: u32,

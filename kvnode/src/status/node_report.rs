@@ -24,10 +24,10 @@ use crate::runtime::clock;
 use crate::transport::Peers;
 use crate::view::View;
 
-/// Samples of requests that rates are taken from: one per second of housekeeping.
+/// Number of request count samples from which rates are computed. Housekeeping takes one per second.
 const SAMPLES_MAX: usize = 10;
 
-/// Makes reports of this node, and asks the others for theirs. Cheap to clone.
+/// Builds this node's report and collects the reports of other nodes. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Reporter {
     parts: ReporterParts,
@@ -35,7 +35,7 @@ pub struct Reporter {
     samples: Arc<Mutex<VecDeque<Sample>>>,
 }
 
-/// Where a node looks to report.
+/// The components that a report is built from.
 #[derive(Clone, Debug)]
 pub(crate) struct ReporterParts {
     pub local: LocalNode,
@@ -47,7 +47,7 @@ pub(crate) struct ReporterParts {
     pub alarms: Alarms,
 }
 
-/// How many requests the replicas had served at some moment.
+/// The numbers of reads and writes that each replica had served at one instant.
 #[derive(Clone, Debug)]
 struct Sample {
     at: Instant,
@@ -63,12 +63,12 @@ impl Reporter {
         &self.parts
     }
 
-    /// Notes how the replicas are.
+    /// Stores the latest replica summaries.
     pub(crate) fn note_summaries(&self, summaries: Vec<GroupSummary>) {
         self.summaries.store(Arc::new(summaries));
     }
 
-    /// Notes how many requests each replica has served so far; to be called about once per second.
+    /// Samples the request counts of all replicas. Call it about once per second.
     pub(crate) fn note_requests(&self) {
         let groups = self.parts.groups.load();
         let count =
@@ -84,27 +84,27 @@ impl Reporter {
         }
     }
 
-    /// The replicas on this node, as they were when last noted.
+    /// Returns the last stored replica summaries.
     #[must_use]
     pub fn summaries(&self) -> Arc<Vec<GroupSummary>> {
         self.summaries.load_full()
     }
 
-    /// This node's report, as things are now.
+    /// Builds this node's current report.
     pub async fn own(&self) -> NodeReport {
         let reporter = self.clone();
         let core = &self.parts.core;
         let (mut summaries, vitals) = tokio::join!(core.summaries(), core.vitals());
         if summaries.is_empty() {
-            // The core is too busy to tell.
+            // The core is too busy to respond.
             summaries = self.summaries().to_vec();
         }
         let measure = move || reporter.measure(&summaries, vitals);
-        // Interrupted only when the runtime ends, and whoever asks with it.
+        // This fails only if the runtime is shutting down, which also ends the caller.
         tokio::task::spawn_blocking(measure).await.unwrap_or_default()
     }
 
-    /// The reports of all nodes of the directory that answer in time.
+    /// Returns the reports of all nodes in the directory that respond before `deadline`.
     pub(crate) async fn all(&self, view: &View, deadline: Instant) -> BTreeMap<NodeId, NodeReport> {
         let ask = async |node: NodeId| {
             if node == self.parts.local.id() {
@@ -115,12 +115,12 @@ impl Reporter {
                 Ok(_) | Err(_) => None,
             }
         };
-        // Whoever was given up is about to stop, if it runs at all.
+        // Skip evicted nodes: they are about to stop, if they are running at all.
         let nodes = view.state.nodes.keys().filter(|node| !view.state.is_barred(**node));
         join_all(nodes.map(|node| ask(*node))).await.into_iter().flatten().collect()
     }
 
-    /// May read the disk.
+    /// Builds the report. May block on disk reads.
     fn measure(&self, summaries: &[GroupSummary], vitals: Vitals) -> NodeReport {
         let ReporterParts { local: node, peers, disk, .. } = &self.parts;
         let space = disk.space().ok();
@@ -160,7 +160,7 @@ impl Reporter {
         }
     }
 
-    /// Replicas whose logs contradict their leaders', and what has happened lately to identities and recoveries.
+    /// Returns the alarms for replicas whose logs conflict with their leaders', and for recent identity and recovery events.
     fn history_alarms(&self, summaries: &[GroupSummary]) -> Vec<AlarmReport> {
         let groups = |is_meant: fn(&GroupSummary) -> bool| {
             let meant = summaries.iter().filter(|it| is_meant(it));
@@ -230,7 +230,7 @@ impl Reporter {
         alarms
     }
 
-    /// The replicas of partitions, and their sizes in the same order.
+    /// Returns the partition replicas, and their sizes in the same order.
     fn replicas(
         &self,
         summaries: &[GroupSummary],
@@ -257,7 +257,7 @@ impl Reporter {
         (replicas, sizes)
     }
 
-    /// Thousandths of reads and of writes per second, by partition.
+    /// Returns each partition's reads and writes per second, in thousandths.
     fn rates(&self) -> BTreeMap<PartitionId, (u64, u64)> {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         let (Some(first), Some(last)) = (samples.front(), samples.back()) else {
@@ -277,7 +277,7 @@ fn rates_between(first: &Sample, last: &Sample) -> BTreeMap<PartitionId, (u64, u
         .iter()
         .map(|(partition, reads, writes)| (*partition, (*reads, *writes)))
         .collect();
-    // A replica that was made anew counts from 0.
+    // A recreated replica counts from 0 again.
     let rate = |now: u64, then: u64| now.saturating_sub(then).saturating_mul(1_000_000) / millis;
     let of = |(partition, reads, writes): &(PartitionId, u64, u64)| {
         let then = before.get(partition).copied().unwrap_or_default();
@@ -302,7 +302,7 @@ mod tests {
             sample(4, vec![(partition(1), 300, 11), (partition(2), 4, 0), (partition(3), 8, 4)]);
         let rates = rates_between(&first, &last);
         assert_eq!(rates[&partition(1)], (50_000, 250));
-        assert_eq!(rates[&partition(2)], (0, 0), "it was made anew meanwhile");
+        assert_eq!(rates[&partition(2)], (0, 0), "the replica was recreated between the samples");
         assert_eq!(rates[&partition(3)], (2000, 1000));
         assert!(rates_between(&first, &first).is_empty());
     }

@@ -16,19 +16,15 @@ use super::words::all_of;
 use crate::observability::alarms::Standing;
 use crate::view::View;
 
-/// A node that reports.
+/// A node's report, with the node's identity.
 pub struct Reporting<'a> {
-    /// Who it is.
     pub registration: &'a Registration,
-    /// The cluster it belongs to.
     pub cluster: Option<ClusterId>,
-    /// How far it has come.
     pub stage: NodeStage,
-    /// What it reports.
     pub report: &'a NodeReport,
 }
 
-/// What a node says about itself; names come from the view, if there is one.
+/// Converts a node's report to `NodeInfo`. Node names are resolved through the view, if there is one.
 pub fn info(node: &Reporting<'_>, view: Option<&View>, with_replicas: bool) -> NodeInfo {
     let Reporting { registration, cluster, stage, report } = node;
     let leaders = report.replicas.iter().filter(|it| it.raft.part == Part::Leader).count();
@@ -64,12 +60,12 @@ pub fn info(node: &Reporting<'_>, view: Option<&View>, with_replicas: bool) -> N
     }
 }
 
-/// A member's weight is the ring's. The weight that a node registers with counts only until it joins.
+/// Returns a node's weight. A member has its weight in the ring; the registered weight applies only until the node joins.
 pub fn weight(state: &ClusterState, registration: &Registration) -> u32 {
     state.ring.topology().get(registration.id).map_or(registration.weight, |it| it.weight).get()
 }
 
-/// Table files alone omit what is only in the write-ahead log so far, which may be everything.
+/// Returns the node's data size. Table files alone omit data that is only in the write-ahead log so far, which may be all of it.
 fn data_bytes(report: &NodeReport) -> u64 {
     let live = sizes_on_disk(report).fold(0, |sum, (_, bytes)| bytes.saturating_add(sum));
     live.max(report.data_bytes)
@@ -92,7 +88,7 @@ fn replica(replica: &ReplicaReport, view: Option<&View>) -> ReplicaInfo {
     }
 }
 
-/// The part that a replica plays, in the API's words.
+/// Converts a replica's role to the API type.
 pub fn role(part: Part) -> ReplicaRole {
     match part {
         Part::Leader => ReplicaRole::Leader,
@@ -110,11 +106,11 @@ fn alarm(alarm: &AlarmReport, view: Option<&View>) -> Alarm {
     Alarm { code: alarm.code.clone(), detail }
 }
 
-/// What a node knows to be wrong: with itself, and with its way to others.
+/// Returns a node's own alarms and the alarms for its links to peers.
 fn alarms(report: &NodeReport, view: Option<&View>) -> Vec<Alarm> {
     let own = report.alarms.iter().map(|it| alarm(it, view));
     let cut_off = report.unreachable.iter().filter_map(|(peer, reason)| {
-        // Nobody misses a node that has left.
+        // Ignore nodes that have left.
         let name = view?.name_of(*peer)?;
         Some(Alarm { code: "peer-unreachable".to_owned(), detail: format!("{name}: {reason}") })
     });
@@ -129,8 +125,7 @@ fn relayed_through(view: &View, relay: NodeId) -> String {
     format!("no direct connection; traffic is relayed through {}", name_of(view, relay))
 }
 
-/// What is wrong in the cluster, each thing once: a node that is down is one alarm, however many others
-/// miss it.
+/// Returns the cluster's alarms, deduplicated: a down node is one alarm, however many peers cannot reach it.
 pub fn cluster_alarms(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     let reason = |node: NodeId| reports.values().find_map(|report| report.unreachable.get(&node));
@@ -145,7 +140,7 @@ pub fn cluster_alarms(view: &View, nodes: &[NodeStatus], reports: &Reports) -> V
         let Some(report) = reports.get(&node.id) else { continue };
         alarms.extend(report.alarms.iter().map(|it| {
             let Alarm { code, detail } = alarm(it, Some(view));
-            // This one is about another node than the one that raises it.
+            // `Unrepaired` is about another node than the node that raises it.
             let is_own = code != Standing::Unrepaired.code();
             Alarm { code, detail: if is_own { format!("{}: {detail}", node.name) } else { detail } }
         }));
@@ -154,7 +149,7 @@ pub fn cluster_alarms(view: &View, nodes: &[NodeStatus], reports: &Reports) -> V
     alarms
 }
 
-/// Nodes that answer here and cannot be reached from elsewhere: one alarm for each of them.
+/// Returns one alarm for each node that responds to this node but that other nodes cannot reach directly.
 fn cut_links(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Vec<Alarm> {
     let mut missed: BTreeMap<NodeId, (Vec<&str>, String)> = BTreeMap::new();
     for node in nodes {

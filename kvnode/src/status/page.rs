@@ -23,32 +23,30 @@ use crate::observability::traffic;
 use crate::observability::traffic::Lately;
 use crate::view::View;
 
-/// Hot keys of each kind that are shown.
+/// Number of hot keys shown per ranking.
 const HOT_KEYS_MAX: usize = 5;
 
-/// What is known when somebody looks.
+/// The inputs for one rendering of the page.
 #[derive(Debug)]
 pub struct Look<'a> {
-    /// The node that answers.
+    /// The node that serves the page.
     pub here: &'a NodeName,
-    /// When, in unix milliseconds.
+    /// Current time in Unix milliseconds.
     pub at_ms: u64,
-    /// The cluster state.
     pub view: &'a View,
-    /// What the nodes that answer tell.
+    /// Reports of the nodes that responded.
     pub reports: &'a Reports,
-    /// What `kvctl status` shows.
+    /// The status, as in `kvctl status`.
     pub status: &'a ClusterStatus,
-    /// What `kvctl plan show` shows, where something is staged and can be planned now.
+    /// The preview, as in `kvctl plan show`, if changes are staged and can currently be planned.
     pub draft: Option<DraftAnswer>,
-    /// The hottest keys of the nodes that tell.
+    /// The hottest keys of the nodes that responded.
     pub hot_keys: &'a BTreeMap<NodeId, HottestKeys>,
-    /// What clients have asked for.
     pub traffic: &'a Lately,
 }
 
 impl Look<'_> {
-    /// All of it.
+    /// Builds the cluster description.
     #[must_use]
     pub fn cluster(self) -> Cluster {
         let status = self.status;
@@ -91,7 +89,7 @@ impl Look<'_> {
             },
             state: in_words(&node.state_name()),
             copies: node.replicas,
-            // Others lead what a node led that does not answer.
+            // Other nodes take over the leaderships of a node that does not respond.
             leaders: info.map_or(0, |info| info.leaders),
             data_bytes: info.map(|info| info.data_bytes),
             disk: info
@@ -147,7 +145,7 @@ impl Look<'_> {
         })
     }
 
-    /// Copies before and after a plan: one side is the ring in force, and the moves are the difference.
+    /// Returns each node's replica count before and after a plan. The current ring gives one side, and the moves give the difference.
     fn loads(&self, plan: &PlanRecord) -> Vec<Load> {
         let (mut gained, mut lost): (BTreeMap<&str, u32>, BTreeMap<&str, u32>) = Default::default();
         for moved in plan.moves.iter().filter(|it| it.stage != MoveStage::Aborted) {
@@ -192,14 +190,14 @@ impl Look<'_> {
     }
 }
 
-/// `12:03:21 UTC`.
+/// Formats a time as in `12:03:21 UTC`.
 fn time_of_day(unix_ms: u64) -> String {
     let moment = utc(unix_ms);
     let time = moment.split_once('T').map_or(&*moment, |(_, time)| time);
     format!("{} UTC", time.trim_end_matches('Z'))
 }
 
-/// A name of the API as people write it.
+/// Formats an API name for display.
 fn in_words(name: &str) -> String {
     name.replace('_', " ")
 }
@@ -219,7 +217,7 @@ fn condition(status: &ClusterStatus, plan: Option<&Plan>) -> Condition {
     }
 }
 
-/// Where moves are; none if they are blocked or were given up.
+/// Converts a move stage for the UI. Returns `None` for blocked and aborted moves.
 fn stage(stage: MoveStage) -> Option<Stage> {
     Some(match stage {
         MoveStage::Pending => Stage::Waiting,
@@ -231,7 +229,7 @@ fn stage(stage: MoveStage) -> Option<Stage> {
     })
 }
 
-/// A move that was not given up.
+/// Converts a move for the UI. Returns `None` if it was aborted.
 fn moved(record: &MoveRecord) -> Option<Move> {
     Some(Move {
         partition: record.partition.get(),

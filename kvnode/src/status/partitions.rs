@@ -9,12 +9,10 @@ use placement::NodeName;
 use super::nodes::role;
 use crate::view::View;
 
-/// Most replicas with series of their own in the metrics: those that are asked for most. A node of the
-/// largest cluster planned for holds about a hundred.
+/// Maximum number of replicas with their own metric series; the busiest are chosen. A node of the largest planned cluster holds about a hundred.
 const SERIES_MAX: usize = 256;
 
-/// The answer of `GET /v1/admin/partitions`: replicas that lead, or all. Of several nodes those are named that
-/// told nothing.
+/// The response to `GET /v1/admin/partitions`. Lists the leaders, or every replica if `all` is set. With `everywhere`, it also names the nodes that did not report.
 pub fn partitions(view: &View, reports: &Reports, all: bool, everywhere: bool) -> PartitionReport {
     let mut answer = PartitionReport::default();
     for (node, record) in &view.state.nodes {
@@ -50,7 +48,7 @@ fn stats<'a>(
     })
 }
 
-/// The figures of the busiest replicas in Prometheus' text format.
+/// Renders the statistics of the busiest replicas in the Prometheus text format.
 pub fn series(report: &NodeReport) -> String {
     let mut busiest: Vec<&ReplicaReport> = report.replicas.iter().collect();
     busiest.sort_by_key(|replica| {

@@ -21,11 +21,10 @@ use super::words::all_of;
 use crate::runtime::clock;
 use crate::view::View;
 
-/// Most partitions that are named of those with one cause.
+/// Maximum number of partitions listed per cause.
 const CAUSE_PARTITIONS_MAX: usize = 8;
 
-/// The name of a node, also of one that has left; its identity if it was never heard of. Of two nodes
-/// with one name the text says which is meant.
+/// Returns the name of a node, even if it has left, or its ID if the node is unknown. If two nodes share a name, a suffix tells them apart.
 pub fn name_of(view: &View, node: NodeId) -> String {
     let state = &view.state;
     let left = || state.departed.get(&node).map(|departure| &departure.name);
@@ -40,7 +39,7 @@ pub fn name_of(view: &View, node: NodeId) -> String {
     }
 }
 
-/// The voters of group 0, in brackets.
+/// Formats the voters of group 0, in parentheses.
 pub fn managers(view: &View) -> String {
     let mut names: Vec<String> =
         view.state.group0.iter().map(|member| name_of(view, member.node)).collect();
@@ -48,7 +47,7 @@ pub fn managers(view: &View) -> String {
     format!(" ({})", names.join(", "))
 }
 
-/// A text with the names of nodes in place of their identities.
+/// Formats `text` with node IDs replaced by node names.
 pub fn with_names(text: &impl Display, view: &View) -> String {
     let mut text = text.to_string();
     for id in view.state.nodes.keys().chain(view.state.departed.keys()) {
@@ -60,7 +59,7 @@ pub fn with_names(text: &impl Display, view: &View) -> String {
     text
 }
 
-/// A change in words.
+/// Describes a change.
 pub fn change(view: &View, change: &Change) -> String {
     let is_carried_on =
         view.state.draft.contains(change) && view.state.pending_evictions().contains(change);
@@ -87,7 +86,7 @@ pub fn change(view: &View, change: &Change) -> String {
     }
 }
 
-/// The changes of a plan in words, those of one kind together.
+/// Describes a plan's changes, sorted so that changes of one kind are adjacent.
 fn changes(view: &View, plan: &Plan) -> Vec<String> {
     let by_itself = if plan.kind == PlanKind::Repair { " (automatic repair)" } else { "" };
     let words = plan.changes.iter().map(|it| format!("{}{by_itself}", change(view, it)));
@@ -96,12 +95,12 @@ fn changes(view: &View, plan: &Plan) -> Vec<String> {
     changes
 }
 
-/// The answer of `GET /v1/admin/migrations`.
+/// The response to `GET /v1/admin/migrations`.
 pub fn migrations(view: &View) -> Migrations {
     Migrations { plans: view.state.plans.iter().rev().map(|it| plan(view, it)).collect() }
 }
 
-/// A plan with its moves.
+/// Converts a plan and its moves to the API type.
 pub fn plan(view: &View, plan: &Plan) -> PlanRecord {
     let (epoch, reason) = match &plan.phase {
         Phase::Moving => (None, None),
@@ -148,7 +147,7 @@ fn phase(plan: &Plan) -> PlanPhase {
     }
 }
 
-/// Where a move is, as the API names it.
+/// Converts a move's stage to the API type.
 pub fn stage(stage: &Stage) -> MoveStage {
     match stage {
         Stage::Running(running) => step(*running),
@@ -170,7 +169,7 @@ fn step(step: Step) -> MoveStage {
     }
 }
 
-/// What a plan is for, in words.
+/// Describes the kind of a plan.
 pub fn kind(plan: &Plan) -> String {
     match plan.kind {
         PlanKind::Changes => "changes".to_owned(),
@@ -179,8 +178,7 @@ pub fn kind(plan: &Plan) -> String {
     }
 }
 
-/// Until when old copies are kept for a rollback, in unix milliseconds; none if there are none, or if
-/// they are being deleted.
+/// Returns until when old replicas are kept for a rollback, in Unix milliseconds. Returns `None` if there are no old replicas or they are being deleted.
 pub fn grace_ends_at(view: &View, plan: &Plan) -> Option<u64> {
     let Phase::Published { at_ms, .. } = plan.phase else { return None };
     let has_old_copies = plan.moves.iter().any(|moved| moved.lose.is_some() && !moved.is_over());
@@ -196,7 +194,6 @@ pub fn unfinished(view: &View) -> Option<&Plan> {
     current.or_else(|| view.state.plans.iter().rfind(|plan| !plan.is_over()))
 }
 
-/// A plan at a glance.
 pub fn summary(view: &View, plan: &Plan) -> PlanSummary {
     let mut stages: BTreeMap<MoveStage, u32> = BTreeMap::new();
     for moved in &plan.moves {
@@ -218,7 +215,7 @@ pub fn summary(view: &View, plan: &Plan) -> PlanSummary {
     }
 }
 
-/// How far all copies of a plan are.
+/// Progress of all transfers of a plan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Copied {
     done: u64,
@@ -240,7 +237,7 @@ impl Copied {
     }
 }
 
-/// Milliseconds until everything is copied at this rate; none if nothing is copied.
+/// Returns the milliseconds left at this rate, or `None` if the rate is 0.
 fn eta_ms(done: u64, total: u64, bytes_per_second: u64) -> Option<u64> {
     let left = total.saturating_sub(done);
     left.saturating_mul(1000).checked_div(bytes_per_second)
@@ -300,7 +297,7 @@ fn gate(gate: Gate) -> GateRecord {
     GateRecord { index: gate.index.get(), digest: format!("{:032x}", gate.digest) }
 }
 
-/// The answer of `GET /v1/admin/migrations/why?partition=P`: its moves, of one plan or of all.
+/// The response to `GET /v1/admin/migrations/why?partition=P`: the partition's moves in one plan or in all plans.
 pub fn why_partition(
     view: &View,
     partition: PartitionId,
@@ -323,7 +320,7 @@ pub fn why_partition(
     WhyAnswer { moves, ..WhyAnswer::default() }
 }
 
-/// The answer of `GET /v1/admin/migrations/why`: what the moves of a plan wait for, and the plan.
+/// The response to `GET /v1/admin/migrations/why`: what the plan and its moves are waiting for.
 pub fn why_plan(view: &View, plan: &Plan, reports: &Reports) -> WhyAnswer {
     let mut causes: Vec<Cause> = Vec::new();
     for moved in plan.moves.iter().filter(|moved| !moved.stage.is_ended()) {
@@ -396,7 +393,7 @@ fn set_aside(view: &View, moved: &Move, reports: &Reports) -> Option<migration::
     })
 }
 
-/// What a move waits for by the cluster state, with the commands that would be accepted.
+/// Explains from the cluster state what a move is waiting for. Suggests only commands that would be accepted.
 pub fn why_move(view: &View, plan: &Plan, moved: &Move) -> migration::Explanation {
     let target = moved.gain.filter(|_| !moved.stage.is_ended());
     if let Some(name) = target.and_then(|gain| must_join_again(view, gain.node)) {
@@ -432,7 +429,7 @@ pub fn why_move(view: &View, plan: &Plan, moved: &Move) -> migration::Explanatio
     migration::why(plan, moved, rate, |node| name_of(view, node), is_open)
 }
 
-/// A node that answers here and that others cannot reach: nothing is wrong with it, but with the way between them.
+/// Explains a network problem: `node` responds to this node, but other nodes cannot reach it.
 fn cut_off(view: &View, node: NodeId, reports: &Reports) -> Option<migration::Explanation> {
     reports.get(&node)?;
     let misses = |(by, report): (&NodeId, &NodeReport)| {
@@ -447,7 +444,7 @@ fn cut_off(view: &View, node: NodeId, reports: &Reports) -> Option<migration::Ex
     })
 }
 
-/// Why no plan goes on while most of the nodes that manage the cluster state do not answer.
+/// Explains that no plan can proceed if no majority of group 0's voters responds.
 fn without_majority(view: &View, reports: &Reports) -> Option<(String, Option<String>)> {
     let voters = &view.state.group0;
     let is_silent = |node: &NodeId| !reports.contains_key(node);
@@ -464,7 +461,7 @@ fn without_majority(view: &View, reports: &Reports) -> Option<(String, Option<St
     Some((reason, Some(format!("start {names}"))))
 }
 
-/// What a plan as a whole waits for, and the command that takes it on.
+/// Returns what the plan as a whole is waiting for, and the command that advances it.
 fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
     let blocked = plan.moves.iter().any(|moved| matches!(moved.stage, Stage::Blocked { .. }));
     let is_copying = || {
@@ -502,7 +499,7 @@ fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
     }
 }
 
-/// The signals that do not pass, in words.
+/// Describes the signals that do not pass.
 fn unmet(signals: Option<&Signals>) -> String {
     let Some(it) = signals else { return "the final checks have not run yet".to_owned() };
     let counts = [
@@ -521,7 +518,7 @@ fn unmet(signals: Option<&Signals>) -> String {
     }
 }
 
-/// The answer of `GET /v1/admin/settings`.
+/// The response to `GET /v1/admin/settings`.
 pub fn settings(settings: &cluster::ClusterSettings) -> ClusterSettings {
     let millis = |time: Option<Duration>| {
         u64::try_from(time.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)

@@ -1,4 +1,4 @@
-//! Whether the cluster would accept a command. Advice names only commands that it would.
+//! Checks whether the cluster would accept a command, so that advice suggests only valid commands.
 
 use kvcore::cluster::rollback_order;
 use migration::{Move, Plan, PlanKind, Step};
@@ -6,20 +6,19 @@ use placement::{Change, NodeId, NodeName};
 
 use crate::view::View;
 
-/// Whether `migrate cancel` would end a plan. An automatic repair would only begin again.
+/// Whether `migrate cancel` would end a plan. An automatic repair would just start again.
 pub fn can_cancel(plan: &Plan) -> bool {
     plan.is_moving() && plan.kind != PlanKind::Repair
 }
 
-/// The name of a node that lost its disk while it was joining, if `migrate cancel` would let its successor join.
+/// Returns the name of a node that lost its disk while it was joining, if `migrate cancel` would let its successor join.
 pub fn must_join_again(view: &View, node: NodeId) -> Option<&NodeName> {
     view.state.restarted_empty(node)?;
     let joins = |plan: &Plan| can_cancel(plan) && plan.topology.get(node).is_some();
     view.name_of(node).filter(|_| view.state.plans.iter().any(joins))
 }
 
-/// Whether `migrate rollback` would undo a plan now. There is no way back to a ring with nodes that were removed,
-/// and a rollback to old replicas that are down or being deleted would only block.
+/// Whether `migrate rollback` would currently undo a plan. A ring with removed nodes cannot be restored, and a rollback to old replicas that are down or being deleted would only block.
 pub fn can_roll_back(view: &View, plan: &Plan) -> bool {
     let is_current = view.state.current_plan().is_some_and(|current| current.id == plan.id);
     let is_kept = |moved: &Move| {
@@ -42,7 +41,7 @@ pub fn can_remove(view: &View, node: NodeId) -> bool {
     may_leave && state.nodes.contains_key(&node) && state.is_down(node) && state.draft.is_empty()
 }
 
-/// Whether `replace NAME --now` would put a new node of the same name in the place of a dead member.
+/// Whether `replace NAME --now` would replace a dead member with a new node of the same name.
 pub fn can_replace(view: &View, node: NodeId) -> bool {
     let state = &view.state;
     let is_ready = state.successor(node).is_some_and(|new| !state.is_down(new));
@@ -50,7 +49,7 @@ pub fn can_replace(view: &View, node: NodeId) -> bool {
     is_ready && state.is_down(node) && state.draft.is_empty() && !is_repairing
 }
 
-/// Whether the ring would keep its replicas and zones without a member.
+/// Whether the ring would keep its replica count and zone coverage without `node`.
 pub fn can_drain(view: &View, node: NodeId) -> bool {
     let Some(leaving) = view.state.ring.topology().get(node) else { return false };
     let (members, redundancy) = (view.state.ring.nodes(), view.ring.redundancy());

@@ -18,7 +18,7 @@ use super::words::sorted;
 use crate::runtime::clock;
 use crate::view::View;
 
-/// The answer of `GET /v1/admin/plan`; no plan was made if nothing is staged.
+/// The response to `GET /v1/admin/plan`. It has no preview if nothing is staged.
 pub fn draft(draft: &Draft) -> DraftAnswer {
     let Draft { view, prepared } = draft;
     let changes = view.state.draft.iter().map(|it| change(view, it)).collect();
@@ -66,21 +66,20 @@ fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
     }
 }
 
-/// The plan that `migrate rollback` would take back now, without copying anything. Applying another plan
-/// ends its grace, and with it the way back.
+/// Returns the plan that `migrate rollback` could currently undo without transferring data. Applying another plan ends its grace period, which makes that rollback impossible.
 fn rollback_candidate(view: &View) -> Option<PlanId> {
     let last = view.state.current_plan()?;
     let is_grace_over = last.is_grace_over(view.state.settings.grace_ms, clock::wall_ms());
     (!is_grace_over && can_roll_back(view, last)).then_some(last.id)
 }
 
-/// The unpublished plan that a repair, which goes first, takes the place of.
+/// Returns the unpublished plan that `plan` would cancel. Repairs take priority over other plans.
 fn cancelled_by(view: &View, plan: &RingPlan) -> Option<PlanId> {
     let moving = view.state.plans.iter().find(|plan| plan.is_moving())?;
     cluster::is_repair(&plan.changes).then_some(moving.id)
 }
 
-/// The copies by source and target. Their bytes are a target's, divided by the number of copies.
+/// Returns the transfers by source and target. A target's bytes are divided evenly among its transfers.
 fn flows(view: &View, prepared: &Prepared) -> Vec<Flow> {
     let Prepared { plan, sizes, .. } = prepared;
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();

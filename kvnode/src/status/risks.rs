@@ -1,5 +1,4 @@
-//! What a failure during a plan would do. Every sentence is computed from the replicas that respond, and the simulator
-//! fails what the sentences call harmless.
+//! Describes the effect of failures during a plan. Every sentence is computed from the replicas that respond, and the simulator injects the failures that the sentences call harmless.
 
 use kvcore::cluster;
 use kvcore::decisions::survey::{Outlook, Survey};
@@ -11,7 +10,7 @@ use super::plans::name_of;
 use super::words::{all_of, any_of, count, sorted};
 use crate::view::View;
 
-/// The fault tolerance around a plan.
+/// Fault tolerance before, during and after a plan.
 pub(super) struct Risks<'a> {
     view: &'a View,
     plan: &'a RingPlan,
@@ -111,7 +110,7 @@ impl<'a> Risks<'a> {
         risks
     }
 
-    /// A target may also hold replicas that partitions cannot do without.
+    /// Names the targets whose failure would only stall the plan. Other targets also hold replicas that partitions need for a majority.
     fn targets(&self) -> Vec<String> {
         let Outlook { before, during, .. } = &self.outlook;
         let targets = self.plan.nodes.iter().filter(|it| it.copies_gained > 0).map(|it| it.node);

@@ -1,7 +1,6 @@
-//! The bytes that a change moves, and whether they fit on the disks.
+//! Computes the bytes that a change moves, and whether they fit on the disks.
 //!
-//! Sizes are those on disk: compressed, and without garbage. They come from the replicas that respond, so a dead node's
-//! data is measured on the other nodes.
+//! Sizes are on-disk sizes: compressed, and without garbage. They come from the replicas that respond, so a dead node's data is measured on the other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,15 +20,14 @@ use crate::view::View;
     readable_bytes(*available)
 )]
 pub struct Shortage {
-    /// The node.
     pub node: NodeId,
     /// Bytes that it would receive.
     pub needed: u64,
-    /// Bytes that are free, without the reserve.
+    /// Free bytes, excluding the reserve.
     pub available: u64,
 }
 
-/// How many bytes nodes hold, receive and give up in a plan.
+/// Bytes that the nodes hold, gain and lose in a plan.
 #[derive(Debug)]
 pub struct Sizes {
     nodes: BTreeMap<NodeId, NodeSizes>,
@@ -41,20 +39,20 @@ pub struct Sizes {
     pub silent: Vec<NodeId>,
 }
 
-/// What a plan means for one node.
+/// The effect of a plan on one node.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NodeSizes {
-    /// Bytes that it holds now.
+    /// Bytes held before the plan.
     pub before: u64,
-    /// Bytes that it receives.
+    /// Bytes received.
     pub gained: u64,
-    /// Bytes that it gives up.
+    /// Bytes released.
     pub lost: u64,
-    /// Its disk, if it reported.
+    /// Disk space, if the node reported it.
     pub disk: Option<DiskRoom>,
 }
 
-/// The size of each partition, by its largest replica.
+/// The size of each partition, taken from its largest replica.
 struct Partitions(BTreeMap<PartitionId, PartitionSize>);
 
 #[derive(Clone, Copy, Default)]
@@ -112,13 +110,12 @@ impl Sizes {
         }
     }
 
-    /// The sizes of one node.
     #[must_use]
     pub fn of(&self, node: NodeId) -> NodeSizes {
         self.nodes.get(&node).copied().unwrap_or_default()
     }
 
-    /// Bytes that all nodes receive together.
+    /// Total bytes that all nodes receive.
     #[must_use]
     pub fn gained_by_all(&self) -> u64 {
         sum(self.nodes.values().map(|it| it.gained))
@@ -131,7 +128,7 @@ impl Shortage {
         (report.disk_total > 0 && needed > available).then_some(Self { node, needed, available })
     }
 
-    /// The shortages of all nodes that could not take over the replicas of `old`.
+    /// Returns the shortages of all nodes that could not take over the replicas of `old`.
     #[must_use]
     pub fn of_replacing(view: &View, reports: &Reports, old: NodeId) -> Vec<Self> {
         let partitions = Partitions::new(reports);
@@ -144,10 +141,9 @@ impl Shortage {
         reports.iter().filter_map(shortage).collect()
     }
 
-    /// The shortage that joining these spares would cause.
+    /// Returns the shortage that joining these spares would cause.
     ///
-    /// Planning takes long on a large ring. So spares are assumed to fit if each has space for the data of the fullest
-    /// member, times its own weight.
+    /// Planning is slow on a large ring, so it is skipped if each spare has space for the data of the fullest member, times the spare's weight.
     #[must_use]
     pub fn of_joining(view: &View, reports: &Reports, spares: &[NodeId]) -> Option<Self> {
         if spares.is_empty() {
@@ -181,7 +177,7 @@ impl Partitions {
         self.0.get(&partition).copied().unwrap_or_default()
     }
 
-    /// The bytes that each member owns.
+    /// Returns the bytes that each member owns.
     fn held(&self, view: &View) -> BTreeMap<NodeId, u64> {
         let mut held: BTreeMap<NodeId, u64> = BTreeMap::new();
         for partition in view.ring.partition_bits().partitions() {
@@ -193,7 +189,7 @@ impl Partitions {
         held
     }
 
-    /// The free space that a node needs for these partitions. It may have some already, from an earlier plan.
+    /// Returns the free space that a node needs for these partitions. The node may already have some of them from an earlier plan.
     fn needed(&self, report: &NodeReport, partitions: &BTreeSet<PartitionId>) -> u64 {
         let present = sizes_on_disk(report).filter(|(it, _)| partitions.contains(&it.partition));
         let all = sum(partitions.iter().map(|it| self.get(*it).on_disk));
@@ -201,10 +197,9 @@ impl Partitions {
     }
 }
 
-/// A node's replicas, each with the bytes that it would take on another disk.
+/// Returns a node's replicas, each with the bytes that it would take on another disk.
 ///
-/// Below feature level 14, a node reports only the size of all its files. That gives the compression ratio, unless
-/// nothing is flushed yet. What exceeds the uncompressed size is garbage.
+/// Below feature level 14, a node reports only the total size of its files. That gives the compression ratio, unless nothing is flushed yet. Any excess over the uncompressed size is garbage.
 pub(super) fn sizes_on_disk(report: &NodeReport) -> impl Iterator<Item = (&ReplicaReport, u64)> {
     let uncompressed = sum(report.replicas.iter().map(|it| it.bytes));
     let estimate = move |bytes: u64| match (1..uncompressed).contains(&report.data_bytes) {
@@ -220,7 +215,7 @@ pub(super) fn sizes_on_disk(report: &NodeReport) -> impl Iterator<Item = (&Repli
     })
 }
 
-/// Other nodes report the sizes, so they may be arbitrarily large.
+/// Saturates, because the sizes come from other nodes and may be arbitrarily large.
 fn sum(sizes: impl Iterator<Item = u64>) -> u64 {
     sizes.fold(0, u64::saturating_add)
 }

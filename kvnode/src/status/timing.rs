@@ -17,14 +17,14 @@ use crate::view::View;
 const SYNCS_PER_TIMEOUT: u32 = 4;
 /// A round trip should take less than a Raft tick.
 const ROUND_TRIPS_PER_TIMEOUT: u32 = 8;
-/// The recommended timeout is so many times a sync plus a round trip, rounded up to seconds.
+/// The recommended timeout is this multiple of a sync plus a round trip, rounded up to seconds.
 const RECOMMENDED_FACTOR: u32 = 10;
 /// Only the slowest disks and links are named.
 const NAMED_MAX: usize = 3;
-/// A partition's offset is news for a day.
+/// A partition's clock offset is reported for one day.
 const OFFSET_REPORTED_MS: u64 = 24 * 3_600_000;
 
-/// What the nodes that responded have measured.
+/// Returns the timing status, from the measurements of the nodes that responded.
 pub fn timing(view: &View, reports: &Reports) -> TimingStatus {
     let timeout = view.state.settings.election_timeout();
     let name = |node| name_of(view, node);
@@ -68,7 +68,7 @@ fn slowest(
     times.into_iter().rev().take(NAMED_MAX)
 }
 
-/// One sentence for all nodes whose clocks did the same.
+/// Returns one sentence for each group of nodes whose clocks jumped in the same way.
 fn clock_steps(view: &View, reports: &Reports) -> Vec<String> {
     let mut nodes: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (node, report) in reports {

@@ -12,10 +12,10 @@ use super::plans::name_of;
 use super::words::{all_of, any_of, count, sorted};
 use crate::view::View;
 
-/// More nodes than this are counted in the sentence about risks, so that it stays on one line.
+/// Above this many nodes, the risk sentence gives a count instead of names, so that it fits on one line.
 const NAMED_MAX: usize = 4;
 
-/// What can be served, in numbers and in words. The nodes stand by zone and name.
+/// Returns the cluster's availability, as numbers and sentences. `nodes` must be sorted by zone and name.
 pub fn availability(
     view: &View,
     nodes: &[NodeStatus],
@@ -23,7 +23,7 @@ pub fn availability(
     cluster_group: &Availability,
 ) -> AvailabilityStatus {
     let down: Vec<&NodeStatus> = nodes.iter().filter(is_down).collect();
-    // An election passes by itself.
+    // An election ends without intervention.
     let can_change_membership = cluster_group.without_leader == cluster_group.electing;
     let named = |nodes: &BTreeMap<NodeId, u32>| {
         nodes
@@ -50,8 +50,7 @@ pub fn availability(
     }
 }
 
-/// Whether a node is missed. Nobody misses one that was given up, and one that has just registered may not
-/// have been reached yet.
+/// Whether a node is reported as down. Evicted nodes are not, nor is a node that has just registered and may not have been reached yet.
 pub fn is_down(node: &&NodeStatus) -> bool {
     let is_new = node.stage != NodeStage::Member && node.health == kvapi::Health::Up;
     node.info.is_none() && node.state != NodeState::Removed && !is_new
@@ -98,7 +97,7 @@ fn now(
     are_down.map_or_else(|| text.clone(), |are_down| format!("{text}{cause}{are_down}"))
 }
 
-/// How much would stop, and the losses that would do it.
+/// Describes which further failures would make how many partitions unavailable.
 fn at_risk(
     view: &View,
     nodes: &[NodeStatus],

@@ -1,6 +1,6 @@
 //! Formats names for use in messages.
 
-/// More names than this are not told one by one.
+/// Maximum number of names in a list. The rest are counted.
 const NAMED_MAX: usize = 5;
 
 /// `n1, n2 or n3`.
@@ -13,7 +13,6 @@ pub fn all_of(names: impl IntoIterator<Item = impl ToString>) -> String {
     list(names, "and")
 }
 
-/// Names in their order.
 pub fn sorted(names: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut names: Vec<String> = names.into_iter().collect();
     names.sort();

@@ -1,45 +1,40 @@
-//! What a certificate says: of whom it is, and until when.
+//! Parses the subject and the validity period of a certificate.
 
 use placement::NodeName;
 use rustls::pki_types::CertificateDer;
 use thiserror::Error;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// Names a node: `ringkv://node/NAME`.
+/// The URI prefix of node certificates: `ringkv://node/NAME`.
 const NODE: &str = "ringkv://node/";
-/// Names whoever holds the authority's key.
+/// The URI of an operator who holds the CA key.
 const OPERATOR: &str = "ringkv://operator";
 
-/// Whose certificate it is.
+/// The identity that a certificate names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Holder {
-    /// A node's.
     Node(NodeName),
-    /// That of an operator, made with the authority's key.
+    /// An operator, whose certificate was signed with the CA key.
     Operator,
 }
 
-/// A certificate that was read.
+/// A parsed certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// Whose it is; none if it does not say.
+    /// `None` if the certificate has no recognized URI.
     pub holder: Option<Holder>,
-    /// When it begins to be valid, in unix seconds.
+    /// The start of the validity period, in Unix seconds.
     pub begins_s: i64,
-    /// When it expires, in unix seconds.
+    /// The end of the validity period, in Unix seconds.
     pub expires_s: i64,
 }
 
-/// Why bytes are no certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("not a valid certificate")]
 pub struct Unreadable;
 
 impl Certificate {
-    /// Reads a certificate; nothing is verified.
-    ///
-    /// # Errors
-    /// [`Unreadable`].
+    /// Parses a certificate without verifying it.
     pub fn parse(certificate: &CertificateDer<'_>) -> Result<Self, Unreadable> {
         let (_, parsed) =
             X509Certificate::from_der(certificate).map_err(|_malformed| Unreadable)?;

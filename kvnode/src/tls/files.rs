@@ -1,5 +1,4 @@
-//! The files of a node's credentials: `ca.crt`, `node.crt`, `node.key`, and the fingerprint of the operators' first
-//! token. They are replaced while the node runs, one after the other.
+//! A node's credential files: `ca.crt`, `node.crt`, `node.key`, and the fingerprint of the initial admin token. They may be replaced one at a time while the node runs.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -10,81 +9,63 @@ use kvinput::text::{read_pem, read_small};
 use placement::NodeName;
 use thiserror::Error;
 
-/// Longest file that is read.
+/// The most bytes that are read from a file.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// What stands in the files.
+/// The contents of the files.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Contents {
-    /// The authorities that are trusted, as PEM.
+    /// The trusted CA certificates, as PEM.
     pub authorities: Vec<u8>,
-    /// The node's certificate, and those between it and the authority, as PEM.
+    /// The node's certificate and any intermediate certificates, as PEM.
     pub certificate: Vec<u8>,
-    /// The certificate's key, as PEM.
+    /// The private key, as PEM.
     pub key: Vec<u8>,
-    /// The fingerprint of the operators' first token, if there is one.
+    /// The fingerprint of the initial admin token, if there is one.
     pub first_token: Option<String>,
 }
 
-/// Why credentials cannot be used. None of them tells a secret.
+/// The reason why credentials cannot be used. No message contains a secret.
 #[derive(Debug, Error)]
 pub enum CredentialsError {
-    /// A file cannot be read.
     #[error("cannot read {}: {reason}", file.display())]
-    File {
-        /// The file.
-        file: PathBuf,
-        /// The system's word.
-        reason: io::Error,
-    },
-    /// Everybody on this machine can read the key.
+    File { file: PathBuf, reason: io::Error },
+    /// All users of the machine can access the private key.
     #[error("{} is readable by all users: run `chmod o= {}`", file.display(), file.display())]
-    OpenToAll {
-        /// The file.
-        file: PathBuf,
-    },
-    /// A file does not hold what it should.
+    OpenToAll { file: PathBuf },
+    /// A file has invalid contents.
     #[error("{}: {reason}", file.display())]
-    Unusable {
-        /// The file.
-        file: PathBuf,
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// No authority in it is one that the node trusts.
+    Unusable { file: PathBuf, reason: String },
+    /// The file contains no CA that the node already trusts.
     #[error(
         "{} contains none of the CAs that this node trusts: check that it belongs to this cluster", file.display()
     )]
-    OtherCluster {
-        /// The file.
-        file: PathBuf,
-    },
-    /// The certificate was made for another node.
+    OtherCluster { file: PathBuf },
+    /// The certificate was issued to another node.
     #[error("{} is the certificate of {found}, but this node is named {expected}", file.display())]
     OtherNode {
-        /// The file.
         file: PathBuf,
-        /// Whose it is.
+        /// The certificate's subject.
         found: String,
-        /// The node's name.
+        /// This node's name.
         expected: NodeName,
     },
 }
 
-/// Names of the files.
+/// The trusted CA certificates.
 pub const AUTHORITIES: &str = "ca.crt";
 /// The node's certificate.
 pub const CERTIFICATE: &str = "node.crt";
-/// The certificate's key.
+/// The private key.
 pub const KEY: &str = "node.key";
-/// The fingerprint of the operators' first token.
+/// The fingerprint of the initial admin token.
 pub const FIRST_TOKEN: &str = "admin.token.sha256";
 
 impl Contents {
     /// Reads the files in a directory.
     ///
     /// # Errors
-    /// [`CredentialsError`]; also where the key is not kept secret.
+    /// Fails if a file cannot be read, or if all users can access the private key.
     pub fn read(directory: &Path) -> Result<Self, CredentialsError> {
         let read = |name: &str, is_secret| read(directory.join(name), is_secret);
         let first_token = match read(FIRST_TOKEN, false) {
@@ -113,7 +94,7 @@ fn read(file: PathBuf, is_secret: bool) -> Result<Vec<u8>, CredentialsError> {
         Ok((found.mode(), text?.into_bytes()))
     };
     match opened() {
-        // A group may read it: so do Kubernetes' secrets reach a process that is not root.
+        // Group access is allowed, because that is how Kubernetes secrets reach a non-root process.
         Ok((mode, _)) if is_secret && mode & 0o007 != 0 => {
             Err(CredentialsError::OpenToAll { file })
         }

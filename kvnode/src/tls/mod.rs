@@ -1,8 +1,6 @@
-//! How a node shows who it is and tells who others are: certificates, read from files that may change while it runs.
+//! TLS for peers and clients, with certificates from files that may change while the node runs.
 //!
-//! Between nodes both ends show a certificate of the cluster's authority, and it counts for the name in it alone.
-//! Clients see the same certificate, with the node's addresses, and show tokens; or, if they hold the authority's key, a
-//! certificate that they made with it.
+//! Nodes use mutual TLS with certificates from the cluster's CA. A certificate is valid only for the node name in it. Clients see the same certificate, which also lists the node's addresses, and authenticate with tokens. An operator who holds the CA key can present a client certificate instead.
 
 mod certificate;
 mod files;
@@ -36,12 +34,12 @@ use files::{AUTHORITIES, CERTIFICATE, Contents, FIRST_TOKEN, KEY};
 
 pub use files::CredentialsError;
 
-/// A name that the certificates of all nodes are valid for, and nobody else's.
+/// The DNS name that all node certificates, and no others, are valid for.
 const ANY_NODE: &str = "node.ringkv";
-/// The first byte of a connection that is encrypted. No frame and no HTTP request begins with it.
+/// The first byte of a TLS connection. No frame or HTTP request begins with it.
 const TLS_RECORD: u8 = 0x16;
 
-/// The credentials of a node. Cheap to clone; all clones change together.
+/// A node's TLS credentials. Cheap to clone. A reload affects all clones.
 #[derive(Clone)]
 pub struct Credentials {
     shared: Arc<Shared>,
@@ -54,7 +52,7 @@ struct Shared {
     loaded: ArcSwap<Loaded>,
 }
 
-/// What follows from the files.
+/// The TLS configuration that was built from the files.
 struct Loaded {
     contents: Contents,
     authorities: Vec<CertificateDer<'static>>,
@@ -65,24 +63,24 @@ struct Loaded {
     expires_s: i64,
 }
 
-/// How a client's connection came in.
+/// The security of a client connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entrance {
-    /// Everybody may do everything.
+    /// No authentication is required, and everything is allowed.
     Open,
-    /// Not encrypted, although it must be: nothing is done.
+    /// Plaintext, although TLS is required. All requests are rejected.
     Unencrypted,
-    /// Encrypted: requests are judged by their tokens.
+    /// TLS. Requests are authorized by their tokens.
     Encrypted,
-    /// Encrypted, by an operator who holds the authority's key.
+    /// TLS, with the certificate of an operator who holds the CA key.
     Operator,
 }
 
 impl Credentials {
-    /// Reads a node's credentials. If they are optional, connections without them are taken as well.
+    /// Loads a node's credentials. If `is_optional`, plaintext connections are accepted too.
     ///
     /// # Errors
-    /// [`CredentialsError`] says which file is wrong.
+    /// [`CredentialsError`] names the invalid file.
     pub fn load(
         directory: PathBuf,
         node: NodeName,
@@ -93,11 +91,10 @@ impl Credentials {
         Ok(Self { shared: Arc::new(Shared { directory, node, is_optional, loaded }) })
     }
 
-    /// Reads the files again; returns whether they have changed. What cannot be used changes nothing, nor do the files of
-    /// another cluster: an authority is followed by one that was trusted beside it.
+    /// Reloads the files, and returns whether they have changed. Invalid files leave the current credentials in use, and so do the files of another cluster: the new CA bundle must include a CA that is already trusted.
     ///
     /// # Errors
-    /// [`CredentialsError`] says which file is wrong.
+    /// [`CredentialsError`] names the invalid file.
     pub fn renew(&self) -> Result<bool, CredentialsError> {
         let shared = &self.shared;
         let contents = Contents::read(&shared.directory)?;
@@ -114,32 +111,32 @@ impl Credentials {
         Ok(true)
     }
 
-    /// Whether connections without credentials are taken as well.
+    /// Returns whether plaintext connections are accepted too.
     #[must_use]
     pub fn is_optional(&self) -> bool {
         self.shared.is_optional
     }
 
-    /// When the certificate expires, in unix seconds.
+    /// Returns the certificate's expiry time in Unix seconds.
     #[must_use]
     pub fn expires_s(&self) -> i64 {
         self.shared.loaded.load().expires_s
     }
 
-    /// Time until the certificate expires; zero if it has.
+    /// Returns the time until the certificate expires, or zero if it has expired.
     #[must_use]
     pub fn expires_in(&self) -> Duration {
         let left = self.shared.loaded.load().expires_s - now_s();
         Duration::from_secs(u64::try_from(left).unwrap_or(0))
     }
 
-    /// The operators' first token: its id and the hash of its secret.
+    /// Returns the ID and the secret's hash of the initial admin token.
     #[must_use]
     pub fn first_token(&self) -> Option<(AccessTokenId, [u8; 32])> {
         self.shared.loaded.load().first_token
     }
 
-    /// Takes a client's connection.
+    /// Accepts a client connection.
     pub(crate) async fn accept_client(&self, stream: TcpStream) -> io::Result<(Stream, Entrance)> {
         if !is_encrypted(&stream).await? {
             let entrance = if self.is_optional() { Entrance::Open } else { Entrance::Unencrypted };
@@ -149,13 +146,13 @@ impl Credentials {
         let stream = TlsStream::from(acceptor.accept(stream).await?);
         let entrance = match holder_of(&stream) {
             Some(Holder::Operator) => Entrance::Operator,
-            // A node has no business here: its requests go to the other port.
+            // A node certificate grants nothing here. Nodes use the peer port.
             Some(Holder::Node(_)) | None => Entrance::Encrypted,
         };
         Ok((Stream::Encrypted(Box::new(stream)), entrance))
     }
 
-    /// Takes another node's connection, with the name in its certificate; none if it is not encrypted and need not be.
+    /// Accepts a peer connection, and returns the node name in its certificate. The name is `None` for a permitted plaintext connection.
     pub(crate) async fn accept_node(
         &self,
         stream: TcpStream,
@@ -172,13 +169,13 @@ impl Credentials {
         node_at(TlsStream::from(acceptor.accept(stream).await?))
     }
 
-    /// Encrypts a connection to another node, with the name in its certificate.
+    /// Sets up TLS on a connection to a peer, and returns the node name in its certificate.
     pub(crate) async fn connect_node(
         &self,
         stream: TcpStream,
     ) -> io::Result<(Stream, Option<NodeName>)> {
         let connector = self.shared.loaded.load().to_nodes.clone();
-        let name = ServerName::try_from(ANY_NODE).expect("it is a name");
+        let name = ServerName::try_from(ANY_NODE).expect("a valid DNS name");
         node_at(TlsStream::from(connector.connect(name, stream).await?))
     }
 }
@@ -189,7 +186,7 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// Whether a new connection begins as an encrypted one does; waits for its first byte.
+/// Peeks at the first byte of a new connection, and returns whether it begins a TLS handshake.
 async fn is_encrypted(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     match stream.peek(&mut first).await? {
@@ -198,7 +195,7 @@ async fn is_encrypted(stream: &TcpStream) -> io::Result<bool> {
     }
 }
 
-/// Whom the certificate at the other end names.
+/// Returns the subject of the remote certificate.
 fn holder_of(stream: &TlsStream<TcpStream>) -> Option<Holder> {
     let (_, connection) = stream.get_ref();
     Certificate::parse(connection.peer_certificates()?.first()?).ok()?.holder
@@ -263,7 +260,7 @@ impl Loaded {
         let verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let verifier = verifier.build().map_err(|error| fails(&error))?;
-        let any_node = ServerName::try_from(ANY_NODE).expect("it is a name");
+        let any_node = ServerName::try_from(ANY_NODE).expect("a valid DNS name");
         verifier
             .verify_server_cert(own, between, &any_node, &[], UnixTime::now())
             .map_err(|error| unusable(CERTIFICATE, of_own(&error, &certificate)))?;
@@ -281,7 +278,7 @@ impl Loaded {
         let mut for_clients = server(ALL_VERSIONS, client).map_err(with_key)?;
         for_clients.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let mut for_nodes = server(&[&TLS13], node).map_err(|error| fails(&error))?;
-        // Connections between nodes last, and each new one is to be held against the certificates of now.
+        // No session resumption: peer connections are long-lived, and each new connection must be verified against the current certificates.
         for_nodes.session_storage = Arc::new(NoServerSessionStorage {});
         for_nodes.send_tls13_tickets = 0;
         let to_nodes = to_nodes(&provider, roots, chain, key).map_err(|error| fails(&error))?;
@@ -307,8 +304,7 @@ impl Loaded {
     }
 }
 
-/// What connections are encrypted with. Everybody can exchange keys in one of the cheap ways: by the expensive one, a few
-/// clients that connect again and again would keep a node busy.
+/// Returns the crypto provider, without the P-384 key exchange. Every client supports a cheaper group, and with P-384 a few clients that keep reconnecting would saturate a node.
 fn provider() -> CryptoProvider {
     let mut provider = default_provider();
     provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
@@ -331,11 +327,11 @@ fn to_nodes(
 
 fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>();
-    // The library's own words show the bytes.
+    // The library's error message would include the file's bytes.
     certificates.map_err(|_| "not a complete PEM file".to_owned())
 }
 
-/// Why a node's own certificate would be refused by others.
+/// Explains why peers would reject this node's own certificate.
 fn of_own(error: &rustls::Error, certificate: &Certificate) -> String {
     let now_s = now_s();
     if certificate.expires_s <= now_s {

@@ -1,4 +1,4 @@
-//! Credentials of a test's own authority.
+//! Tests of credentials, with a CA that each test creates.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// An authority, and a directory for what it issues.
+/// A CA, and a directory for the files that it issues.
 pub struct Authority {
     pub directory: TempDir,
     pub certificate: String,
@@ -28,7 +28,7 @@ impl Authority {
         Self { directory: TempDir::new().unwrap(), certificate, issuer }
     }
 
-    /// A certificate for whoever this URI names, and its key.
+    /// Issues a certificate for `uri`. Returns the certificate and its key.
     pub fn issue(&self, uri: &str) -> (String, String) {
         let names = vec!["node.ringkv".to_owned(), "127.0.0.1".to_owned()];
         let mut params = CertificateParams::new(names).unwrap();
@@ -37,7 +37,7 @@ impl Authority {
         (params.signed_by(&key, &self.issuer).unwrap().pem(), key.serialize_pem())
     }
 
-    /// The files of a node.
+    /// Writes a node's credential files, and returns their directory.
     pub fn files_of(&self, name: &str) -> PathBuf {
         let directory = self.directory.path().join(name);
         fs::create_dir_all(&directory).unwrap();

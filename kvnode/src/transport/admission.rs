@@ -1,7 +1,10 @@
-//! What follows the greeting from feature level 8 on: both ends decide whether the other is the node it claims to be.
+//! The admission exchange, which follows the handshake from feature level 8. Each end decides whether the other is the node that it claims to be.
 //!
-//! Both ends send three frames, each without waiting for the other's: an introduction with the sender's address,
-//! whether the sender's lineage includes the incarnation that the other has admitted, and a verdict.
+//! Each end sends three frames, each without waiting for the other end's matching frame:
+//!
+//! 1. An introduction with the sender's address.
+//! 2. Whether the sender's lineage includes the incarnation that the other end has admitted.
+//! 3. A verdict.
 
 use std::time::Duration;
 
@@ -20,21 +23,21 @@ use super::hello::{Channel, GREETING_TIMEOUT, greet, greeting, parse_greeting};
 use crate::identity::admission::{Admitted, Pass};
 use crate::identity::local::LocalNode;
 
-/// How long a predecessor has to answer.
+/// Timeout for probing a peer's previous incarnation.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A connection on which both ends have greeted.
+/// A connection that has completed the handshake.
 #[derive(Debug)]
 pub(super) struct Wire {
     pub node: NodeId,
     pub name: NodeName,
-    /// The higher of the feature levels in the two greetings.
+    /// The higher of the two feature levels in the handshake.
     pub level: Level,
     pub reader: FrameReader<ReadHalf>,
     pub writer: WriteHalf,
 }
 
-/// Why a connection ends at the meeting.
+/// The reason why a connection was not admitted.
 #[derive(Debug, Error)]
 pub enum NotMet {
     /// The exchange failed.
@@ -43,21 +46,21 @@ pub enum NotMet {
     /// One of the two ends must stop.
     #[error("one of the two processes runs from a copied data directory, or has another history")]
     Rejected,
-    /// The verdict is outdated.
+    /// Another incarnation was admitted during the exchange, so the verdict is stale.
     #[error("another process of the node was admitted meanwhile")]
     Overtaken,
-    /// This node's start is not on disk.
+    /// This node's incarnation could not be persisted.
     #[error("cannot record this start in the data directory: {0}")]
     NotDurable(std::io::Error),
 }
 
 impl Wire {
-    /// Whether the two ends meet after the greeting.
+    /// Returns whether the admission exchange follows the handshake.
     pub fn has_meeting(&self) -> bool {
         self.level >= Level::FENCING
     }
 
-    /// Decides with the other end whether the connection may be used.
+    /// Runs the admission exchange, which decides whether the connection may be used.
     pub async fn meet(&mut self, local: &LocalNode, dialled: bool) -> Result<Pass, NotMet> {
         let (admissions, view) = (local.admissions(), local.view());
         if !self.has_meeting() {
@@ -69,7 +72,7 @@ impl Wire {
         let (theirs, address): (Introduction, String) = self.exchange(local, &sent).await?;
         let peer = format!("{} at {address}", self.name);
         if self.node == local.id() {
-            // A seed may lead to this very process, or to a copy. Only a common peer can tell which copy is the node.
+            // A seed may point to this process itself, or to a clone. Only a common peer can decide which clone is the real node.
             if theirs.incarnation == ours.incarnation {
                 return Ok(admissions.pass(self.node));
             }
@@ -108,13 +111,13 @@ impl Wire {
         self.receive(local).await
     }
 
-    /// Sends a step of the meeting.
+    /// Sends one frame of the admission exchange.
     pub async fn send<T: Serialize>(&mut self, local: &LocalNode, ours: &T) -> std::io::Result<()> {
         self.writer.write_all(&greeting(local, FrameKind::Meeting, ours)).await?;
         self.writer.flush().await
     }
 
-    /// Waits for a step of the meeting. The other end may have to sync its disk first.
+    /// Receives one frame of the admission exchange. The other end may have to sync its disk first.
     pub async fn receive<T: DeserializeOwned>(
         &mut self,
         local: &LocalNode,
@@ -127,7 +130,7 @@ impl Wire {
     }
 }
 
-/// Whether an incarnation still runs. It must introduce itself on a new connection: a paused process has open sockets.
+/// Probes whether an incarnation is still running. It must introduce itself on a new connection, because a paused process still has open sockets.
 async fn answers(local: &LocalNode, node: NodeId, predecessor: &Admitted) -> bool {
     let probe = async {
         let mut wire =

@@ -1,7 +1,6 @@
-//! Answers on their way back to one peer.
+//! The queue of responses to one peer.
 //!
-//! Whoever answers never waits: the number of requests under way bounds the queue, and a peer that
-//! does not take its answers is not asked for more requests.
+//! Responding never blocks. The number of requests in flight bounds the queue, and no more requests are read from a peer that does not read its responses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,19 +18,19 @@ use crate::identity::local::LocalNode;
 use crate::rpc::messages::PeerAnswer;
 use crate::runtime::memory::Pool;
 
-/// Requests of one connection that may be under way.
+/// The most requests in flight on one connection.
 const UNDER_WAY_MAX: usize = 8192;
-/// Answers of one connection that may wait to be written before no more requests are read.
+/// The number of queued responses at which a connection stops reading requests.
 const QUEUED_MAX: usize = 2 * UNDER_WAY_MAX;
 /// A value of this size is not queued while the memory is exhausted.
 const LARGE_VALUE_BYTES: usize = 32 << 10;
-/// Answers taken from the queue at a time.
+/// The most responses that are dequeued at a time.
 const TAKEN_MAX: usize = 4096;
 
 /// A response that waits to be written: the request's ID, the response and its memory.
 pub(super) type QueuedAnswer = (u64, PeerAnswer, Queued);
 
-/// The answers of one connection.
+/// The response queue of one connection.
 #[derive(Debug)]
 pub(super) struct AnswerQueue {
     answers: mpsc::UnboundedSender<QueuedAnswer>,
@@ -52,20 +51,20 @@ impl AnswerQueue {
         }
     }
 
-    /// Takes a request on.
+    /// Counts a request as in flight, and returns its responder.
     pub fn admit(self: &Arc<Self>, id: u64) -> Answerer {
         self.under_way.fetch_add(1, Ordering::Relaxed);
         Answerer { id, queue: Some(Arc::clone(self)) }
     }
 
-    /// Whether as many requests are under way as may be.
+    /// Returns whether too many requests are in flight.
     pub fn is_overloaded(&self) -> bool {
         self.under_way.load(Ordering::Relaxed) > UNDER_WAY_MAX
     }
 
-    /// Waits until the peer has taken enough of its answers.
+    /// Waits until the peer has read enough of its responses.
     pub async fn room(&self) {
-        // A notification that comes before the wait is kept for it.
+        // `Notify` keeps a notification that arrives before the wait.
         while self.queued.load(Ordering::Relaxed) >= QUEUED_MAX || self.backlog.is_full() {
             self.written.notified().await;
         }
@@ -81,21 +80,20 @@ impl AnswerQueue {
         self.under_way.fetch_sub(1, Ordering::Relaxed);
         self.queued.fetch_add(1, Ordering::Relaxed);
         let queued = self.backlog.add(answer.size());
-        // A connection that is gone takes its answers with it.
+        // If the connection has closed, the response is dropped.
         let _ = self.answers.send((id, answer, queued));
     }
 }
 
-/// The one chance to answer a request; may be used from any thread.
+/// The handle for responding to one request, exactly once and from any thread.
 #[derive(Debug)]
-#[must_use = "a request must be answered"]
+#[must_use = "every request needs a response"]
 pub struct Answerer {
     id: u64,
     queue: Option<Arc<AnswerQueue>>,
 }
 
 impl Answerer {
-    /// Answers the request.
     pub fn answer(mut self, answer: PeerAnswer) {
         if let Some(queue) = self.queue.take() {
             queue.push(self.id, answer);
@@ -111,7 +109,7 @@ impl Drop for Answerer {
     }
 }
 
-/// Writes answers until the connection ends.
+/// Writes responses until the connection closes.
 pub(super) async fn write_answers(
     local: &LocalNode,
     writer: &mut (impl AsyncWrite + Unpin),

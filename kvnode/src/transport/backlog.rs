@@ -1,7 +1,6 @@
-//! The bytes that wait to be written to one connection, as a part of the node's pool.
+//! Accounts for the bytes that are queued for one connection, as a part of the node's pool.
 //!
-//! A connection may hold twice as much as the pool has left. So peers that read nothing never take all of it, however
-//! many they are, and a single busy connection can use most of it.
+//! A connection may hold twice as much as the pool has left. So any number of peers that read nothing never exhaust the pool, and a single busy connection can use most of it.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -37,13 +36,13 @@ impl Backlog {
         self.bytes.load(Relaxed)
     }
 
-    /// Whether the connection holds its share.
+    /// Returns whether the connection has used its share.
     pub fn is_full(&self) -> bool {
         let bytes = self.bytes();
         bytes > BYTES_MIN && bytes > 2 * self.pool.limit().saturating_sub(self.pool.used())
     }
 
-    /// Whether the pool is exhausted, and this connection is one of the causes.
+    /// Returns whether the pool is exhausted, and this connection is one of the causes.
     pub fn is_overdrawn(&self) -> bool {
         self.bytes() > BYTES_MIN && self.pool.used() >= self.pool.limit()
     }

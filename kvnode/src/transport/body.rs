@@ -1,8 +1,12 @@
-//! Bodies of frames: messages, requests and answers, many to a frame.
+//! Frame bodies: batches of messages, requests or responses.
 //!
-//! Layout, little-endian. Messages: `tag (1) | group (4, Raft messages only) | length (4) | bytes`.
-//! Requests: `id (8) | remaining milliseconds (4) | length (4) | bytes`. Answers: `id (8) | length
-//! (4) | bytes`. Raft messages are protobuf, everything else is `kvcore::codec`.
+//! Layout of an item, little-endian:
+//!
+//! - Message: `tag (1) | group (4, Raft messages only) | length (4) | bytes`
+//! - Request: `id (8) | remaining milliseconds (4) | length (4) | bytes`
+//! - Response: `id (8) | length (4) | bytes`
+//!
+//! Raft messages are protobuf. Everything else uses `kvcore::codec`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,11 +24,10 @@ use super::plain;
 use super::scan::count_entries;
 use crate::rpc::messages::{PeerAnswer, PeerRequest, state_size};
 
-/// The most messages and entries, or requests, or answers, that one frame may hold. A few bytes on
-/// the wire become a hundred in memory: this keeps a hostile frame from becoming a flood.
+/// The most items in one frame: messages and their entries, requests, or responses. A few bytes on the wire take a hundred in memory, so this bounds the memory that a hostile frame can use.
 pub const ITEMS_PER_FRAME_MAX: usize = 1 << 17;
 
-/// What an acknowledgement takes in a frame. Room is made for as many of them as fit, up to a limit.
+/// The encoded size of an acknowledgment. The parser preallocates for as many as fit in the body, up to `MESSAGES_EXPECTED_MAX`.
 const SHORT_MESSAGE_BYTES: usize = 24;
 const MESSAGES_EXPECTED_MAX: usize = 32;
 
@@ -49,33 +52,27 @@ const TAG_SLEEP_RESPONSE: u8 = 18;
 const TAG_INSTALLATION_REQUEST: u8 = 19;
 const TAG_INSTALLATION: u8 = 20;
 
-/// Why a body is none.
+/// The reason why a frame body is invalid.
 #[derive(Debug, Error)]
 pub enum BodyError {
-    /// The body ends within an item.
+    /// The body ends in the middle of an item.
     #[error("the frame body is truncated")]
     Truncated,
-    /// A kind of message that this version does not know.
+    /// This version does not support the message type.
     #[error("unknown message tag {tag}")]
-    UnknownTag {
-        /// The tag found.
-        tag: u8,
-    },
-    /// More items than a frame may hold.
+    UnknownTag { tag: u8 },
     #[error("the frame body has too many items")]
     TooMany,
-    /// A value does not decode.
     #[error("cannot decode a value")]
     Value(#[from] DecodeError),
-    /// A Raft message does not decode.
     #[error("cannot decode a Raft message")]
     Raft(#[from] ProtobufError),
-    /// The bytes are not of raft's schema.
+    /// The bytes do not follow raft's protobuf schema.
     #[error("a Raft message uses an unsupported wire type")]
     Wire,
 }
 
-/// Bytes that a message takes in a frame, roughly; used for limits only.
+/// Estimates the encoded size of a message. Used only for limits.
 #[must_use]
 pub fn message_size(message: &PeerMessage) -> usize {
     const OVERHEAD: usize = 64;
@@ -112,11 +109,11 @@ pub fn message_size(message: &PeerMessage) -> usize {
         }
 }
 
-/// What a heartbeat of a group takes.
+/// The encoded size of a group heartbeat.
 const GROUP_HEARTBEAT_BYTES: usize = 44;
-/// What a report of a group takes, with a handful of members.
+/// The encoded size of a report for a group with a few members.
 const REPORT_BYTES: usize = 1024;
-/// What a digest with the sums of its sub-ranges takes.
+/// The encoded size of a digest with its sub-range checksums.
 const DIGEST_BYTES: usize = 1024;
 
 fn raft_message_size(message: &Message) -> usize {
@@ -126,7 +123,7 @@ fn raft_message_size(message: &Message) -> usize {
     entries + message.get_snapshot().get_data().len() + message.get_context().len()
 }
 
-/// How much of [`ITEMS_PER_FRAME_MAX`] a message uses up.
+/// Returns how many items a message counts toward [`ITEMS_PER_FRAME_MAX`].
 #[must_use]
 pub fn message_items(message: &PeerMessage) -> usize {
     match message {
@@ -213,10 +210,10 @@ pub fn append_message(body: &mut Vec<u8>, message: &PeerMessage) {
     }
 }
 
-/// Reads a body of messages.
+/// Parses a body of messages.
 ///
 /// # Errors
-/// [`BodyError`]; the connection must then be closed.
+/// After an error, the connection must be closed.
 pub fn parse_messages(mut body: &[u8]) -> Result<Vec<PeerMessage>, BodyError> {
     let mut messages =
         Vec::with_capacity((body.len() / SHORT_MESSAGE_BYTES).min(MESSAGES_EXPECTED_MAX));
@@ -315,18 +312,18 @@ fn parse_message(tag: u8, group: GroupId, bytes: &[u8]) -> Result<PeerMessage, B
     }
 }
 
-/// A request as it stands in a frame.
+/// A request as parsed from a frame.
 #[derive(Debug)]
 pub struct ParsedRequest {
-    /// The sender's number for it.
+    /// The ID that the sender assigned.
     pub id: u64,
-    /// How much time the sender still gives it.
+    /// The time left until the sender's deadline.
     pub remaining: Duration,
-    /// The request, unless this version does not understand it.
+    /// The request, or an error if this version cannot decode it.
     pub request: Result<PeerRequest, DecodeError>,
 }
 
-/// The id of a request, and its answer unless this version does not understand it.
+/// A request's ID and its response, or an error if this version cannot decode the response.
 pub type ParsedAnswer = (u64, Result<PeerAnswer, DecodeError>);
 
 /// Appends a request to a body.
@@ -337,10 +334,10 @@ pub fn append_request(body: &mut Vec<u8>, id: u64, remaining: Duration, request:
     append_sized(body, |body| codec::append(body, Level::INITIAL, request));
 }
 
-/// Reads a body of requests.
+/// Parses a body of requests.
 ///
 /// # Errors
-/// [`BodyError`]; the connection must then be closed.
+/// After an error, the connection must be closed.
 pub fn parse_requests(mut body: &[u8]) -> Result<Vec<ParsedRequest>, BodyError> {
     let mut requests = Vec::new();
     while body.has_remaining() {
@@ -356,16 +353,16 @@ pub fn parse_requests(mut body: &[u8]) -> Result<Vec<ParsedRequest>, BodyError> 
     Ok(requests)
 }
 
-/// Appends an answer to a body.
+/// Appends a response to a body.
 pub fn append_answer(body: &mut Vec<u8>, id: u64, answer: &PeerAnswer) {
     body.extend_from_slice(&id.to_le_bytes());
     append_sized(body, |body| codec::append(body, Level::INITIAL, answer));
 }
 
-/// Reads a body of answers. One that does not decode says why: its request was sent all the same.
+/// Parses a body of responses. A response that cannot be decoded yields an error for its ID, because its request was sent regardless.
 ///
 /// # Errors
-/// [`BodyError`]; the connection must then be closed.
+/// After an error, the connection must be closed.
 pub fn parse_answers(mut body: &[u8]) -> Result<Vec<ParsedAnswer>, BodyError> {
     let mut answers = Vec::new();
     while body.has_remaining() {
@@ -388,7 +385,7 @@ fn append_sized(body: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let start = body.len();
     body.extend_from_slice(&[0; 4]);
     write(body);
-    // A length that does not fit makes the frame too long as well, which its writer refuses.
+    // If the length overflows, the frame is too long as well, and `append_frame` rejects it.
     let length = u32::try_from(body.len() - start - 4).unwrap_or(u32::MAX);
     body[start..start + 4].copy_from_slice(&length.to_le_bytes());
 }

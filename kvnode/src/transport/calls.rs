@@ -1,7 +1,6 @@
-//! Requests to one peer: many under way on one connection, each answered by its number.
+//! Requests to one peer, multiplexed on one connection and matched to their responses by ID.
 //!
-//! While a request waits, whoever takes it away knows that no byte
-//! of it left. Once the writer has taken it, it counts as sent, whatever becomes of the write.
+//! If a request is taken back from the queue, no byte of it was sent. Once the writer has taken a request, it counts as sent, even if the write fails.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -23,16 +22,16 @@ use super::link::Link;
 use super::outbox::FRAME_BYTES_SOFT;
 use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
-/// Requests that may wait for one connection.
+/// The most requests that are queued for one connection.
 const QUEUE_MAX: usize = 4096;
-/// Bytes of requests that may wait for one connection.
+/// The most bytes of requests that are queued for one connection.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Requests of one connection that may be without an answer.
+/// The most requests that await a response on one connection.
 const PENDING_MAX: usize = 16 << 10;
-/// How often a connection that was left is checked for callers who still wait.
+/// Interval for checking whether callers still wait on a superseded connection.
 const DRAIN_POLL: Duration = Duration::from_millis(100);
 
-/// Why a request has no answer.
+/// The reason why a request got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum CallError {
     /// No byte of the request left this node: it was not applied.
@@ -49,26 +48,22 @@ pub enum CallError {
 /// Why a request was not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum NotSent {
-    /// The node is not in the directory.
     #[error("the node is not registered in the cluster")]
     UnknownNode,
-    /// There is no connection to the node now.
     #[error("the node cannot be reached")]
     Unreachable,
-    /// Too many requests wait for the node.
     #[error("too many requests are queued for the node")]
     Overloaded,
-    /// The deadline passed while the request waited.
     #[error("the deadline passed while the request was queued")]
     Expired,
-    /// The request is longer than a frame may be.
+    /// The request exceeds the frame size limit.
     #[error("the request is too large")]
     TooLong,
 }
 
 type Answered = Result<PeerAnswer, CallError>;
 
-/// A request until the writer or its caller takes it. So a queue that does not move holds no abandoned values.
+/// Holds a request until the writer or the caller takes it, so that a stuck queue keeps no abandoned values in memory.
 #[derive(Debug)]
 struct Unsent(Mutex<Option<PeerRequest>>);
 
@@ -77,7 +72,7 @@ impl Unsent {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Gives the request up; `false` if it was taken before.
+    /// Drops the request. Returns `false` if it was already taken.
     fn abandon(&self) -> bool {
         self.take().is_some()
     }
@@ -94,18 +89,18 @@ struct QueuedCall {
 #[derive(Debug, Default)]
 struct Shared {
     queued_bytes: AtomicUsize,
-    /// The last attempt to connect failed and the next one is still to come.
+    /// The last connection attempt failed, and no retry has succeeded or been triggered by the peer.
     away: AtomicBool,
 }
 
-/// The callers' end of a peer's requests.
+/// The callers' end of a peer's request queue.
 #[derive(Debug)]
 pub(super) struct Calls {
     queue: mpsc::Sender<QueuedCall>,
     shared: Arc<Shared>,
 }
 
-/// The task's end of a peer's requests.
+/// The task that sends a peer's queued requests.
 #[derive(Debug)]
 pub(super) struct CallsTask {
     queue: mpsc::Receiver<QueuedCall>,
@@ -114,7 +109,7 @@ pub(super) struct CallsTask {
     requests_per_frame: Histogram,
 }
 
-/// A peer's requests and the task that sends them.
+/// Creates a peer's request queue and its task.
 pub(super) fn calls() -> (Calls, CallsTask) {
     let (sender, receiver) = mpsc::channel(QUEUE_MAX);
     let shared = Arc::<Shared>::default();
@@ -127,7 +122,7 @@ pub(super) fn calls() -> (Calls, CallsTask) {
     (Calls { queue: sender, shared }, task)
 }
 
-/// Takes the request back if its caller goes away before it was sent.
+/// Takes the request back if its caller is dropped before the request is sent.
 struct AbandonOnDrop<'a>(&'a Unsent);
 
 impl Drop for AbandonOnDrop<'_> {
@@ -137,7 +132,7 @@ impl Drop for AbandonOnDrop<'_> {
 }
 
 impl Calls {
-    /// Sends a request and waits for its answer.
+    /// Sends a request and waits for the response.
     pub async fn call(&self, request: PeerRequest, deadline: Instant) -> Answered {
         if self.shared.away.load(Ordering::Acquire) {
             return Err(CallError::NotSent(NotSent::Unreachable));
@@ -154,7 +149,7 @@ impl Calls {
         let _abandon = AbandonOnDrop(&unsent);
         match tokio::time::timeout_at(deadline.into(), answered).await {
             Ok(Ok(answered)) => answered,
-            // The task is gone, with the node that it belongs to.
+            // The task was dropped, together with its peer.
             Ok(Err(_gone)) if unsent.abandon() => Err(CallError::NotSent(NotSent::Unreachable)),
             Ok(Err(_gone)) => Err(CallError::Lost),
             Err(_elapsed) if unsent.abandon() => Err(CallError::NotSent(NotSent::Expired)),
@@ -163,11 +158,11 @@ impl Calls {
     }
 }
 
-/// Requests that were sent, by number.
+/// The reply channels of sent requests, by ID.
 type Pending = Mutex<HashMap<u64, oneshot::Sender<Answered>>>;
 
 impl CallsTask {
-    /// Connects, sends and hands answers out until the callers' end is gone.
+    /// Connects, sends requests and delivers responses until the callers' end is dropped.
     pub async fn run(mut self, mut link: Link) {
         while !self.queue.is_closed() {
             match link.connect(Channel::Requests).await {
@@ -192,8 +187,7 @@ impl CallsTask {
         }
     }
 
-    /// Uses a connection until it ends; what was sent and not answered by then is lost. If a better connection takes its
-    /// place, that is returned, and the responses on this one are still read.
+    /// Uses a connection until it closes. Requests that have no response by then are lost. If a better connection supersedes it, returns that connection, and keeps reading the outstanding responses in the background.
     async fn drive(
         &mut self,
         link: &Link,
@@ -292,19 +286,19 @@ async fn all_answered(pending: &Pending) {
 
 fn lose_all(pending: &Pending) {
     for (_, answer) in lock(pending).drain() {
-        // A caller that is gone does not mind.
+        // The caller may have been dropped.
         let _ = answer.send(Err(CallError::Lost));
     }
 }
 
-/// Says that a request was not sent, unless its caller has said so already.
+/// Fails a request as not sent, unless its caller has already abandoned it.
 fn refuse(call: QueuedCall, why: NotSent) {
     if call.request.abandon() {
         let _ = call.answer.send(Err(CallError::NotSent(why)));
     }
 }
 
-/// Puts a request into a frame's body, unless it is too late for it; returns whether it did.
+/// Appends a request to a frame body, unless it has expired, was abandoned or exceeds a limit. Returns whether it was appended.
 fn take(call: QueuedCall, id: u64, now: Instant, body: &mut Vec<u8>, pending: &Pending) -> bool {
     let Some(remaining) = call.deadline.checked_duration_since(now).filter(|left| !left.is_zero())
     else {
@@ -317,7 +311,7 @@ fn take(call: QueuedCall, id: u64, now: Instant, body: &mut Vec<u8>, pending: &P
     }
     let mut pending = lock(pending);
     if pending.len() >= PENDING_MAX {
-        // Callers that gave up leave their numbers behind until then.
+        // The IDs of callers that have timed out are removed only here.
         pending.retain(|_, answer| !answer.is_closed());
     }
     if pending.len() >= PENDING_MAX {

@@ -1,15 +1,10 @@
-//! Frames: how bytes between nodes are cut into pieces, and who sent them.
+//! The frame format of the peer protocol.
 //!
-//! Layout of the header, little-endian: magic (4), feature level (2), kind (1), zero (1),
-//! cluster id (16, zero before founding), sender's node id (16), sender's epoch (8), length of the
-//! body (4), checksum (8). The checksum is xxh3-64 over the body, seeded with xxh3-64 of the header
-//! bytes before it, so that it covers both.
+//! Layout of the header, little-endian: magic (4), feature level (2), kind (1), zero (1), cluster ID (16, zero before the bootstrap), sender's node ID (16), sender's epoch (8), length of the body (4), checksum (8). The checksum is xxh3-64 over the body, seeded with xxh3-64 of the header bytes before it, so that it covers both.
 //!
-//! The level is the one in force at the sender. A program that does not support it cannot greet such a node, nor be
-//! greeted.
+//! The level is the sender's current feature level. A binary that does not support that level cannot complete a handshake with the sender, in either direction.
 //!
-//! A frame that breaks a rule ends its connection: nothing after it can be trusted. Memory grows
-//! with the bytes that arrived, never with a length that was only claimed.
+//! An invalid frame closes its connection, because nothing after it can be trusted. Memory grows with the bytes received, never with the declared length alone.
 
 use std::time::Duration;
 
@@ -25,39 +20,38 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::backlog::BUFFER_BYTES_KEPT;
 use crate::identity::local::LocalNode;
 
-/// Bytes of a header.
 pub const HEADER_BYTES: usize = 60;
-/// Longest body of a greeting: it holds two names and an address.
+/// The maximum body size of a handshake frame, which holds two names and an address.
 pub const GREETING_BYTES_MAX: usize = 64 << 10;
-/// Longest body of any other frame: twice the largest value, with room for what is around it.
+/// The maximum body size of any other frame: twice the largest value, plus overhead.
 pub const BODY_BYTES_MAX: usize = 40 << 20;
 
 const MAGIC: [u8; 4] = *b"rkvp";
-/// With this an encrypted connection begins.
+/// The first bytes of a TLS connection.
 const TLS_HANDSHAKE: [u8; 2] = [0x16, 0x03];
 /// Offset of the checksum, the header's last field.
 const CHECKSUM_AT: usize = HEADER_BYTES - 8;
-/// Room made for arriving bytes at a time.
+/// The least buffer space that is reserved for a read.
 const READ_BYTES: usize = 64 << 10;
-/// The most room made at once for a body of which only the length has arrived.
+/// The most buffer space that is reserved at a time for a body that has not arrived yet.
 const READ_BYTES_MAX: usize = 1 << 20;
-/// Longest pause within a frame: what has come of it takes memory.
+/// The longest pause within a frame. A partial frame holds memory.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// What a frame carries.
+/// The type of a frame's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameKind {
-    /// The first frame of whoever opened the connection.
+    /// The dialing node's first frame.
     Hello,
-    /// The answer to it.
+    /// The response to `Hello`.
     HelloAnswer,
     /// Messages from core to core.
     Messages,
-    /// Requests, each with an id.
+    /// Requests, each with an ID.
     Requests,
-    /// Answers, each with its request's id.
+    /// Responses, each with its request's ID.
     Answers,
-    /// A step of the meeting that follows the greeting. Since feature level 8.
+    /// A step of the admission exchange that follows the handshake. Since feature level 8.
     Meeting,
 }
 
@@ -85,7 +79,7 @@ impl FrameKind {
         }
     }
 
-    /// Longest body of a frame of this kind.
+    /// Returns the maximum body size for this kind.
     #[must_use]
     pub const fn body_bytes_max(self) -> usize {
         match self {
@@ -95,21 +89,20 @@ impl FrameKind {
     }
 }
 
-/// Who sent a frame, and as what.
+/// The sender fields of a frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sender {
     /// The sender's cluster, if it belongs to one.
     pub cluster: Option<ClusterId>,
-    /// The sender.
     pub node: NodeId,
-    /// The epoch in force at the sender.
+    /// The sender's current epoch.
     pub epoch: Epoch,
-    /// The feature level in force at the sender.
+    /// The sender's current feature level.
     pub level: Level,
 }
 
 impl Sender {
-    /// A node as it stands in the header of a frame sent now.
+    /// Returns the fields for a frame that `node` sends now.
     #[must_use]
     pub fn of(node: &LocalNode) -> Self {
         let level = node.view().with(|view| view.map_or(Level::INITIAL, |view| view.state.level));
@@ -117,60 +110,47 @@ impl Sender {
     }
 }
 
-/// A frame whose checksum was right.
+/// A frame with a valid checksum.
 #[derive(Debug)]
 pub struct Frame {
-    /// What it carries.
     pub kind: FrameKind,
-    /// Who sent it.
     pub sender: Sender,
-    /// Its body.
     pub body: BytesMut,
 }
 
-/// Why bytes are no frame.
+/// The reason why a frame cannot be read or written.
 #[derive(Debug, Error)]
 pub enum FrameError {
-    /// The connection broke.
     #[error("connection lost")]
     Io(#[from] std::io::Error),
-    /// The rest of a frame did not come.
+    /// The rest of a frame did not arrive in time.
     #[error("timed out reading a frame")]
     Stalled,
-    /// The connection ended within a frame.
     #[error("the connection closed in the middle of a frame")]
     Truncated,
-    /// The bytes do not begin a frame.
+    /// The bytes are not a valid frame, or not the expected frame.
     #[error("the data is not a frame of the ringkv peer protocol")]
     NotAFrame,
-    /// They begin an encrypted connection.
+    /// The bytes begin a TLS handshake.
     #[error("the peer uses TLS: start this node with --credentials")]
     Encrypted,
-    /// The sender's cluster runs at a feature level that is newer than this program.
+    /// The sender's feature level is newer than this binary supports.
     #[error("{0}; upgrade this node")]
     Level(#[from] UnsupportedLevel),
-    /// A kind that this version does not know.
+    /// This version does not support the frame kind.
     #[error("unknown frame kind {number}")]
-    UnknownKind {
-        /// The number found.
-        number: u8,
-    },
-    /// The body is longer than its kind may be.
+    UnknownKind { number: u8 },
+    /// The body exceeds the limit for its kind.
     #[error("a frame body of {bytes} bytes exceeds the limit")]
-    TooLong {
-        /// The length found.
-        bytes: usize,
-    },
-    /// The checksum is wrong.
+    TooLong { bytes: usize },
     #[error("checksum mismatch")]
     Checksum,
 }
 
-/// Appends a frame to `buffer`; `write_body` appends the body.
+/// Appends a frame to `buffer`. `write_body` appends the body.
 ///
 /// # Errors
-/// [`FrameError::TooLong`] when the body is longer than its kind may be; the buffer is then as it
-/// was before.
+/// [`FrameError::TooLong`] if the body exceeds the limit for its kind. The buffer is then unchanged.
 pub fn append_frame<T>(
     buffer: &mut Vec<u8>,
     kind: FrameKind,
@@ -203,7 +183,7 @@ fn checksum(frame: &[u8]) -> u64 {
     xxh3_64_with_seed(&frame[HEADER_BYTES..], xxh3_64(&frame[..CHECKSUM_AT]))
 }
 
-/// A header that was read; its body may not have arrived yet.
+/// A parsed header. Its body may not have arrived yet.
 struct Header {
     kind: FrameKind,
     sender: Sender,
@@ -241,7 +221,7 @@ impl Header {
     }
 }
 
-/// Cuts a stream of bytes into frames.
+/// Splits a byte stream into frames.
 #[derive(Debug)]
 pub struct FrameReader<R> {
     source: R,
@@ -251,21 +231,20 @@ pub struct FrameReader<R> {
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
-    /// Reads frames from `source`.
     pub fn new(source: R) -> Self {
         Self { source, buffer: BytesMut::new(), has_grown: false }
     }
 
-    /// The next frame; none when the connection ended between frames. Nothing is lost when the
-    /// future is dropped before it is ready.
+    /// Reads the next frame. Returns `None` if the connection closed between frames. Cancel-safe.
     ///
     /// # Errors
-    /// [`FrameError`]; the connection must then be closed.
+    /// After an error, the connection must be closed.
     pub async fn next(&mut self) -> Result<Option<Frame>, FrameError> {
         if !self.fill(HEADER_BYTES).await? {
             return if self.buffer.is_empty() { Ok(None) } else { Err(FrameError::Truncated) };
         }
-        let header = self.buffer[..HEADER_BYTES].try_into().expect("that many bytes are there");
+        let header =
+            self.buffer[..HEADER_BYTES].try_into().expect("the slice has the size of a header");
         let header = Header::parse(header)?;
         if !self.fill(HEADER_BYTES + header.length).await? {
             return Err(FrameError::Truncated);
@@ -282,18 +261,17 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Ok(Some(Frame { kind: header.kind, sender: header.sender, body }))
     }
 
-    /// What it reads from. Bytes that were read beyond the last frame are lost.
+    /// Returns the underlying reader. Bytes that were buffered beyond the last frame are lost.
     pub fn into_source(self) -> R {
         self.source
     }
 
-    /// Memory held for what has not been handed out.
     #[cfg(test)]
     pub fn buffered_capacity(&self) -> usize {
         self.buffer.capacity()
     }
 
-    /// Reads until `wanted` bytes are buffered; `false` if the stream ended before.
+    /// Reads until `wanted` bytes are buffered. Returns `false` if the stream ends first.
     async fn fill(&mut self, wanted: usize) -> Result<bool, FrameError> {
         while self.buffer.len() < wanted {
             let missing = wanted - self.buffer.len();

@@ -1,4 +1,4 @@
-//! The two ends of a connection between nodes, each for a task of its own.
+//! The read and write halves of a peer connection, for use by separate tasks.
 
 use kvapi::stream::Stream;
 use tokio::net::TcpStream;
@@ -6,13 +6,11 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
 
-/// Where bytes come in.
 pub type ReadHalf = Either<OwnedReadHalf, tokio::io::ReadHalf<TlsStream<TcpStream>>>;
 
-/// Where bytes go out. What was written to an encrypted connection is on its way once it was flushed.
+/// With TLS, written bytes are sent only after a flush.
 pub type WriteHalf = Either<OwnedWriteHalf, tokio::io::WriteHalf<TlsStream<TcpStream>>>;
 
-/// Takes a connection apart.
 pub fn split(stream: Stream) -> (ReadHalf, WriteHalf) {
     match stream {
         Stream::Plain(stream) => {
@@ -26,16 +24,16 @@ pub fn split(stream: Stream) -> (ReadHalf, WriteHalf) {
     }
 }
 
-/// The socket beneath a connection. Neither end may have anything left to read or to flush.
+/// Reunites the halves, and returns the underlying socket. Neither half may have unread or unflushed bytes.
 pub fn socket_of(read: ReadHalf, write: WriteHalf) -> TcpStream {
     match (read, write) {
         (Either::Left(read), Either::Left(write)) => {
-            read.reunite(write).expect("both halves are of one connection")
+            read.reunite(write).expect("both halves belong to the same connection")
         }
         (Either::Right(read), Either::Right(write)) => match read.unsplit(write) {
             TlsStream::Client(stream) => stream.into_inner().0,
             TlsStream::Server(stream) => stream.into_inner().0,
         },
-        _ => unreachable!("both halves are of one connection"),
+        _ => unreachable!("both halves belong to the same connection"),
     }
 }

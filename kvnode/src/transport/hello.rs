@@ -1,8 +1,6 @@
-//! The greeting: both ends of a connection say who they are before anything else passes.
+//! The handshake: both ends of a connection identify themselves before anything else is sent.
 //!
-//! The end that dials says whom it means to reach; the end that accepts refuses what does not
-//! belong together. A disk that was wiped makes a new node, so whoever answers at a known address
-//! under another identity is not the node that the directory means.
+//! The dialing node names the node that it expects, and the accepting node rejects a mismatch. A wiped disk is a new node, so a process with another ID at a known address is not the registered node.
 
 use std::time::Duration;
 
@@ -25,159 +23,107 @@ use crate::identity::admission::Pass;
 use crate::identity::local::LocalNode;
 use crate::view::View;
 
-/// How long the other end may take to accept a connection.
+/// Timeout for the TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the other end may take to greet, under the default election timeout.
+/// Timeout for the handshake, under the default election timeout.
 pub(super) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The end of the host names that `kvnode new-cluster-id` puts in place of old addresses. They are never looked up.
+/// The suffix of the host names with which `kvnode new-cluster-id` replaces old addresses. They are never resolved.
 pub const FORGOTTEN_DOMAIN: &str = ".forgotten.invalid";
 
-/// What a connection is for.
+/// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Channel {
-    /// Messages from the dialling core to the other.
+    /// Messages from the dialing node's core to the accepting node's core.
     Messages,
-    /// Requests of the dialling node and their answers.
+    /// The dialing node's requests, and their responses.
     Requests,
-    /// Another connection, which the accepting node relays to this one. Since feature level 9.
+    /// A tunnel that the accepting node relays to the given node. Since feature level 9.
     Relay(NodeId),
 }
 
 /// Body of the first frame of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// What the connection is for.
     pub channel: Channel,
-    /// The dialling node's name.
+    /// The dialing node's name.
     pub name: NodeName,
-    /// Where other nodes reach the dialling node.
+    /// The dialing node's advertised address.
     pub peer_address: String,
-    /// The node meant; none while only an address is known.
+    /// The node that the dialer expects, or `None` if it has only an address.
     pub expected: Option<NodeId>,
 }
 
-/// Body of the answer to a [`Hello`].
+/// Body of the response to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HelloAnswer {
-    /// Go on.
     Welcome {
         /// The accepting node's name.
         name: NodeName,
     },
-    /// The connection is closed.
+    /// The accepting node closes the connection after this response.
     Refused(HelloRefusal),
 }
 
-/// Why a connection was refused.
+/// The reason why a handshake was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
 pub enum HelloRefusal {
     /// The two nodes belong to different clusters.
     #[error("it belongs to cluster {theirs}")]
     OtherCluster {
-        /// Cluster of the refusing node.
+        /// The rejecting node's cluster.
         theirs: ClusterId,
     },
-    /// Messages pass only between nodes of a cluster, and one of these is in none yet.
+    /// Messages pass only within a cluster, and one of the two nodes has no cluster yet.
     #[error("both nodes must belong to a cluster to exchange messages")]
     NoCluster,
-    /// Another node than the one meant listens at the address.
+    /// The node at the address is not the expected node.
     #[error("it is {OTHER_NODE}")]
     OtherNode {
-        /// The node meant.
         expected: NodeId,
-        /// The refusing node.
+        /// The rejecting node.
         found: NodeId,
     },
-    /// The directory knows another node at the dialling node's address.
+    /// Another node is registered at the dialing node's address.
     #[error("it has a different node registered at {address}")]
     AddressOfAnother {
-        /// The dialling node's address.
         address: String,
-        /// The node that the directory knows there.
+        /// The node that is registered there.
         known: NodeId,
     },
 }
 
-/// Why no connection came about. Nothing but a greeting was sent.
+/// The reason why a connection attempt failed. At most the handshake was sent.
 #[derive(Debug, Error)]
 pub enum ConnectError {
-    /// The address cannot be connected to.
     #[error("cannot connect to {address}: {source}")]
-    Unreachable {
-        /// The address.
-        address: String,
-        /// The system's word.
-        source: std::io::Error,
-    },
-    /// Nobody answered in time.
+    Unreachable { address: String, source: std::io::Error },
+    /// The connection attempt or the handshake timed out.
     #[error("{address} is not responding")]
-    Silent {
-        /// The address.
-        address: String,
-    },
-    /// The other end does not prove that it is the node meant, or does not take this node's certificate.
+    Silent { address: String },
+    /// The other end failed to authenticate as the expected node, or rejected this node's certificate.
     #[error("{address} is not trusted: {reason}")]
-    Untrusted {
-        /// The address.
-        address: String,
-        /// What is missing.
-        reason: String,
-    },
-    /// What answered does not speak the protocol.
+    Untrusted { address: String, reason: String },
+    /// The other end closed the connection, or did not follow the peer protocol.
     #[error("handshake with {address} failed: {source}")]
-    Protocol {
-        /// The address.
-        address: String,
-        /// What is wrong.
-        source: FrameError,
-    },
-    /// The other end refused.
+    Protocol { address: String, source: FrameError },
     #[error("{address} rejected the connection: {refusal}")]
-    Refused {
-        /// The address.
-        address: String,
-        /// Its reason.
-        refusal: HelloRefusal,
-    },
-    /// Another node answers at the address, as after its disk was wiped.
+    Refused { address: String, refusal: HelloRefusal },
+    /// Another node listens at the address, for example after a disk was wiped.
     #[error("{OTHER_NODE}, is listening at {address}")]
-    OtherNode {
-        /// The address.
-        address: String,
-        /// The node meant.
-        expected: NodeId,
-        /// The node found.
-        found: NodeId,
-    },
+    OtherNode { address: String, expected: NodeId, found: NodeId },
     /// The node at the address belongs to another cluster.
     #[error("{address} belongs to cluster {theirs}, this node to {ours}")]
-    OtherCluster {
-        /// The address.
-        address: String,
-        /// This node's cluster.
-        ours: ClusterId,
-        /// The other node's cluster.
-        theirs: ClusterId,
-    },
-    /// The two processes do not admit each other.
+    OtherCluster { address: String, ours: ClusterId, theirs: ClusterId },
+    /// The admission exchange failed.
     #[error("{address} is not admitted: {source}")]
-    NotMet {
-        /// The address.
-        address: String,
-        /// Why.
-        source: NotMet,
-    },
-    /// The node is not in the directory.
+    NotMet { address: String, source: NotMet },
     #[error("node {node} is not registered in the cluster")]
-    UnknownNode {
-        /// The node.
-        node: NodeId,
-    },
+    UnknownNode { node: NodeId },
 }
 
 impl ConnectError {
-    /// A short name for metrics.
+    /// Returns the label for metrics.
     #[must_use]
     pub fn label(&self) -> &'static str {
         match self {
@@ -194,16 +140,16 @@ impl ConnectError {
     }
 }
 
-/// A connection that may be used until its pass is revoked.
+/// An admitted connection, which may be used until its permit is revoked.
 #[derive(Debug)]
 pub(super) struct Greeted {
     pub wire: Wire,
     pub pass: Pass,
-    /// The node that relays it; none if it is direct.
+    /// The relay, or `None` for a direct connection.
     pub relay: Option<NodeId>,
 }
 
-/// Dials an address, greets, and meets whoever answers.
+/// Dials an address, and runs the handshake and the admission exchange.
 pub(super) async fn dial(
     local: &LocalNode,
     address: &str,
@@ -213,7 +159,7 @@ pub(super) async fn dial(
     meet(local, address, greet(local, address, expected, channel).await?).await
 }
 
-/// Meets the node at an address, which has greeted.
+/// Runs the admission exchange on a connection that this node has dialed.
 pub(super) async fn meet(
     local: &LocalNode,
     address: &str,
@@ -227,7 +173,7 @@ pub(super) async fn meet(
     }
 }
 
-/// Dials an address and greets.
+/// Dials an address and runs the handshake.
 pub(super) async fn greet(
     local: &LocalNode,
     address: &str,
@@ -237,7 +183,7 @@ pub(super) async fn greet(
     greet_over(local, address, (expected, channel), || connect(address)).await
 }
 
-/// Greets the node at an address over a socket that `connect` opens.
+/// Runs the handshake with the node at `address`, over a socket that `connect` opens.
 pub(super) async fn greet_over<F: Future<Output = Result<TcpStream, ConnectError>>>(
     local: &LocalNode,
     address: &str,
@@ -292,7 +238,7 @@ pub(super) async fn greet_over<F: Future<Output = Result<TcpStream, ConnectError
     Ok(Wire { node: found, name, level: sender.level.max(frame.sender.level), reader, writer })
 }
 
-/// Connects to an address; encrypted, and with the name in the other's certificate, where this node has credentials.
+/// Connects to an address. If this node has credentials, sets up TLS and also returns the name in the peer's certificate.
 async fn open<F: Future<Output = Result<TcpStream, ConnectError>>>(
     local: &LocalNode,
     address: &str,
@@ -302,7 +248,7 @@ async fn open<F: Future<Output = Result<TcpStream, ConnectError>>>(
     let Some(credentials) = local.credentials() else { return Ok((Stream::Plain(stream), None)) };
     match timeout(local.view().scaled(GREETING_TIMEOUT), credentials.connect_node(stream)).await {
         Ok(Ok(opened)) => Ok(opened),
-        // It may have no credentials yet.
+        // The peer may have no credentials yet.
         Ok(Err(_)) | Err(_) if credentials.is_optional() => {
             Ok((Stream::Plain(connect().await?), None))
         }
@@ -330,7 +276,7 @@ pub(super) async fn connect(address: &str) -> Result<TcpStream, ConnectError> {
     Ok(stream)
 }
 
-/// Whether a node may call itself so: its certificate has the name, and the directory knows its identity by that.
+/// Checks that the name that a node claims matches its certificate, and the name under which its ID is registered.
 pub(super) fn check_name(
     local: &LocalNode,
     certified: Option<&NodeName>,
@@ -350,7 +296,7 @@ pub(super) fn check_name(
     }
 }
 
-/// Whether the accepting node lets this greeting pass.
+/// Validates a `Hello` on the accepting node.
 pub(super) fn judge(local: &LocalNode, frame: &Frame, hello: &Hello) -> Result<(), HelloRefusal> {
     if let Some(expected) = hello.expected
         && expected != local.id()
@@ -374,7 +320,7 @@ pub(super) fn judge(local: &LocalNode, frame: &Frame, hello: &Hello) -> Result<(
         if nodes.contains_key(&sender) {
             return None;
         }
-        // One that is down may have been succeeded: this view is then about to show by whom.
+        // A node that is down may have a successor that the local view does not show yet.
         let at_address = |record: &&kvcore::cluster::NodeRecord| {
             record.registration.peer_address == hello.peer_address && record.health != Health::Down
         };
@@ -388,22 +334,22 @@ pub(super) fn judge(local: &LocalNode, frame: &Frame, hello: &Hello) -> Result<(
     }
 }
 
-/// A greeting's bytes.
+/// Encodes a handshake or admission frame.
 pub(super) fn greeting<T: Serialize>(local: &LocalNode, kind: FrameKind, body: &T) -> Vec<u8> {
     greeting_of(&Sender::of(local), kind, body)
 }
 
-/// The same, for whoever has to know the feature level in it.
+/// Like `handshake_frame`, for a caller that needs the feature level that was sent.
 pub(super) fn greeting_of<T: Serialize>(sender: &Sender, kind: FrameKind, body: &T) -> Vec<u8> {
     let mut bytes = Vec::new();
     append_frame(&mut bytes, kind, sender, |buffer| {
         buffer.extend_from_slice(&codec::encode(body));
     })
-    .expect("names, addresses and recoveries are shorter than a greeting may be");
+    .expect("names, addresses and recoveries fit in a handshake frame");
     bytes
 }
 
-/// Reads a greeting's body.
+/// Decodes the body of a handshake or admission frame.
 pub(super) fn parse_greeting<T: serde::de::DeserializeOwned>(
     frame: &Frame,
     kind: FrameKind,

@@ -1,4 +1,4 @@
-//! What the connections to a peer have in common: dialling, directly or through a relay, and pausing.
+//! Connection management for one peer: dialing, directly or through a relay, and backing off.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +17,12 @@ use super::troubles::Troubles;
 use crate::identity::local::LocalNode;
 use crate::observability::log_once::LogOnce;
 
-/// The head start of a direct connection over a relayed one. Like the next, it grows with the election timeout.
+/// The head start of a direct attempt over a relayed attempt. Like `DIRECT_EVERY`, it scales with the election timeout.
 const RELAY_AFTER: Duration = Duration::from_millis(250);
-/// How often a direct connection is tried while a relayed one is used.
+/// Interval for retrying a direct connection while a relayed connection is in use.
 const DIRECT_EVERY: Duration = Duration::from_secs(2);
 
-/// Dials one peer for one purpose, again and again.
+/// Dials and redials one of the connections to a peer.
 #[derive(Debug)]
 pub(super) struct Link {
     local: LocalNode,
@@ -31,18 +31,18 @@ pub(super) struct Link {
     back_off: BackOff,
     /// Changes when the peer connects to this node.
     greetings: watch::Receiver<()>,
-    /// The relay of the newest connection of any link; none if that is direct.
+    /// The relay of the newest connection of any link to this peer, or `None` if that connection is direct.
     relay: watch::Sender<Option<NodeId>>,
     /// At most one attempt through a relay. It runs beside the direct attempts, and never delays them.
     detour: JoinSet<Result<Greeted, ConnectError>>,
     /// A relayed connection that was made during a pause.
     waiting: Option<Greeted>,
-    /// What the peer did wrong on its connections.
+    /// The peer's protocol violations, each logged once.
     breaches: LogOnce<&'static str>,
 }
 
 impl Link {
-    /// The links for messages, for requests, and for requests with large responses.
+    /// Creates the links for messages, for requests, and for requests with large responses.
     pub fn all(local: &LocalNode, node: NodeId, troubles: &Troubles) -> [Self; 3] {
         let relay = watch::Sender::new(None);
         std::array::from_fn(|_| Self {
@@ -75,7 +75,7 @@ impl Link {
         &self.local
     }
 
-    /// Connects to the peer, directly if possible; else says how long to pause.
+    /// Connects to the peer, directly if possible. On failure, returns how long to pause.
     pub async fn connect(&mut self, channel: Channel) -> Result<Greeted, Duration> {
         let node = self.node;
         self.greetings.mark_unchanged();
@@ -105,7 +105,7 @@ impl Link {
             }
             Err(error) => {
                 if matches!(error, ConnectError::Refused { .. }) {
-                    // The peer would say the same through a relay.
+                    // The peer would also reject a relayed connection.
                     self.detour = JoinSet::new();
                 }
                 counter!("ringkv_peer_connects_total", "result" => error.label()).increment(1);
@@ -116,11 +116,10 @@ impl Link {
         }
     }
 
-    /// Waits until a connection should be left. A relayed one gives way to a direct one, which is returned. A direct one
-    /// is left when another link has found the way cut: an idle connection would lose a request before it noticed.
+    /// Waits until a connection should be replaced. For a relayed connection, returns a direct connection once there is one. For a direct connection, returns `None` when another link has switched to a relay: an idle connection would lose a request before it detected the broken route.
     pub async fn outdated(&self, relay: Option<NodeId>, channel: Channel) -> Option<Greeted> {
         let Some(relay) = relay else {
-            // The sender is here.
+            // Cannot fail, because `self` holds the sender.
             let _ = self.relay.subscribe().wait_for(Option::is_some).await;
             return None;
         };
@@ -160,7 +159,7 @@ impl Link {
         self.relay.send_replace(relay);
     }
 
-    /// Tells of the end of a connection.
+    /// Logs and counts a closed connection.
     pub fn lost(&self, channel: &'static str, error: &FrameError) {
         counter!("ringkv_peer_connections_lost_total", "channel" => channel).increment(1);
         let node = self.local.view().name_of(self.node);
@@ -173,7 +172,7 @@ impl Link {
     }
 }
 
-/// Dials an address that the peer has named, and then the one that the directory gives it now.
+/// Dials the address that the peer has announced, if any, and then its registered address.
 async fn dial_directly(
     local: &LocalNode,
     node: NodeId,

@@ -1,7 +1,6 @@
-//! The way in from all other nodes.
+//! Accepts connections from peers.
 //!
-//! Whoever connects has a bounded time to greet, and its [place](super::slots) among the others. A connection that
-//! breaks a rule is closed; the reason is logged once for each address while it lasts.
+//! A new connection has a limited time for its handshake, and occupies a [slot](super::slots). A connection that violates the protocol is closed. The reason is logged once per address for as long as it keeps recurring.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -38,22 +37,22 @@ use crate::observability::log_once::LogOnce;
 use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::runtime::memory::Purpose;
 
-/// A complaint about an address is told again when there was no reason for it for this long.
+/// The same reason for the same address is logged again only after it has not occurred for this long.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(60);
-/// Addresses whose complaints are remembered.
+/// The most pairs of address and reason that are tracked.
 const COMPLAINTS_MAX: usize = 1024;
-/// Pause after the system had no connection to give.
+/// Pause after `accept` fails.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// What the rest of the node does with what other nodes send. Nothing here may block.
+/// The handler for everything that peers send. No method may block.
 pub trait PeerService: Send + Sync + 'static {
-    /// Messages from another node's core.
+    /// Handles messages from a peer's core.
     fn messages(&self, from: NodeId, messages: Vec<PeerMessage>);
 
-    /// A request; it must be answered, and a dropped [`Answerer`] says that the outcome is unknown.
+    /// Handles a request. Dropping the [`Responder`] without a response reports an unknown outcome.
     fn request(&self, from: NodeId, request: PeerRequest, deadline: Instant, answerer: Answerer);
 
-    /// Another node, reached at this peer address, works under this epoch.
+    /// Reports that the peer at `peer_address` uses a newer epoch.
     fn epoch_seen(&self, peer_address: &str, epoch: Epoch);
 }
 
@@ -65,10 +64,10 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Starts to accept connections.
+    /// Starts accepting connections.
     ///
     /// # Errors
-    /// When the socket does not know its own address.
+    /// Fails if the socket's local address cannot be read.
     pub fn start(
         socket: TcpListener,
         local: LocalNode,
@@ -79,7 +78,6 @@ impl Listener {
         Ok(Self { address, task })
     }
 
-    /// The address listened on.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
@@ -92,7 +90,7 @@ impl Drop for Listener {
     }
 }
 
-/// Why a connection was closed.
+/// The reason why a connection was closed.
 #[derive(Debug, Error)]
 enum Closed {
     #[error("timed out waiting for the handshake")]
@@ -118,9 +116,7 @@ enum Closed {
 }
 
 impl Closed {
-    /// Whether this is the ordinary end of a connection. While a cluster is founded, those that belong
-    /// to it already call the others; where a data directory was replaced, it is the dialling node that
-    /// learns something.
+    /// Returns whether this close is expected, and not worth logging. During a bootstrap, nodes that have accepted the cluster dial nodes that have not. If a data directory was replaced, the dialing node reports it.
     fn is_ordinary(&self) -> bool {
         if let Self::Of(_, closed) = self {
             return closed.is_ordinary();
@@ -128,7 +124,7 @@ impl Closed {
         matches!(
             self,
             Self::Frame(FrameError::Io(_) | FrameError::Truncated)
-                // A probe ends early, and a rejection has its alarm.
+                // A probe closes early, and a rejection raises its own alarm.
                 | Self::NotMet(NotMet::Frame(FrameError::Io(_) | FrameError::Truncated) | NotMet::Rejected | NotMet::Overtaken)
                 | Self::Refused(
                     HelloRefusal::NoCluster
@@ -191,7 +187,7 @@ async fn accept(socket: TcpListener, local: LocalNode, service: Arc<dyn PeerServ
     }
 }
 
-/// Which connection ended, and how; none if it had to give way.
+/// Returns the ID of a finished connection, and its result. The result is `None` if the connection was evicted.
 fn id_and_end(
     ended: Result<(Id, Result<(), Closed>), JoinError>,
 ) -> (Id, Option<Result<(), Closed>>) {
@@ -201,7 +197,7 @@ fn id_and_end(
     }
 }
 
-/// Complaints about addresses, so that none floods the log.
+/// Deduplicates log lines about closed connections, so that no address floods the log.
 #[derive(Default)]
 struct Complaints {
     last: HashMap<(IpAddr, String), Instant>,
@@ -224,28 +220,28 @@ impl Complaints {
 struct Connection {
     local: LocalNode,
     service: Arc<dyn PeerService>,
-    /// Tells who has greeted.
+    /// Reports completed handshakes to the accept loop.
     greetings: mpsc::UnboundedSender<(Id, NodeId)>,
     relays: Relays,
 }
 
-/// The other end of a connection, as it greeted.
+/// The peer of a connection, as identified in its handshake.
 struct Remote {
     node: NodeId,
     name: NodeName,
     peer_address: String,
-    /// Where it really is.
+    /// The connection's actual source address.
     address: Option<IpAddr>,
 }
 
 impl Remote {
-    /// Where a node is called back that the directory does not know: nobody makes this node call a third one.
+    /// Returns the address at which to call back an unregistered node. It uses the source IP, so that a peer cannot make this node dial a third host.
     fn own_address(&self) -> Option<String> {
         let (_, port) = self.peer_address.rsplit_once(':')?;
         Some(SocketAddr::new(self.address?, port.parse().ok()?).to_string())
     }
 
-    /// Nobody registers anybody but itself.
+    /// Returns whether the peer may send this request. A node may register only itself.
     fn may_ask(&self, request: &PeerRequest) -> bool {
         match request {
             PeerRequest::Register(it) => it.id == self.node && it.name == self.name,
@@ -265,7 +261,7 @@ impl Connection {
         else {
             return Err(Closed::NoGreeting);
         };
-        // Somebody looked whether the port is open.
+        // A port check, which closes without sending anything.
         let Some(first) = first? else { return Ok(()) };
         if self.local.admissions().is_fenced() {
             return Ok(());
@@ -289,7 +285,7 @@ impl Connection {
         let mut wire = Wire { node: first.sender.node, name, level, reader, writer };
         let mut pass = wire.meet(&self.local, false).await?;
         if let Channel::Relay(target) = hello.channel {
-            // In a task of its own, so that it takes none of the node's slots. It ends with the listener.
+            // A separate task, so that the tunnel uses none of the peer's slots. It ends with the listener.
             tokio::spawn(async move {
                 tokio::select! {
                     () = self.greetings.closed() => {}
@@ -302,11 +298,11 @@ impl Connection {
         self.local.note_address(first.sender.node, &peer_address);
         self.local.note_greeting(first.sender.node);
         let remote = Remote { node: first.sender.node, name, peer_address, address };
-        // The other end of it is there as long as this task.
+        // The receiver lives as long as this task.
         let _ = self.greetings.send((tokio::task::id(), remote.node));
         let served = async {
             match hello.channel {
-                // The writer is kept: to let it go would end the connection.
+                // Keep the writer, because dropping it would close the connection.
                 Channel::Messages => self.take_messages(&mut reader, &remote).await,
                 Channel::Requests => self.take_requests(&mut reader, &mut writer, &remote).await,
                 Channel::Relay(_) => unreachable!("it was handed to a relay above"),
@@ -320,7 +316,7 @@ impl Connection {
         ended.map_err(|closed| Closed::Of(remote.name, Box::new(closed)))
     }
 
-    /// Has the other end prove who it is, where this node has credentials.
+    /// Authenticates the peer with TLS, if this node has credentials.
     async fn enter(&self, stream: TcpStream) -> Result<(Stream, Option<NodeName>), Closed> {
         let Some(credentials) = self.local.credentials() else {
             return Ok((Stream::Plain(stream), None));
@@ -329,7 +325,7 @@ impl Connection {
             .await
         {
             Ok(Ok(entered)) => Ok(entered),
-            // A health check, or a node that has given up its attempt.
+            // A health check, or a peer that has abandoned its attempt.
             Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
                 Err(FrameError::Io(error).into())
             }
@@ -381,7 +377,7 @@ impl Connection {
             frames.increment(1);
             let now = Instant::now();
             for parsed in parse_requests(&frame.body)? {
-                // One frame can ask for thousands of large values.
+                // One frame can request thousands of large values.
                 queue.room().await;
                 let admitted = queue.admit(parsed.id);
                 let request = match parsed.request {
@@ -404,7 +400,7 @@ impl Connection {
         }
     }
 
-    /// Whether a frame fits its connection.
+    /// Checks that a frame's kind, sender and cluster match the connection, and reports a newer epoch.
     fn check(&self, frame: &Frame, kind: FrameKind, remote: &Remote) -> Result<(), Closed> {
         if frame.kind != kind {
             return Err(Closed::Misplaced(frame.kind));
@@ -435,7 +431,6 @@ impl Connection {
 }
 
 impl Answerer {
-    /// Refuses the request.
     pub fn refuse(self, refusal: Rejection) {
         self.answer(PeerAnswer::Refused(refusal));
     }

@@ -1,7 +1,6 @@
-//! Messages on their way to one peer: a bounded outbox and the task that empties it.
+//! Outgoing messages to one peer: a bounded outbox and the task that drains it.
 //!
-//! Losing a message is allowed, waiting for a slow peer is not: what does not fit is dropped and
-//! counted. Whatever waits when the connection is free goes out in one write.
+//! Messages may be lost, but the sender must never wait for a slow peer. Messages that do not fit are dropped and counted. Everything that is queued when the connection becomes free is sent in one write.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,13 +19,13 @@ use super::hello::{Channel, Greeted};
 use super::link::Link;
 use crate::runtime::memory::Pool;
 
-/// Batches, one per turn of the core, that may wait for one peer.
+/// The most batches that are queued for one peer. Each turn of the core produces one batch.
 const BATCHES_MAX: usize = 1024;
 /// Bytes beyond a peer's share at which even heartbeats and votes are dropped.
 const EXCESS_BYTES_MAX: usize = 32 << 20;
 /// Bytes of small appends that may follow the batch that filled a peer's share.
 const SMALL_EXCESS_BYTES_MAX: usize = 256 << 10;
-/// A frame is closed when it holds this much, so that one write stays within a socket's reach.
+/// A frame is closed at this size, so that one write stays close to the size of a socket buffer.
 pub(super) const FRAME_BYTES_SOFT: usize = 1 << 20;
 
 /// The sending end of a peer's outbox.
@@ -40,7 +39,7 @@ pub(super) struct Outbox {
     dropped: Counter,
 }
 
-/// The task's end of a peer's outbox.
+/// The task that drains a peer's outbox.
 #[derive(Debug)]
 pub(super) struct OutboxTask {
     batches: mpsc::Receiver<Batch>,
@@ -64,7 +63,7 @@ impl Iterator for Batch {
     }
 }
 
-/// An outbox and the task that empties it.
+/// Creates an outbox and its task.
 pub(super) fn outbox(pool: Pool) -> (Outbox, OutboxTask) {
     let (sender, receiver) = mpsc::channel(BATCHES_MAX);
     let dropped = counter!("ringkv_peer_messages_dropped_total");
@@ -80,8 +79,7 @@ pub(super) fn outbox(pool: Pool) -> (Outbox, OutboxTask) {
 }
 
 impl Outbox {
-    /// Queues messages without waiting. A peer that has its share of the memory gets only a few small appends until it
-    /// has caught up, so one large value does not cost the other partitions their appends.
+    /// Queues messages without blocking. A peer that has used its share of the memory gets only a few small appends until it has caught up, so that one large value does not cause the appends of other partitions to be dropped.
     pub fn send(&self, mut messages: Vec<PeerMessage>) {
         let is_full = self.backlog.is_full();
         if is_full {
@@ -108,7 +106,7 @@ impl Outbox {
 }
 
 impl OutboxTask {
-    /// Connects and sends until the outbox is gone.
+    /// Connects and sends until the outbox is dropped.
     pub async fn run(mut self, mut link: Link) {
         while !self.batches.is_closed() {
             match link.connect(Channel::Messages).await {
@@ -120,7 +118,7 @@ impl OutboxTask {
                     next.err().inspect(|error| link.lost("messages", error));
                 }
                 Err(pause) => {
-                    // What waited for a peer that is away says nothing new when it is back.
+                    // Messages for an unreachable peer would be stale when it returns.
                     self.drop_queued();
                     link.pause(pause).await;
                 }
@@ -128,7 +126,7 @@ impl OutboxTask {
         }
     }
 
-    /// Uses a connection until it ends, or a better one takes its place, which is returned.
+    /// Uses a connection until it closes. If a better connection supersedes it, returns that connection.
     async fn drive(
         &mut self,
         link: &Link,
@@ -144,7 +142,7 @@ impl OutboxTask {
             tokio::select! {
                 biased;
                 () = pass.revoked() => return Err(FrameError::Truncated),
-                // Nothing comes back on this connection but its end.
+                // The peer sends nothing on this connection, so a read only detects that it has closed.
                 ended = reader.next() => return ended.and(Err(FrameError::Truncated)),
                 next = &mut outdated => return Ok(next),
                 count = self.batches.recv_many(&mut batches, BATCHES_MAX) => if count == 0 {
@@ -180,7 +178,6 @@ impl OutboxTask {
         }
     }
 
-    /// How many batches wait.
     #[cfg(test)]
     pub fn queued_batches(&self) -> usize {
         self.batches.len()
@@ -193,7 +190,7 @@ impl OutboxTask {
     }
 }
 
-/// Appends one frame with as many of the messages as fit, at least one; returns how many.
+/// Appends one frame with as many messages as fit, and at least one. Returns their number.
 fn append_messages(
     buffer: &mut Vec<u8>,
     sender: &Sender,

@@ -1,4 +1,4 @@
-//! The way out to all other nodes.
+//! Outgoing connections to all peers.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,7 +28,7 @@ use crate::identity::local::LocalNode;
 use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::runtime::memory::Purpose;
 
-/// Sends messages and requests to other nodes. Cheap to clone; connections close with the last.
+/// Sends messages and requests to other nodes. Cheap to clone. The connections close when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Peers {
     shared: Arc<Shared>,
@@ -43,7 +43,7 @@ struct Shared {
     troubles: Troubles,
 }
 
-/// One peer: a connection for messages, another for requests, and a third for snapshot chunks once there are any.
+/// The connections to one peer: one for messages, one for requests, and one for snapshot chunks that is opened on first use.
 #[derive(Debug)]
 struct Peer {
     outbox: Outbox,
@@ -61,38 +61,24 @@ impl Drop for Peer {
     }
 }
 
-/// Why a request to an address has no answer.
+/// The reason why a request to an address got no response.
 #[derive(Debug, Error)]
 pub enum AddressCallError {
-    /// Nothing but a greeting was sent.
+    /// The request was not sent.
     #[error(transparent)]
     Connect(#[from] ConnectError),
     /// The connection ended after the request was sent.
     #[error("{address} closed the connection: {source}")]
-    Lost {
-        /// The address.
-        address: String,
-        /// What happened.
-        source: FrameError,
-    },
-    /// The answer is one that this version does not understand.
+    Lost { address: String, source: FrameError },
+    /// This version cannot decode the response.
     #[error("invalid response from {address}: {source}")]
-    Unreadable {
-        /// The address.
-        address: String,
-        /// What is wrong with it.
-        source: DecodeError,
-    },
-    /// The answer did not come in time.
+    Unreadable { address: String, source: DecodeError },
     #[error("{address} did not respond in time")]
-    Deadline {
-        /// The address.
-        address: String,
-    },
+    Deadline { address: String },
 }
 
 impl Peers {
-    /// The way out of this node. It must be made within a tokio runtime, on which connections run.
+    /// Must be called within the tokio runtime on which the connections run.
     #[must_use]
     pub fn new(local: LocalNode) -> Self {
         let shared = Shared {
@@ -105,7 +91,7 @@ impl Peers {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Sends messages to a node, without waiting and from any thread. What has no room is dropped.
+    /// Sends messages to a node, from any thread and without blocking. Messages that do not fit in the outbox are dropped.
     pub fn send(&self, to: NodeId, messages: Vec<PeerMessage>) {
         match self.peer(to) {
             Some(peer) => peer.outbox.send(messages),
@@ -115,10 +101,10 @@ impl Peers {
         }
     }
 
-    /// Sends a request to a node of the directory and waits for the answer.
+    /// Sends a request to a registered node, and waits for the response.
     ///
     /// # Errors
-    /// [`CallError`] tells whether the request may have been executed.
+    /// [`CallError`] indicates whether the request may have been executed.
     pub async fn call(
         &self,
         to: NodeId,
@@ -129,10 +115,10 @@ impl Peers {
         peer.calls.call(request, deadline).await
     }
 
-    /// As [`Peers::call`], on a connection of its own, so that no client's request waits behind a large response.
+    /// Like [`Peers::call`], but on a separate connection, so that no client request waits behind a large response.
     ///
     /// # Errors
-    /// [`CallError`] tells whether the request may have been executed.
+    /// [`CallError`] indicates whether the request may have been executed.
     pub async fn call_in_bulk(
         &self,
         to: NodeId,
@@ -144,10 +130,10 @@ impl Peers {
         peer.bulk.call(request, deadline).await
     }
 
-    /// Sends a request to whoever listens at an address, on a connection of its own.
+    /// Sends a request to the node at an address, on a new connection.
     ///
     /// # Errors
-    /// [`AddressCallError`] tells whether the request may have been executed.
+    /// [`AddressCallError`] indicates whether the request may have been executed.
     pub async fn call_address(
         &self,
         address: &str,
@@ -197,25 +183,25 @@ impl Peers {
         Err(FrameError::Truncated)
     }
 
-    /// The name of a node, for people.
+    /// Returns a node's name, for display.
     #[must_use]
     pub fn name_of(&self, node: NodeId) -> String {
         self.shared.local.view().name_of(node)
     }
 
-    /// The peers that cannot be reached now, and why.
+    /// Returns the currently unreachable peers, each with the reason.
     #[must_use]
     pub fn troubles(&self) -> BTreeMap<NodeId, String> {
         self.shared.troubles.list()
     }
 
-    /// The peers that are reached only through another node, each with that relay.
+    /// Returns the peers that are reachable only through another node, each with that relay.
     #[must_use]
     pub fn relayed(&self) -> BTreeMap<NodeId, NodeId> {
         self.shared.troubles.relayed()
     }
 
-    /// Every peer that was dialled, and for how long that has been failing; zero if it works.
+    /// Returns every dialed peer, with how long its connection attempts have been failing. The duration is zero for a reachable peer.
     #[must_use]
     pub fn failing_for(&self) -> BTreeMap<NodeId, Duration> {
         self.shared
@@ -226,7 +212,7 @@ impl Peers {
             .collect()
     }
 
-    /// The peer with this identity, if the directory has it.
+    /// Returns the connections to a registered node, and creates them on first use.
     fn peer(&self, node: NodeId) -> Option<Arc<Peer>> {
         if let Some(peer) = self.shared.peers.load().get(&node) {
             return Some(Arc::clone(peer));
@@ -234,7 +220,7 @@ impl Peers {
         self.add(node)
     }
 
-    /// Adds a peer of the directory, and lets go of those that are not in it any more.
+    /// Adds a registered peer, and drops the peers that have left the cluster.
     fn add(&self, node: NodeId) -> Option<Arc<Peer>> {
         let shared = &self.shared;
         let view = shared.local.view().load()?;

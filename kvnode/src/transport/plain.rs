@@ -1,7 +1,6 @@
-//! A fast path for the Raft messages of every write: appends of commands, heartbeats, and their responses.
+//! A fast path for encoding and decoding the Raft messages of every write: appends of commands, heartbeats, and their responses.
 //!
-//! The bytes are those of the protobuf library, which handles all other messages. It needs two passes to write a
-//! message, and two to read one safely.
+//! The bytes are identical to those of the protobuf library, which handles all other messages. The library needs two passes to write a message, and two to read one safely.
 
 use bytes::Bytes;
 use protobuf::ProtobufEnum as _;
@@ -9,7 +8,7 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use super::scan::take_varint;
 
-/// The key of a field with a number, and of one with bytes.
+/// The protobuf key of a varint field. `sized` is the key of a length-delimited field.
 const fn number(field: u8) -> u8 {
     field << 3
 }
@@ -17,7 +16,7 @@ const fn sized(field: u8) -> u8 {
     field << 3 | 2
 }
 
-/// Appends the encoding of a message if it is plain. Returns whether it is.
+/// Appends the encoding of a message, if the fast path supports it. Returns whether it did.
 pub(super) fn append(out: &mut Vec<u8>, message: &Message) -> bool {
     let is_plain = |entry: &Entry| {
         entry.entry_type == EntryType::EntryNormal && entry.context.is_empty() && !entry.sync_log
@@ -50,7 +49,7 @@ pub(super) fn append(out: &mut Vec<u8>, message: &Message) -> bool {
     true
 }
 
-/// Reads a message if it is plain and has at most so many entries.
+/// Decodes a message, if the fast path supports it and it has at most `entries_max` entries.
 pub(super) fn parse(mut bytes: &[u8], entries_max: usize) -> Option<Message> {
     let bytes = &mut bytes;
     let mut message = Message {
@@ -84,7 +83,7 @@ pub(super) fn parse(mut bytes: &[u8], entries_max: usize) -> Option<Message> {
     bytes.is_empty().then_some(message)
 }
 
-/// Protobuf leaves out a field that is zero.
+/// Protobuf omits a field that is zero.
 fn put(out: &mut Vec<u8>, key: u8, value: u64) {
     if value != 0 {
         out.push(key);
@@ -104,7 +103,7 @@ fn field_bytes(value: u64) -> u64 {
     value.checked_ilog2().map_or(0, |bits| 2 + u64::from(bits / 7))
 }
 
-/// The value of the next field if it has this key, and otherwise zero.
+/// Reads the value of the next field if it has this key, and otherwise returns zero.
 fn take(bytes: &mut &[u8], key: u8) -> Option<u64> {
     let Some(rest) = bytes.strip_prefix(&[key]) else { return Some(0) };
     *bytes = rest;

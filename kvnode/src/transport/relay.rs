@@ -1,8 +1,6 @@
 //! Connections through a third node, for two nodes that cannot reach each other.
 //!
-//! The dialling node greets a relay and names the target. The relay connects to the target, confirms, and from then on
-//! copies bytes both ways. The two ends then set up TLS, greet and meet as on a direct connection. So a relay can
-//! neither read nor forge what passes, and nothing above the transport knows of it.
+//! The dialing node connects to a relay and names the target. The relay connects to the target, confirms, and from then on forwards bytes both ways. The two ends then run TLS, the handshake and the admission exchange as on a direct connection. So with TLS a relay can neither read nor forge the traffic. Relaying is invisible above the transport.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -23,15 +21,14 @@ use crate::identity::admission::Pass;
 use crate::identity::local::LocalNode;
 use crate::view::View;
 
-/// Connections that a node relays. With two of three zones of 40 nodes cut from each other, each relay has 160.
+/// The most connections that a node relays. If two of three zones of 40 nodes are partitioned from each other, each relay has 160.
 const RELAYED_MAX: usize = 512;
-/// Relays that are asked at a time.
+/// The most relays that are tried in parallel.
 const ASKED_MAX: usize = 4;
 /// Bytes that are copied at a time, in each direction.
 const BUFFER_BYTES: usize = 32 << 10;
 
-/// Draws relays for `target` from the nodes that this one `reaches` directly: the one that worked `last`, one of a third
-/// zone, since links tend to fail between zones, and any others.
+/// Chooses relays for `target` among the nodes that this node `reaches` directly. Prefers the relay that worked `last`, and a node in a third zone, because links tend to fail between zones. The rest are random.
 pub(super) fn choose(
     local: &LocalNode,
     target: NodeId,
@@ -39,7 +36,7 @@ pub(super) fn choose(
     last: Option<NodeId>,
 ) -> Option<Vec<NodeId>> {
     let view = local.view().load().filter(|view| view.state.level >= Level::RELAYS)?;
-    // Of two nodes that are cut from each other, at most one is down for that. It is the one that dials first.
+    // Skip a target that is down. A broken link gets at most one of its two nodes marked down, and that node dials first.
     let target = &view.node(target).filter(|it| it.health != Health::Down)?.registration;
     let may_relay = |it: &&NodeRecord| {
         let id = it.registration.id;
@@ -54,7 +51,7 @@ pub(super) fn choose(
     (!all.is_empty()).then(|| all.iter().take(ASKED_MAX).map(|it| it.id).collect())
 }
 
-/// Connects to `target` through the first of some relays that reaches it.
+/// Connects to `target` through whichever of `relays` reaches it first.
 pub(super) async fn dial_through(
     local: &LocalNode,
     relays: &[NodeId],
@@ -89,13 +86,13 @@ async fn tunnel(
 pub(super) struct Relays(Arc<Semaphore>);
 
 impl Relays {
-    /// They get an eighth of the process's `descriptors`, two each.
+    /// Relayed connections get an eighth of the process's file `descriptors`, two each.
     pub fn new(descriptors: Option<u64>) -> Self {
         let share = descriptors.and_then(|limit| usize::try_from(limit / 16).ok());
         Self(Arc::new(Semaphore::new(share.unwrap_or(usize::MAX).min(RELAYED_MAX))))
     }
 
-    /// Relays a connection between two nodes of the directory until it ends. Closes it if that is not possible.
+    /// Relays a connection between two registered nodes until it closes. Closes the connection if it cannot be relayed.
     pub async fn serve(self, local: LocalNode, mut wire: Wire, mut pass: Pass, target: NodeId) {
         let is_member =
             |view: &View, node| view.node(node).is_some() && !view.state.is_barred(node);

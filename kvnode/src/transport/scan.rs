@@ -1,12 +1,10 @@
-//! A look at an encoded Raft message before protobuf decodes it.
+//! Validates an encoded Raft message before protobuf decodes it.
 //!
-//! Protobuf's decoder recurses for every nested group it skips, and gives a hundred bytes of memory
-//! to an entry of two bytes on the wire. raft's schema uses no groups, so bytes with one are not
-//! from raft; and entries are counted before memory is given to them.
+//! Protobuf's decoder recurses for every nested group that it skips, and allocates a hundred bytes for an entry that takes two on the wire. raft's schema has no groups, so the scan rejects them. It also counts the entries before any memory is allocated for them.
 
 use super::body::BodyError;
 
-/// Longest encoded configuration: thousands of replicas, while groups have a handful.
+/// The maximum size of an encoded configuration. It fits thousands of replicas, while groups have only a few.
 const CONFIGURATION_BYTES_MAX: usize = 64 << 10;
 
 /// The messages of raft's `eraftpb.proto` that can occur within a Raft message.
@@ -20,7 +18,7 @@ enum Shape {
 }
 
 impl Shape {
-    /// The message that stands in a field of this one; none if the field is plain.
+    /// Returns the message type of a field, or `None` for a scalar field.
     const fn field(self, number: u64) -> Option<Self> {
         match (self, number) {
             (Self::Message, 7) => Some(Self::Entry),
@@ -42,14 +40,14 @@ impl Shape {
 /// Counts the entries of an encoded Raft message.
 ///
 /// # Errors
-/// [`BodyError`] when the bytes cannot be one.
+/// [`BodyError`] if the bytes cannot be a Raft message.
 pub fn count_entries(bytes: &[u8]) -> Result<usize, BodyError> {
     let mut entries = 0;
     scan(bytes, Shape::Message, &mut entries)?;
     Ok(entries)
 }
 
-/// Nests no deeper than the schema does.
+/// Recurses no deeper than the schema nests.
 fn scan(mut bytes: &[u8], shape: Shape, entries: &mut usize) -> Result<(), BodyError> {
     if shape == Shape::ConfState && bytes.len() > CONFIGURATION_BYTES_MAX {
         return Err(BodyError::TooMany);

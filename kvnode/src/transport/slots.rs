@@ -1,18 +1,17 @@
-//! Who has a place among the connections of the peer port.
+//! Connection limits for the peer port.
 //!
-//! Strangers cost nothing until they have greeted: there are few places for them, and whoever has waited longest gives
-//! way to the next. Each node has a few places of its own, and its newest connections have them.
+//! Connections that have not completed the handshake share a few slots, and the oldest is evicted to admit a new connection. After the handshake, each node has a few slots of its own, which its newest connections keep.
 
 use std::collections::{HashMap, VecDeque};
 
 use placement::NodeId;
 use tokio::task::{AbortHandle, Id};
 
-/// Connections that have not greeted. A node greets within milliseconds.
+/// The most connections that have not completed the handshake. A node completes it within milliseconds.
 const STRANGERS_MAX: usize = 256;
-/// Connections of one node: three, and those that they take the place of.
+/// The most connections from one node: three, plus the connections that they replace.
 const PER_NODE_MAX: usize = 8;
-/// Connections that have greeted, of all nodes together.
+/// The most established connections from all nodes together.
 const GREETED_MAX: usize = 2048;
 /// Evicted connections that are still open. An aborted task keeps its socket until the runtime drops the task.
 const CLOSING_MAX: usize = 16;
@@ -28,7 +27,7 @@ pub struct Slots {
 }
 
 impl Slots {
-    /// Strangers get a small share of the process's `descriptors`.
+    /// Pending connections get a small share of the process's file `descriptors`.
     pub fn new(descriptors: Option<u64>) -> Self {
         let share = descriptors.and_then(|limit| usize::try_from(limit / 16).ok());
         let strangers_max = share.map_or(STRANGERS_MAX, |share| share.min(STRANGERS_MAX));
@@ -36,12 +35,12 @@ impl Slots {
         Self { strangers_max, strangers, by_node, greeted: 0, closing: 0 }
     }
 
-    /// Whether to accept another connection, or to wait until evicted connections have released their descriptors.
+    /// Returns whether to accept another connection, or to wait until evicted connections have released their descriptors.
     pub fn can_accept(&self) -> bool {
         self.closing < CLOSING_MAX
     }
 
-    /// Gives a new connection a place.
+    /// Gives a new connection a pending slot.
     pub fn enter(&mut self, connection: AbortHandle) {
         if self.strangers.len() >= self.strangers_max
             && let Some(oldest) = self.strangers.pop_front()
@@ -52,7 +51,7 @@ impl Slots {
         self.strangers.push_back(connection);
     }
 
-    /// A connection has greeted as this node. Returns whether there is a place for it.
+    /// Moves a connection that has completed the handshake to the slots of `node`. Returns whether there was a slot for it.
     pub fn greeted(&mut self, connection: Id, node: NodeId) -> bool {
         let place = self.strangers.iter().position(|stranger| stranger.id() == connection);
         let Some(connection) = place.and_then(|place| self.strangers.remove(place)) else {
@@ -76,7 +75,7 @@ impl Slots {
         true
     }
 
-    /// A connection has ended.
+    /// Releases the slot of a closed connection.
     pub fn left(&mut self, connection: Id) {
         let open = self.strangers.len() + self.greeted;
         self.strangers.retain(|stranger| stranger.id() != connection);
@@ -99,7 +98,7 @@ mod tests {
     use super::*;
     use tokio::task::JoinSet;
 
-    /// So many connections that stay until they are ended.
+    /// Spawns `count` tasks that stand in for connections, and run until they are aborted.
     fn connections(count: usize) -> (JoinSet<()>, Vec<AbortHandle>) {
         let mut set = JoinSet::new();
         let handles = (0..count).map(|_| set.spawn(std::future::pending())).collect();

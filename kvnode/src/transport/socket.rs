@@ -1,4 +1,4 @@
-//! Options of the sockets between nodes.
+//! Socket options and reconnection back-off for peer connections.
 
 use std::io;
 use std::time::Duration;
@@ -6,14 +6,13 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
-/// A connection with unacknowledged bytes this old is dead: after a cut network heals, a new one
-/// reaches the peer at once, while this one might wait a minute for its next attempt.
+/// A connection is considered dead if bytes stay unacknowledged for this long. After a network partition heals, a new connection reaches the peer immediately, while the old connection might wait a minute for its next retransmission.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(3);
-/// A silent connection is probed after this long.
+/// An idle connection is probed after this long.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// Sets the options of a connection, on either end of it.
+/// Sets the socket options, on either end of a connection.
 pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
@@ -26,8 +25,7 @@ pub(super) fn configure(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Growing pauses between attempts to reach a peer: short at first, so that a peer that restarts is
-/// found soon, and never long, since a pause costs this node one refused connection.
+/// Exponential back-off between connection attempts. It starts short, so that a restarted peer is found soon. It stays short, because an attempt costs only one refused connection.
 #[derive(Debug)]
 pub(super) struct BackOff {
     next: Duration,
@@ -41,7 +39,7 @@ impl BackOff {
         Self { next: Self::FIRST }
     }
 
-    /// The next pause; up to a quarter is drawn, so that nodes do not knock together.
+    /// Returns the next pause, shortened by a jitter of up to 25% so that nodes do not retry in step.
     pub(super) fn next(&mut self) -> Duration {
         let pause = self.next;
         self.next = (self.next * 2).min(Self::LONGEST);

@@ -1,4 +1,4 @@
-//! Which peers cannot be reached directly, why, and through whom they are reached instead.
+//! Tracks the peers that cannot be reached directly, with the reason or the relay in use.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use placement::NodeId;
 use tokio::sync::Semaphore;
 
-/// Attempts through relays at a time. Each takes several handshakes, and a lost zone may have dozens of nodes.
+/// The most concurrent attempts through relays. Each takes several handshakes, and a lost zone may have dozens of nodes.
 const DETOURS_MAX: usize = 8;
 
-/// How the last attempt to connect to each peer went, unless it made a direct connection. Cheap to clone.
+/// The result of the last connection attempt to each peer, unless it made a direct connection. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Troubles {
     by_node: Arc<Mutex<BTreeMap<NodeId, Trouble>>>,
@@ -31,7 +31,7 @@ enum Trouble {
 }
 
 impl Troubles {
-    /// The peers that cannot be reached at all, and why.
+    /// Returns the peers that cannot be reached at all, each with the reason.
     pub fn list(&self) -> BTreeMap<NodeId, String> {
         let unreachable = |(node, trouble): (&NodeId, &Trouble)| match trouble {
             Trouble::Unreachable { reason, .. } => Some((*node, reason.clone())),
@@ -40,7 +40,7 @@ impl Troubles {
         self.lock().iter().filter_map(unreachable).collect()
     }
 
-    /// The peers that are reached through another node, each with that relay.
+    /// Returns the peers that are reached through another node, each with that relay.
     pub fn relayed(&self) -> BTreeMap<NodeId, NodeId> {
         let relayed = |(node, trouble): (&NodeId, &Trouble)| match trouble {
             Trouble::Unreachable { .. } => None,
@@ -49,12 +49,12 @@ impl Troubles {
         self.lock().iter().filter_map(relayed).collect()
     }
 
-    /// Whether nothing is known against a direct connection to a peer.
+    /// Returns whether no failure or relay is recorded for a peer.
     pub fn is_direct(&self, node: NodeId) -> bool {
         !self.lock().contains_key(&node)
     }
 
-    /// For how long all attempts have failed.
+    /// Returns how long all attempts have been failing.
     pub fn lasted(&self, node: NodeId) -> Duration {
         match self.lock().get(&node) {
             Some(Trouble::Unreachable { since, .. }) => since.elapsed(),
@@ -62,18 +62,18 @@ impl Troubles {
         }
     }
 
-    /// Notes that a peer is reached directly, or is not missed.
+    /// Records that a peer is reached directly, or is not expected to be reachable.
     pub fn clear(&self, node: NodeId) {
         self.lock().remove(&node);
     }
 
-    /// Notes an attempt that failed.
+    /// Records a failed attempt.
     pub fn note_failure(&self, node: NodeId, reason: String) {
         let since = Instant::now().checked_sub(self.lasted(node)).unwrap_or_else(Instant::now);
         self.lock().insert(node, Trouble::Unreachable { reason, since });
     }
 
-    /// Notes that a peer is reached through another node.
+    /// Records that a peer is reached through another node.
     pub fn note_relay(&self, node: NodeId, by: NodeId) {
         self.lock().insert(node, Trouble::Relayed { by });
     }

@@ -1,4 +1,4 @@
-//! Notices that a cluster has lost writes which a watcher has seen, as after a restore from disk snapshots.
+//! Detects that the cluster has lost writes that a watcher has already seen, for example after a restore from disk snapshots.
 
 use std::cmp::Reverse;
 use std::time::Instant;
@@ -9,21 +9,21 @@ use placement::PartitionId;
 use super::token::ANCHORS_MAX;
 use super::{Scope, State};
 
-/// What a node knows of the log of a partition that it follows. Empty below feature level 8.
+/// The known log entries of a followed partition. Empty below feature level 8.
 #[derive(Debug, Default)]
 pub(super) struct Anchored {
-    /// The newest entry, and when the node heard of it.
+    /// The newest known entry, and when this node learned of it.
     newest: Option<(Anchor, Instant)>,
     /// The leader's log at the last renewal.
     log: Option<AppliedLog>,
 }
 
-/// Whether a partition has the entry of an anchor.
+/// Whether a partition's log contains an anchor's entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Confirmed,
     Lost,
-    /// The leader has yet to respond.
+    /// The leader has not responded yet.
     Unknown,
 }
 
@@ -36,14 +36,14 @@ impl Anchored {
         self.log = log;
     }
 
-    /// Records an entry that came with events.
+    /// Records an anchor that arrived with events.
     pub fn advance(&mut self, anchor: Anchor) {
         let newest = self.newest.map(|(newest, _)| newest);
         let newest = newest.filter(|newest| newest.position.index > anchor.position.index);
         self.newest = Some((newest.unwrap_or(anchor), Instant::now()));
     }
 
-    /// Only a log that was read after the anchor arrived can show that the entry is lost.
+    /// Checks an anchor. Only a log that was read after the anchor arrived can prove that the entry is lost.
     pub fn check(&self, anchor: Anchor, is_log_current: bool) -> Verdict {
         let is_confirmed = self.newest.is_some_and(|(newest, _)| newest.implies(anchor))
             || self.log.as_ref().map_or(is_log_current, |log| log.includes(anchor));
@@ -56,7 +56,7 @@ impl Anchored {
 }
 
 impl State {
-    /// The anchors for a token, newest first.
+    /// Returns the anchors for a token, newest first.
     pub(super) fn anchors(&self, scope: Scope) -> Vec<(PartitionId, Anchor)> {
         let newest = |partition| Some((partition, self.feeds.get(&partition)?.anchored.newest?));
         let mut all: Vec<_> = scope.partitions().filter_map(newest).collect();
@@ -67,7 +67,7 @@ impl State {
             .collect()
     }
 
-    /// Removes the confirmed anchors of a token that arrived at `since`. Returns whether an entry is lost.
+    /// Removes the confirmed anchors of a token that arrived at `since`. Returns whether any anchor's entry is lost.
     pub(super) fn check_anchors(
         &mut self,
         anchors: &mut Vec<(PartitionId, Anchor)>,

@@ -1,4 +1,4 @@
-//! Events and tokens in the form in which the queues of watchers share them.
+//! Batches of events, and resume tokens, in a form that watchers' queues can share.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,17 +13,15 @@ use super::budget::{Charge, Part};
 use super::freshness::Freshness;
 use super::token::Position;
 
-/// The allocations of a batch, a token or a key, beyond their contents.
+/// Allocation overhead of a batch, a token or a key.
 const OVERHEAD_BYTES: usize = 64;
 
-/// A change of a key.
+/// An event for one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
-    /// The key's partition.
     pub partition: PartitionId,
-    /// What happened.
     pub event: KeyEvent,
-    /// A log entry that is at least as new. Since feature level 8.
+    /// A log entry at least as new as the event. Since feature level 8.
     pub anchor: Option<Anchor>,
     /// A node that has applied the change.
     pub source: NodeId,
@@ -40,9 +38,9 @@ pub(super) struct Batch {
 /// The contents of a `progress` event.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// The token that resumes after everything sent so far.
+    /// The token to resume after everything sent so far.
     pub token: String,
-    /// How fresh that is.
+    /// The stream's freshness as of the token.
     pub freshness: Freshness,
 }
 
@@ -55,7 +53,7 @@ pub(super) struct Token {
 }
 
 impl Batch {
-    /// The events of each partition must be in order.
+    /// Creates a batch. Each partition's events must be in version order.
     pub fn new(mut items: Vec<Item>, queues: &Part) -> Arc<Self> {
         items.sort_by_key(|item| item.partition);
         let bytes = |item: &Item| size_of::<Item>() + OVERHEAD_BYTES + item.event.key.len();
@@ -63,7 +61,7 @@ impl Batch {
         Arc::new(Self { items: items.into(), created_at: Instant::now(), _charge: charge })
     }
 
-    /// The indexes of the items in a scope.
+    /// Returns the index range of the items in a scope.
     pub fn range(&self, scope: Scope) -> Range<usize> {
         let before = |end: u32| self.items.partition_point(|item| item.partition.get() < end);
         before(scope.first)..before(scope.first + scope.count)

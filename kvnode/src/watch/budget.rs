@@ -1,34 +1,34 @@
-//! Divides the memory pool of watches, so that one kind of data cannot crowd out another.
+//! Divides the watch memory pool, so that one kind of data cannot crowd out another.
 //!
-//! Two sixteenths are left for the pages of events that replicas read, for this node or for a peer.
+//! Two sixteenths are left for the pages of events that replicas read for this node or for a peer.
 
 use crate::runtime::memory::{Permit, Pool};
 
-/// The parts of the pool.
+/// The shares of the pool.
 #[derive(Debug)]
 pub(super) struct Budget {
-    /// The whole pool. Everything that is in memory is charged to it.
+    /// The whole pool. All watch memory is charged to it.
     pub pool: Pool,
-    /// Events and tokens that wait for watchers.
+    /// Events and tokens queued for watchers.
     pub queues: Part,
-    /// The positions of watchers that are behind or ahead of the node.
+    /// The cursors of watchers that are behind or ahead of the feeds.
     pub cursors: Part,
-    /// Frames that connections have taken and not yet written.
+    /// Frames that connections have taken but not yet written.
     pub frames: Pool,
-    /// Encoded values of one chunk.
+    /// Encoded values that fit in one chunk.
     pub small_values: Pool,
-    /// Encoded values of several chunks.
+    /// Encoded values that span several chunks.
     pub large_values: Pool,
 }
 
-/// A part whose limit is restored by eviction.
+/// A share of the pool whose limit is enforced by eviction, not by blocking.
 #[derive(Clone, Debug)]
 pub(super) struct Part {
     own: Pool,
     whole: Pool,
 }
 
-/// Bytes of a [`Part`], released when it is dropped.
+/// Bytes charged to a [`Share`], released on drop.
 #[derive(Debug)]
 pub(super) struct Charge([Permit; 2]);
 

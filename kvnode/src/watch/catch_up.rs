@@ -1,7 +1,6 @@
 //! Reads stored events for a watcher that is behind, because it has resumed or was too slow.
 //!
-//! A watcher requests a page from each origin when its queue is empty. The read runs in its own task and puts the page
-//! into the queue, where it is charged and can be dropped, even if the watcher stops reading.
+//! When its queue is empty, the watcher requests a page from each origin. Each read runs in its own task and puts the page into the queue. There the page is charged and can be dropped, even if the watcher stops reading.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,10 +16,10 @@ use super::reader::{Cursor, Queue, Reader};
 use super::{Shared, State};
 use crate::rpc::events::{EventCursor, EventsFound, ON_THE_WAY};
 
-/// The pause before a failed read is repeated.
+/// Delay before a failed read is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The partitions that one request reads. Failed partitions are read apart from the others.
+/// Identifies the partitions that one request reads. Failed partitions are read separately from the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Source {
     node: NodeId,
@@ -28,7 +27,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// None if the watcher is not behind, or has to wait until the partition is available.
+    /// Returns `None` if the watcher is not behind, or must wait until the partition is available.
     fn of(cursor: &Cursor, feed: &Feed) -> Option<Self> {
         let is_parked = cursor.has_failed && feed.is_unavailable();
         (cursor.after < feed.through && !is_parked)
@@ -56,14 +55,14 @@ pub(super) async fn read_page(shared: Arc<Shared>, reader: Arc<Reader>, source: 
 }
 
 impl State {
-    /// Where a watcher can read what it has missed.
+    /// Returns the sources from which a watcher can read its missed events.
     pub(super) fn sources(&self, reader: &Reader) -> BTreeSet<Source> {
         let queue = reader.queue();
         let cursors = queue.cursors.iter();
         cursors.filter_map(|(id, cursor)| Source::of(cursor, self.feeds.get(id)?)).collect()
     }
 
-    /// The cursors to read from a source, ordered by partition.
+    /// Returns the cursors to read from a source, ordered by partition.
     fn cursors(&self, reader: &Reader, source: Source) -> Vec<EventCursor> {
         let queue = reader.queue();
         let cursors = queue.cursors.iter().filter_map(|(partition, cursor)| {
@@ -114,7 +113,7 @@ impl State {
             items.extend(events.map(|event| Item { partition, event, anchor, source }));
         }
         queue.push_own(items);
-        // A full page omits partitions, so only an empty page shows a failure.
+        // A full page may omit partitions, so only an empty page indicates a failure.
         if !has_advanced {
             for EventCursor { partition, .. } in requested {
                 queue.cursors.entry(*partition).and_modify(|cursor| cursor.has_failed = true);

@@ -1,4 +1,4 @@
-//! The state of one followed partition. All retries and back-offs are here, so they concern that partition alone.
+//! The state of one followed partition. All retry and backoff state is per feed, so a failure affects only its own partition.
 
 use std::time::{Duration, Instant};
 
@@ -12,13 +12,13 @@ use crate::rpc::error::RequestError;
 use crate::rpc::events::{EventCursor, Kept};
 use crate::runtime::clock;
 
-/// How often retention is renewed. It lasts 15 minutes.
+/// How often event retention is renewed. Retention lasts 15 minutes.
 const RENEW_EVERY: Duration = Duration::from_secs(210);
 /// Spreads the renewals of 4,096 partitions over half a minute.
 const RENEW_SPACING: Duration = Duration::from_millis(8);
-/// The first back-off. It doubles with each failure.
+/// The initial backoff. It doubles with each failure.
 const BACKOFF: Duration = Duration::from_millis(50);
-/// Short, because changes between a partition's recovery and the next renewal may not be recorded.
+/// Kept short, because writes between a partition's recovery and the next renewal may not be recorded as events.
 const POLL_BACKOFF_MAX: Duration = Duration::from_millis(400);
 const RENEW_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
@@ -27,15 +27,15 @@ const RENEW_BACKOFF_MAX: Duration = Duration::from_secs(5);
 pub(super) struct Feed {
     /// Whether `through` is set. Watchers register only with started feeds.
     pub is_started: bool,
-    /// All events up to this version have been passed to the watchers.
+    /// The head of the feed: all events up to this version have been passed to the watchers.
     pub through: Version,
-    /// No entry up to this index has a later event.
+    /// Log entries up to this index contain no events after `through`.
     pub seen: LogIndex,
-    /// The version from which replicas know that events are kept; 0 if the feed started without a leader.
+    /// The version at which replicas apply the retention command. 0 if the feed started without a leader.
     kept_since: Version,
-    /// A position before this version has expired.
+    /// Positions before this version have expired.
     pub kept_after: Version,
-    /// The node that last served the partition. Earlier events and values are read there.
+    /// The node that last served the partition. Earlier events and values are read from it.
     pub origin: NodeId,
     pub anchored: Anchored,
     pub evidence: Evidence,
@@ -45,10 +45,10 @@ pub(super) struct Feed {
     pub renewal: Renewal,
 }
 
-/// The requests for a partition's events.
+/// The state of polling a partition for events.
 #[derive(Debug)]
 pub(super) struct Poll {
-    /// The request in progress.
+    /// The ID of the request in progress.
     pub request: Option<u64>,
     /// The nodes that have failed in this pass over the replicas.
     pub failed: Vec<NodeId>,
@@ -57,7 +57,7 @@ pub(super) struct Poll {
     retry_at: Instant,
 }
 
-/// The requests that make a partition keep its events.
+/// The state of renewing a partition's event retention.
 #[derive(Debug)]
 pub(super) struct Renewal {
     /// When the request in progress began.
@@ -68,7 +68,7 @@ pub(super) struct Renewal {
     pub error: Option<RequestError>,
     /// Consecutive failures.
     pub failures: u32,
-    /// A watcher of only this partition waits, so the request does not queue behind others.
+    /// Whether a watcher of only this partition is waiting. The renewal then does not queue behind others.
     pub is_urgent: bool,
     due_at: Instant,
 }
@@ -97,17 +97,17 @@ impl Feed {
         }
     }
 
-    /// Whether no replica that this node can reach is in contact with a leader.
+    /// Whether no reachable replica is in contact with a leader.
     pub fn is_unavailable(&self) -> bool {
         self.poll.failed_passes > 0
     }
 
-    /// Whether a leader has confirmed that the partition keeps events, and it is not known to be unavailable.
+    /// Whether a leader has confirmed event retention, and the partition is not known to be unavailable.
     pub fn is_available(&self) -> bool {
         self.renewal.succeeded_at.is_some() && !self.is_unavailable()
     }
 
-    /// The cursor for the events after a version.
+    /// Returns the cursor for the events after a version.
     pub fn cursor(&self, partition: PartitionId, after: Version, seen: LogIndex) -> EventCursor {
         EventCursor { partition, after, kept_since: self.kept_since, seen }
     }
@@ -116,7 +116,7 @@ impl Feed {
         self.is_started && self.poll.request.is_none() && self.poll.retry_at <= now
     }
 
-    /// A replica that is in contact with a leader has responded.
+    /// Records a response from a replica that is in contact with a leader.
     pub fn poll_succeeded(&mut self, node: NodeId, now: Instant) {
         if self.is_unavailable() && self.renewal.failures > 0 {
             self.renewal.due_at = now;
@@ -127,14 +127,14 @@ impl Feed {
         self.evidence.follow(clock::now());
     }
 
-    /// Every replica has failed.
+    /// Delays the next poll after every replica has failed.
     pub fn back_off(&mut self, now: Instant) {
         self.poll.retry_at = now + backoff(self.poll.failed_passes, POLL_BACKOFF_MAX);
         self.poll.failed.clear();
         self.poll.failed_passes = self.poll.failed_passes.saturating_add(1);
     }
 
-    /// An unavailable partition is not renewed: polls notice its recovery at a lower cost.
+    /// Whether to renew retention now. An unavailable partition is not renewed, because polls detect its recovery more cheaply.
     pub fn is_renewal_due(&self, now: Instant) -> bool {
         self.renewal.running_since.is_none()
             && self.renewal.due_at <= now
@@ -142,7 +142,7 @@ impl Feed {
             && !self.is_unavailable()
     }
 
-    /// The leader has confirmed the renewal in progress, which was `requested_at` that time.
+    /// Records that the leader has confirmed the renewal that was sent at `requested_at`.
     pub fn renewed(
         &mut self,
         partition: PartitionId,
@@ -164,7 +164,7 @@ impl Feed {
         renewal.due_at = now + RENEW_EVERY + RENEW_SPACING * partition.get();
     }
 
-    /// The renewal in progress has failed.
+    /// Records that the renewal in progress has failed, and schedules a retry.
     pub fn renewal_failed(&mut self, error: RequestError, now: Instant) {
         let renewal = &mut self.renewal;
         renewal.due_at = now + backoff(renewal.failures, RENEW_BACKOFF_MAX);
@@ -174,17 +174,16 @@ impl Feed {
 
     /// Starts the feed of an unavailable partition at the newest version that a replica has reported, or at 0.
     ///
-    /// Every later write has a higher version. If such a write is applied before the partition keeps events, the
-    /// replicas report a gap, and the watchers are told that history was lost.
+    /// Every later write has a higher version. If such a write is applied before the partition retains events, the replicas report a gap, and the watchers are notified that history was lost.
     pub fn start_unavailable(&mut self, newest: Option<(Version, NodeId)>, now: Instant) {
         (self.through, self.origin) = newest.unwrap_or((Version(0), self.origin));
         self.is_started = true;
         self.back_off(now);
     }
 
-    /// Checks the anchor of a token that arrived at `since`, and requests the leader's log if that is needed.
+    /// Checks the anchor of a token that arrived at `since`, and requests the leader's log if needed.
     pub fn check_anchor(&mut self, anchor: Anchor, since: Instant) -> Verdict {
-        // The token may be from a node that was ahead of this one. A leader that has committed a command since is not behind.
+        // The token may come from a node that was ahead of this node. A leader that has committed a renewal since the token arrived cannot be behind it.
         let is_log_current = self.renewal.succeeded_at.is_some_and(|at| at >= since);
         let verdict = self.anchored.check(anchor, is_log_current);
         if verdict == Verdict::Unknown {

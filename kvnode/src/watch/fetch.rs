@@ -1,6 +1,6 @@
-//! Reads the value of an event.
+//! Reads the value that an event wrote.
 //!
-//! The version identifies the value, so any replica that has applied the event can serve it, without a majority.
+//! The version identifies the value, so any replica that has applied the event can serve it without a quorum.
 
 use std::cmp::Ordering;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 impl Shared {
-    /// The value that an event has written; none if the key has changed since.
+    /// Returns the value that an event wrote, or `None` if the key has changed since.
     pub(super) async fn read_value(&self, item: &Item) -> Result<Option<Bytes>, Unavailable> {
         loop {
             let (origin, _) = self.origin_of(item.partition)?;
@@ -35,7 +35,7 @@ impl Shared {
         let _slot = self.value_reads.acquire(node).await;
         let (key, version) = (&item.event.key, item.event.version);
         let deadline = Instant::now() + READ_TIMEOUT;
-        // Another node than the source may not have applied the event yet.
+        // A node other than the event's source may not have applied the event yet.
         match self.router.read_replica(node, item.partition, key, deadline).await {
             Some(Some(record)) => match record.version.cmp(&version) {
                 Ordering::Equal => return Ok(Some(record.value)),
@@ -54,7 +54,7 @@ impl Shared {
         Ok(record.filter(|record| record.version == version).map(|record| record.value))
     }
 
-    /// Waits until another node serves the partition, or fails once none does.
+    /// Waits until another node serves the partition. Fails if the partition becomes unavailable.
     async fn until_replaced(
         &self,
         partition: PartitionId,
@@ -70,7 +70,7 @@ impl Shared {
         }
     }
 
-    /// The origin of a partition's feed, and whether the partition is unavailable.
+    /// Returns the origin of a partition's feed, and whether the partition is unavailable.
     fn origin_of(&self, partition: PartitionId) -> Result<(NodeId, bool), Unavailable> {
         let state = self.state();
         let feed = state.feeds.get(&partition).ok_or(Unavailable)?;

@@ -1,6 +1,6 @@
 //! Encodes a value as a field of an event's JSON object, in chunks.
 //!
-//! Each chunk is its own allocation, so a stalled connection keeps one chunk alive and not the whole value.
+//! Each chunk is a separate allocation, so a stalled connection keeps only one chunk alive instead of the whole value.
 
 use std::io::{self, Write};
 
@@ -31,7 +31,7 @@ enum Content<'a> {
 }
 
 impl<'a> Field<'a> {
-    /// Plain text is sent as text, unless escaping would more than double a large value.
+    /// Chooses the encoding. Plain text is sent as text, unless escaping would more than double a large value. Other values use base64.
     pub fn new(value: Option<&'a [u8]>) -> Self {
         let Some(value) = value else { return Self { content: Content::Absent, bytes: 0 } };
         if let Ok(text) = std::str::from_utf8(value)
@@ -47,7 +47,7 @@ impl<'a> Field<'a> {
         Self { content: Content::Base64(value), bytes }
     }
 
-    /// The chunks, charged to `pool`. An absent value is one empty chunk.
+    /// Returns the chunks, charged to `pool`. An absent value is one empty chunk.
     pub fn encode(&self, pool: &Pool) -> Vec<Bytes> {
         let first = Vec::with_capacity(self.bytes.min(CHUNK_BYTES));
         let mut chunks = Chunks { full: Vec::new(), last: first };

@@ -1,7 +1,6 @@
-//! The task that follows partitions: it polls replicas for events, and renews the retention of events.
+//! The task that follows partitions: it polls replicas for events, and renews event retention.
 //!
-//! Each round sends the requests that are due, one poll for each node. No request waits for another or cancels it. A
-//! partition that fails is polled apart from the others, so it never ends their wait.
+//! Each round sends the requests that are due, with one poll per node. No request waits for or cancels another. A failing partition is polled separately, so it never cuts short the long poll of the other partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,28 +24,28 @@ use crate::rpc::events::{
 };
 use crate::runtime::clock;
 
-/// A replica without events responds after this long. It bounds the time to notice a paused node.
+/// The long poll duration: a replica without events responds after this long. It bounds the time to detect a paused node.
 const WAIT: Duration = Duration::from_millis(500);
-/// A node whose response is this late is replaced by another replica. Scaled.
+/// If a node's response is this late, the poll fails over to another replica. Scaled with the election timeout.
 const GRACE: Duration = Duration::from_millis(300);
-/// The least time between two rounds, so that a stream of writes is read in batches.
+/// Minimum time between two rounds, so that a stream of writes is read in batches.
 const ROUND_SPACING: Duration = Duration::from_millis(10);
 /// After a response with this many events, the next round begins immediately.
 const BACKLOG_EVENTS: usize = 1000;
-/// How long after an event its watchers get a token.
+/// The tick interval, which bounds the delay between an event and the next token.
 const TICK: Duration = Duration::from_millis(250);
-/// How often peers are queried for the leaders of unavailable partitions, and for how long. Scaled.
+/// The interval and timeout for querying peers about the leaders of unavailable partitions. Scaled with the election timeout.
 const LEADER_SEARCH_TIME: Duration = Duration::from_secs(1);
-/// A response below both sizes was not cut short, whatever the release and the memory of its sender.
+/// A response below both sizes cannot have been truncated, whatever its sender's release and memory budget.
 const WHOLE_RESPONSE_EVENTS: usize = 200;
 const WHOLE_RESPONSE_BYTES: usize = 16 << 10;
-/// A partition is followed for this long after its last watcher, which may return.
+/// A partition is still followed for this long after its last watcher leaves, in case the watcher reconnects.
 const LINGER: Duration = Duration::from_secs(60);
-/// Renewals in progress at a time.
+/// Maximum concurrent renewals.
 const RENEWALS_MAX: usize = 64;
-/// A renewal stops counting toward that limit after this long, since its partition may have no leader.
+/// A renewal stops counting toward `RENEWALS_MAX` after this long, since its partition may have no leader.
 const RENEWAL_SLOT_TIME: Duration = Duration::from_millis(50);
-/// The first renewals time out early, so that a new watch soon learns of an unavailable partition. Scaled.
+/// The first renewal attempts use a short timeout, so that a new watch detects an unavailable partition quickly. That timeout is scaled with the election timeout.
 const QUICK_RENEWALS: u32 = 5;
 const QUICK_RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,7 +53,7 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Why a node is polled for a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Attempt {
-    /// The last poll succeeded. Only this attempt waits for events.
+    /// The last poll succeeded. Only this kind of poll waits for events.
     Regular,
     /// Another replica has failed.
     Failover,
@@ -72,7 +71,7 @@ enum Response {
         kept: Kept,
         leader: NodeId,
     },
-    /// Peers reach the leaders of these partitions.
+    /// Peers can reach the leaders of these partitions.
     LeadersElsewhere(Vec<PartitionId>),
     NotRenewed {
         partition: PartitionId,
@@ -95,12 +94,12 @@ struct Polled {
 struct Requests {
     running: FuturesUnordered<BoxFuture<'static, Response>>,
     last_poll: u64,
-    /// When the regular polls end. With one deadline, the partitions of a node merge into one poll again.
+    /// When the regular polls end. The shared deadline lets a node's partitions merge into one poll again.
     wait_until: Instant,
     next_leader_search: Instant,
 }
 
-/// Follows partitions as long as somebody watches any.
+/// Follows partitions until no feed is left.
 pub(super) async fn follow(shared: Arc<Shared>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -138,7 +137,7 @@ pub(super) async fn follow(shared: Arc<Shared>) {
 }
 
 impl Requests {
-    /// Sends the requests that are due. Returns whether renewals are left over; none once no partition is followed.
+    /// Sends the requests that are due. Returns whether renewals are still pending, or `None` if no feed is left.
     fn round(&mut self, shared: &Arc<Shared>) -> Option<bool> {
         let mut state = shared.state();
         if state.feeds.is_empty() {
@@ -185,7 +184,7 @@ impl Requests {
         }
     }
 
-    /// Queries peers about unavailable partitions, to tell an outage from this node being cut off.
+    /// Queries peers about unavailable partitions, to distinguish an outage from this node being cut off.
     fn search_leaders(&mut self, shared: &Shared) {
         let now = Instant::now();
         if now < self.next_leader_search {
@@ -204,7 +203,7 @@ impl Requests {
         self.running.push(search.boxed());
     }
 
-    /// Returns whether due renewals have to wait for a slot.
+    /// Sends the renewals that are due. Returns whether some must wait for a slot.
     fn renew(&mut self, shared: &Arc<Shared>, state: &mut State, now: Instant) -> bool {
         let running = state.feeds.values().filter_map(|feed| feed.renewal.running_since);
         let mut slots_used = running.filter(|began| *began + RENEWAL_SLOT_TIME > now).count();
@@ -244,7 +243,7 @@ impl Requests {
 }
 
 impl Polled {
-    /// What the response of an older peer implies: its current replicas have heard from a leader within `silence_max`.
+    /// Derives confirmations for an older peer that sends none: its current replicas were in contact with a leader within `silence_max`.
     fn implied_confirmations(&self, silence_max: Duration) -> Vec<Confirmation> {
         let events: usize = self.found.news.iter().map(|news| news.events.len()).sum();
         if events >= WHOLE_RESPONSE_EVENTS || self.found.size() >= WHOLE_RESPONSE_BYTES {
@@ -301,7 +300,7 @@ impl Shared {
             Response::NotRenewed { partition, began, error, probe } => {
                 if let Some(feed) = state.renewing(partition, began) {
                     feed.renewal_failed(error, now);
-                    // A partition that is merely slow accepts writes, which it would not record.
+                    // Start without retention only if there is no leader. A partition that is merely slow accepts writes, and would not record their events.
                     if let Some(probe) = probe.filter(|probe| !probe.has_leader) {
                         feed.start_unavailable(probe.newest, now);
                     }
@@ -324,12 +323,12 @@ impl Shared {
 }
 
 impl State {
-    /// The feed that waits for this renewal. The partition may have been dropped and followed again.
+    /// Returns the feed if it is still waiting for this renewal. The feed may have been dropped and recreated.
     fn renewing(&mut self, partition: PartitionId, began: Instant) -> Option<&mut Feed> {
         self.feeds.get_mut(&partition).filter(|feed| feed.renewal.running_since == Some(began))
     }
 
-    /// The feed that waits for this poll.
+    /// Returns the feed if it is still waiting for this poll.
     fn polling(&mut self, partition: PartitionId, request: u64) -> Option<&mut Feed> {
         self.feeds.get_mut(&partition).filter(|feed| feed.poll.request == Some(request))
     }

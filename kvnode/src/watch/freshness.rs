@@ -1,7 +1,6 @@
-//! How fresh the feeds are, and whether this node is the wrong one to watch on.
+//! Tracks how fresh the feeds are, and whether watchers should move to another node.
 //!
-//! Silence proves nothing. A feed is only as fresh as the last time for which a leader has confirmed that the feed has
-//! every committed event (see `kvcore/src/group/freshness.rs`).
+//! Silence proves nothing. A feed is only as fresh as the last time for which a leader has confirmed that the feed has every committed event (see `kvcore/src/group/freshness.rs`).
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,19 +13,19 @@ use super::feed::Feed;
 use super::{Scope, State};
 use crate::rpc::events::LEADER_SEARCHES_MAX;
 
-/// Partitions whose leaders are contacted for a new watch that has no recent confirmation.
+/// Number of partition leaders contacted for a new watch that has no recent confirmation.
 const CONTACTS: usize = 3;
 
-/// The thresholds, under the cluster's election timeout.
+/// Freshness thresholds, scaled with the election timeout.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// A new watch needs a confirmation that is younger than this, or a response from a leader.
+    /// A new watch needs a confirmation more recent than this, or a response from a leader.
     recent: Duration,
-    /// A feed with an older confirmation is behind. It outlasts an election, and the bound that older peers give.
+    /// A feed whose confirmation is older than this is behind. Longer than an election, and than the bound that older peers imply.
     behind: Duration,
     /// A feed is lost when no current replica has responded for this long.
     lost: Duration,
-    /// How long a peer's report of a leader counts.
+    /// How long a peer's report of a leader stays valid.
     report: Duration,
 }
 
@@ -41,14 +40,14 @@ impl Limits {
     }
 }
 
-/// What is known about one feed.
+/// The evidence for one feed's freshness.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Evidence {
     /// The feed has every event that was committed before this time.
     confirmed_at: Option<Time>,
     /// When a replica that is in contact with a leader last responded.
     followed_at: Option<Time>,
-    /// The first and the last time since then that a peer has reported a leader.
+    /// The first and last time since `followed_at` that a peer reported a leader.
     reported: Option<(Time, Time)>,
 }
 
@@ -61,7 +60,7 @@ impl Evidence {
         (self.followed_at, self.reported) = (Some(now), None);
     }
 
-    /// A peer reaches the partition's leader.
+    /// Records that a peer can reach the partition's leader.
     pub fn report_leader(&mut self, now: Time, limits: Limits) {
         let current = self.reported.filter(|(_, last)| now.since(*last) < limits.report);
         self.reported = Some((current.map_or(now, |(first, _)| first), now));
@@ -83,7 +82,7 @@ impl Evidence {
     }
 }
 
-/// How fresh a watcher is once it has received everything before a token.
+/// A watcher's freshness once it has received everything before a token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Freshness {
     /// The watcher has every event that was committed before this time.
@@ -102,7 +101,7 @@ pub(super) struct Behind {
 }
 
 impl State {
-    /// Updates which partitions are behind, and returns those that have changed.
+    /// Updates which partitions are behind, and returns the partitions whose state changed.
     pub(super) fn update_behind(&mut self, now: Time, limits: Limits) -> BTreeSet<PartitionId> {
         let mut behind = Behind::default();
         for (&partition, feed) in self.feeds.iter().filter(|(_, feed)| feed.is_started) {
@@ -115,7 +114,7 @@ impl State {
         &(&old.all ^ &self.behind.all) | &(&old.unavailable ^ &self.behind.unavailable)
     }
 
-    /// The freshness of a watcher at the heads of its feeds.
+    /// Returns the freshness of a watcher at the heads of its feeds.
     pub(super) fn freshness(&self, scope: Scope) -> Freshness {
         let mut freshness = Freshness { confirmed_at: Some(Time::NEVER), ..Freshness::default() };
         for partition in scope.partitions() {
@@ -132,8 +131,7 @@ impl State {
         freshness
     }
 
-    /// A partition that shows that watchers of this scope should use another node: this node follows none of the
-    /// scope's partitions, or fails to follow one whose leader a peer reaches.
+    /// Returns an affected partition if watchers of this scope should use another node. That is the case if this node can follow none of the scope's partitions, or cannot follow a partition whose leader a peer reaches.
     pub(super) fn cut_off_from(
         &self,
         scope: Scope,
@@ -150,8 +148,7 @@ impl State {
         (!follows_any).then_some(PartitionId::new(scope.first))
     }
 
-    /// Whether a leader in the scope has been in contact since about the time at which a request arrived. If not, this
-    /// requests renewals to find out.
+    /// Whether any leader in the scope has been in contact recently, or since the request arrived at `since`. If not, requests renewals to find out.
     pub(super) fn has_contact(
         &mut self,
         scope: Scope,
@@ -172,7 +169,7 @@ impl State {
         false
     }
 
-    /// Some unavailable partitions to ask peers about. Those that a peer has reported before go first.
+    /// Returns a sample of unavailable partitions to query peers about. Partitions for which a peer has already reported a leader come first.
     pub(super) fn leaderless_sample(&self) -> Vec<PartitionId> {
         let unavailable = self.feeds.iter().filter(|(_, feed)| feed.is_unavailable());
         let mut sample: Vec<_> = unavailable.collect();
@@ -200,7 +197,7 @@ mod tests {
         Limits::new(|time| time)
     }
 
-    /// Two feeds that were last followed and confirmed at these times.
+    /// Returns a state with two feeds that were last followed and confirmed at these times.
     fn followed_until(seconds: [u64; 2]) -> State {
         let mut state = State::default();
         for (partition, seconds) in BOTH.partitions().zip(seconds) {

@@ -1,13 +1,12 @@
-//! Watches. A node follows each watched partition once, in a feed, and passes its events to all watchers.
+//! Watches. A node follows each watched partition with a single feed, and fans its events out to all watchers.
 //!
-//! Partitions are independent: an unavailable partition keeps its version in tokens, and the others continue. Watchers
-//! are independent too: memory that a slow watcher holds is taken back, and the watcher reads stored events instead.
+//! Partitions are independent: an unavailable partition keeps its version in resume tokens while the others continue. Watchers are independent too: the memory held by a slow watcher is reclaimed, and that watcher reads stored events instead.
 //!
-//! - `open` registers a watcher, and `watching` is the handle of its connection.
-//! - `follow` drives each `feed`, and passes a `batch` of events to each `reader`; `catch_up` reads what one has missed.
-//! - `freshness` knows how fresh the feeds are, and when watchers should move to another node.
+//! - `open` registers a watcher, and `handle` is its connection's interface to it.
+//! - `follow` drives each `feed`, and passes a `batch` of events to each `watcher`. `catch_up` reads the events that a watcher has missed.
+//! - `freshness` tracks how fresh the feeds are, and decides when watchers should move to another node.
 //! - `values` caches the values that `fetch` reads and `field` encodes.
-//! - `budget` divides the memory, `readers` evicts, and `window` bounds what connections buffer.
+//! - `budget` divides the memory, `watchers` evicts, and `window` bounds what connections buffer.
 
 mod anchors;
 mod batch;
@@ -55,32 +54,32 @@ pub use values::Unavailable;
 pub use watching::{ValueField, Watching};
 pub use window::Window;
 
-/// Pages of missed events that are read from one node at a time.
+/// Maximum concurrent reads of missed events per source node.
 const PAGE_READS_MAX: usize = 4;
-/// Values that are read from one node at a time, if they fit in half of the pool at their largest size.
+/// Maximum concurrent value reads per source node. The limit is lower unless this many values of the maximum size fit in half of the pool.
 const VALUE_READS_MAX: usize = 64;
 
-/// Why nobody can watch.
+/// Why a watch could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum WatchError {
-    /// The token is for other keys.
+    /// The resume token is for a different set of partitions.
     #[error("the resume token is for another prefix")]
     OtherKeys,
-    /// Not all that happened since the token is known any more. Here is one for what happens from now on.
+    /// Some events after the resume token are no longer available.
     #[error("the resume token has expired")]
     TooOld {
-        /// The token.
+        /// A token for watching from the current position.
         now: String,
-        /// Whether the cluster has lost writes from before the token.
+        /// Whether the cluster has lost writes that precede the resume token.
         is_rolled_back: bool,
     },
-    /// The watch would miss writes on this node, and may work on another.
+    /// The watch would miss writes on this node, but may work on another node.
     #[error("this node cannot reach the leader of partition {partition}: watch on another node")]
     CutOff {
-        /// One such partition.
+        /// One of the affected partitions.
         partition: PartitionId,
     },
-    /// A partition did not answer.
+    /// A request to a partition failed.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
@@ -99,17 +98,17 @@ struct Shared {
     values: Values,
     page_reads: Slots,
     value_reads: Slots,
-    /// A permit for each cursor of the watches that are being resumed.
+    /// One permit per cursor of the watches that are resuming.
     resuming: Semaphore,
     /// Wakes the task that follows the partitions.
     changed: Notify,
-    /// That task has completed a round.
+    /// Notified whenever that task completes a round.
     progressed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// What the versions refer to; none before anybody watched.
+    /// The history that versions refer to. `None` before the first watch.
     history: Option<History>,
     feeds: BTreeMap<PartitionId, Feed>,
     behind: Behind,
@@ -121,7 +120,7 @@ struct State {
     is_stopped: bool,
 }
 
-/// Partitions that follow one another.
+/// A contiguous range of partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Scope {
     first: u32,
@@ -134,7 +133,10 @@ impl Scope {
             Some(_) => Self::single(view.ring.partition_of(prefix)),
             None => {
                 let count = view.ring.partition_bits().partitions().count();
-                Self { first: 0, count: u32::try_from(count).expect("a few thousand") }
+                Self {
+                    first: 0,
+                    count: u32::try_from(count).expect("the partition count fits in u32"),
+                }
             }
         }
     }
@@ -151,7 +153,7 @@ impl Scope {
         PartitionId::new(self.first)..PartitionId::new(self.first + self.count)
     }
 
-    /// Whether a token is for these partitions.
+    /// Whether a token's position covers exactly these partitions.
     fn is_of(self, position: &Position) -> bool {
         position.first.get() == self.first && position.versions.len() == self.count as usize
     }
@@ -161,7 +163,7 @@ impl Scope {
     }
 }
 
-/// Keeps a scope followed, and a watcher registered, until it is dropped.
+/// Keeps a scope followed and a watcher registered until it is dropped.
 #[derive(Debug)]
 struct Hold {
     shared: Arc<Shared>,
@@ -189,7 +191,6 @@ impl Drop for Hold {
 }
 
 impl Watches {
-    /// Nobody watches yet.
     #[must_use]
     pub fn new(router: Arc<Router>) -> Self {
         let store = router.store();
@@ -209,7 +210,7 @@ impl Watches {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Ends all watches, so that nothing holds on to the node.
+    /// Ends all watches, so that they do not keep the node alive.
     pub fn stop(&self) {
         let mut state = self.shared.state();
         state.is_stopped = true;
@@ -218,7 +219,7 @@ impl Watches {
         self.shared.changed.notify_one();
     }
 
-    /// The number of open watches.
+    /// Returns the number of open watches.
     #[must_use]
     pub fn count(&self) -> usize {
         self.shared.state().readers.len()
@@ -241,7 +242,7 @@ impl Shared {
 }
 
 impl State {
-    /// Sets the history that versions refer to. If it differs from the last, all watchers have to start over.
+    /// Sets the history that versions refer to. If the history has changed, drops all feeds and ends all watches.
     fn meet(&mut self, history: History) {
         if self.history.replace(history).is_some_and(|before| before != history) {
             self.feeds.clear();
@@ -249,18 +250,18 @@ impl State {
         }
     }
 
-    /// Events of a partition are gone, so its watchers have to start over.
+    /// Drops the feed of a partition whose events were discarded, and ends the watches that include it.
     fn lose(&mut self, partition: PartitionId) {
         self.feeds.remove(&partition);
         let readers = self.readers.values().filter(|reader| reader.scope.has(partition));
         readers.for_each(|reader| reader.end());
     }
 
-    /// The heads of the feeds in a scope.
+    /// Returns the position at the heads of a scope's feeds.
     fn position(&self, scope: Scope) -> Position {
         let through = |partition| self.feeds.get(&partition).map(|feed| feed.through);
         Position {
-            history: self.history.expect("somebody watches"),
+            history: self.history.expect("the first watch sets the history"),
             first: PartitionId::new(scope.first),
             versions: scope.partitions().map(|it| through(it).unwrap_or_default()).collect(),
             anchors: self.anchors(scope),

@@ -1,4 +1,4 @@
-//! Opens a watch. It waits for each partition until the partition keeps events, or is known to be unavailable.
+//! Opens a watch. Opening waits until each partition retains events or is known to be unavailable.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,13 +18,13 @@ use super::{Hold, Scope, Shared, State, WatchError, Watches, Watching, follow};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 
-/// How long a resumed watch waits to learn whether its token has expired. If it learns that later, its stream ends.
+/// How long a resumed watch waits to learn whether its token has expired. If that is discovered later, the stream ends instead.
 const FIRST_PAGES_WAIT: Duration = Duration::from_millis(500);
 
-/// How long a watch waits for any sign of a leader before its client is sent elsewhere. It outlasts an election. Scaled.
+/// How long a watch waits for contact with any leader before its client is sent to another node. Longer than an election. Scaled with the election timeout.
 const CONTACT_WAIT: Duration = Duration::from_millis(2500);
 
-/// A request for a watch.
+/// A watch that is being opened.
 struct Opening<'a> {
     scope: Scope,
     history: History,
@@ -35,31 +35,28 @@ struct Opening<'a> {
     since: Instant,
 }
 
-/// What a request waits for in a partition.
+/// The condition that an opening watch waits for in a partition.
 #[derive(Clone, Copy, Debug)]
 enum Awaited {
     Start,
-    /// A successful renewal, because all partitions of the watch have started without one.
+    /// A successful renewal. Needed if all partitions of the watch have started without one.
     Retention,
     Anchor(Anchor),
     Available,
 }
 
-/// The result of an attempt to register.
+/// The result of an attempt to register a watcher.
 enum Step {
     Wait(PartitionId, Awaited),
-    /// No leader has been in contact lately.
+    /// No leader has been in contact recently.
     WaitForContact,
     Reject(WatchError),
-    /// With the first token, if the watch is new.
+    /// Includes the first token, unless the watch is resuming.
     Registered(Arc<Reader>, Option<Arc<Progress>>),
 }
 
 impl Watches {
-    /// Begins to watch keys, from now on or from where a token says.
-    ///
-    /// # Errors
-    /// [`WatchError`].
+    /// Opens a watch, starting at the resume token's position `from`, or else at the current position.
     pub async fn begin(
         &self,
         interest: Interest,
@@ -69,7 +66,7 @@ impl Watches {
         let (shared, from) = (&self.shared, from.as_ref());
         let view = shared.router.view().ok_or(RequestError::NotInitialised)?;
         let (scope, history) = (Scope::of(&view, &interest.prefix), History::of(&view));
-        // A token of another history is too old, whatever it is for: clusters are restored with other partitions.
+        // A token from another history is too old whatever its scope, because a restored cluster may have different partitions.
         let known = from.filter(|from| from.history == history);
         if known.is_some_and(|from| !scope.is_of(from)) {
             return Err(WatchError::OtherKeys);
@@ -116,7 +113,7 @@ impl Watches {
 }
 
 impl Shared {
-    /// Limits the watches that resume at a time, as after a node has failed, so that their cursors fit.
+    /// Limits how many watches resume concurrently, for example after a node failure, so that their cursors fit in memory.
     async fn resume_slot(
         &self,
         scope: Scope,
@@ -218,14 +215,14 @@ impl Shared {
 }
 
 impl State {
-    /// Why a watch cannot be registered now. All of its feeds must exist.
+    /// Returns the reason why a watch cannot be registered yet, if any. All of its feeds must exist.
     fn obstacle(&mut self, opening: &mut Opening<'_>, limits: Limits) -> Option<Step> {
         let scope = opening.scope;
-        // Feeds start in order, so the last one saves checks.
+        // Feeds start in order, so waiting for the last feed saves repeated checks.
         if let Some(partition) = scope.partitions().rfind(|it| !self.feeds[it].is_started) {
             return Some(Step::Wait(partition, Awaited::Start));
         }
-        // Before any check of the token: a node that is cut off cannot know whether it has expired.
+        // Check this before the token, because a node that is cut off cannot know whether the token has expired.
         let now = clock::now();
         if let Some(partition) = self.cut_off_from(scope, now, limits) {
             return Some(Step::Reject(WatchError::CutOff { partition }));
@@ -254,7 +251,7 @@ impl State {
         }
     }
 
-    /// The error for a token whose events are known to be gone.
+    /// Returns the error for a token whose events are known to have been discarded.
     fn expiry_error(&self, opening: &Opening<'_>) -> Option<WatchError> {
         let mut has_expired = false;
         for (partition, after) in opening.from?.iter() {
@@ -262,7 +259,7 @@ impl State {
                 after < self.feeds.get(&partition).filter(|it| it.is_started)?.kept_after;
         }
         has_expired.then(|| match opening.anchors.first() {
-            // A 410 also states whether writes were lost, which only that partition can tell.
+            // A 410 also states whether writes were lost, which is unknown until that partition is available.
             Some(&(partition, _)) => RequestError::NoLeader { partition }.into(),
             None => self.too_old(opening.scope, false),
         })
@@ -273,7 +270,7 @@ impl State {
     }
 }
 
-/// The cursors of the watches that resume at a time: half of what fits in `limit` bytes.
+/// Returns the maximum number of cursors for concurrently resuming watches: half of what fits in `limit` bytes.
 pub(super) fn resuming_cursors_max(limit: usize) -> u32 {
     u32::try_from(limit / 2 / CURSOR_BYTES).unwrap_or(u32::MAX).max(1)
 }

@@ -1,9 +1,8 @@
-//! The queue and the position of one watcher.
+//! The queue and position of one watcher.
 //!
-//! A watcher is normally at the head of each feed, and its queue shares the node's batches. For a partition in which it
-//! is elsewhere, it has a cursor: every wanted event up to the cursor is sent or queued, and no later one. A watcher
-//! that is behind skips live events and reads from the replicas instead. So a queue can be dropped at any time without
-//! losing an event, by turning it into cursors.
+//! A watcher is normally at the head of each feed, and its queue shares the node's batches. In a partition where it is behind or ahead of the head, it has a cursor: every matching event up to the cursor has been sent or queued, and no later event has.
+//!
+//! A watcher that is behind skips live events and reads from the replicas instead. A queue can therefore be dropped at any time without losing an event, by converting it into cursors.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
@@ -22,39 +21,38 @@ use super::batch::{Batch, Item, Progress, Token};
 use super::budget::{Budget, Charge, Part};
 use super::token::{ANCHORS_MAX, Position};
 
-/// The memory of one cursor in a half-full B-tree.
+/// Memory of one cursor in a half-full B-tree.
 pub(super) const CURSOR_BYTES: usize = 64;
-/// The intervals between `progress` events that a watcher can request. The longest is that of tokens.
+/// The intervals between `progress` events that a watcher may request. The maximum is also the interval between tokens.
 pub const PROGRESS_INTERVALS: RangeInclusive<Duration> =
     Duration::from_millis(250)..=Duration::from_secs(10);
-/// An empty queue keeps this much capacity.
+/// The capacity that an empty queue keeps.
 const SLOTS_KEPT: usize = 4;
 
-/// How a response has moved the head of each feed: from the first version to the last.
+/// How a response moved the head of each feed: from the range's start to its end.
 pub(super) type Advances = BTreeMap<PartitionId, RangeInclusive<Version>>;
 
-/// Something to send to a watcher.
+/// A message for a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// A key changed.
     Event(Item),
-    /// A resume token, and how fresh the stream is.
+    /// A resume token, with the stream's freshness.
     Progress(Arc<Progress>),
-    /// The same, when only the freshness is due. A token can be long.
+    /// Only the freshness. The token is not sent unless it is due, because it can be long.
     Freshness(Arc<Progress>),
 }
 
-/// What a watcher wants to know.
+/// The filter and options of a watch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interest {
-    /// What happens to keys that begin with this.
+    /// Only events for keys with this prefix are sent.
     pub prefix: Bytes,
-    /// Also that a value is kept for another time, and that a partition has become read-only.
+    /// Whether to also send touch events, which change only the expiry time, and read-only events.
     pub all: bool,
-    /// Whether the watch resumes only with all of its partitions available, and its first token follows all missed
-    /// events.
+    /// Whether the watch resumes only when all of its partitions are available, and sends its first token only after all missed events.
     pub needs_full_resume: bool,
-    /// The longest time between two reports of freshness, if that is less than between tokens.
+    /// The maximum time between two freshness reports, if it is shorter than the interval between tokens.
     pub progress_interval: Option<Duration>,
 }
 
@@ -68,13 +66,13 @@ impl Interest {
     }
 }
 
-/// A watcher's position in a partition, where it differs from the head of the feed.
+/// A watcher's position in a partition, if it differs from the head of the feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cursor {
     pub after: Version,
-    /// The first token waits until the cursor has reached this version.
+    /// The first token is withheld until the cursor reaches this version.
     pub target: Version,
-    /// The last attempt to read an event or its value has failed.
+    /// Whether the last attempt to read an event or its value failed.
     pub has_failed: bool,
 }
 
@@ -82,17 +80,17 @@ pub(super) struct Cursor {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Send(Notice),
-    /// Read the partitions in which it is behind.
+    /// Read the partitions in which the watcher is behind.
     CatchUp,
     Wait,
     End,
 }
 
-/// A registered watcher. Lock the node's state before its queue.
+/// A registered watcher. Lock order: the node's `State` first, then the watcher's queue.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub scope: Scope,
-    /// When its request arrived.
+    /// When the watch request arrived.
     pub opened_at: Instant,
     queue: Mutex<Queue>,
     woken: Notify,
@@ -105,22 +103,22 @@ pub(super) struct Queue {
     interest: Interest,
     entries: VecDeque<Entry>,
     pub cursors: BTreeMap<PartitionId, Cursor>,
-    /// Anchors of the watcher's token in unavailable partitions. Its new tokens repeat them until they are checked.
+    /// The resume token's anchors in unavailable partitions. New tokens repeat these anchors until they are checked.
     pub unchecked: Vec<(PartitionId, Anchor)>,
-    /// Whether it has received a token on this stream.
+    /// Whether the watcher has received a token on this stream.
     pub has_begun: bool,
     pub needs_token: bool,
     has_token_queued: bool,
     needs_freshness: bool,
-    /// When the last token was queued, and when freshness was, with or without a token.
+    /// When the last token was queued. `freshness_at` also counts freshness reports without a token.
     token_at: Instant,
     freshness_at: Instant,
     /// The freshness of the last token that the watcher has received.
     confirmed_at: Option<Time>,
     pub needs_catch_up: bool,
-    /// Nothing is queued any more.
+    /// Whether the stream ends after the queued entries. Nothing further is queued.
     pub is_over: bool,
-    /// When the watcher last asked for a notice.
+    /// When the watcher last polled for a notification.
     pub polled_at: Instant,
     queues_part: Part,
     cursors_part: Part,
@@ -130,7 +128,7 @@ pub(super) struct Queue {
 
 #[derive(Debug)]
 enum Entry {
-    /// The range starts at a wanted event.
+    /// The range starts at a matching event.
     Events(Arc<Batch>, Range<usize>),
     Token {
         token: Arc<Token>,
@@ -139,7 +137,7 @@ enum Entry {
 }
 
 impl Reader {
-    /// A watcher at the head of its feeds, which has yet to receive a token.
+    /// Creates a watcher at the head of its feeds that has not received a token yet.
     pub fn new(scope: Scope, interest: Interest, opened_at: Instant, budget: &Budget) -> Self {
         let queue = Queue {
             scope,
@@ -165,7 +163,7 @@ impl Reader {
         Self { scope, opened_at, queue: Mutex::new(queue), woken: Notify::new() }
     }
 
-    /// Locks the queue. Use [`Reader::update`] for a change that the watcher must notice.
+    /// Locks the queue. Use [`Watcher::update`] for a change that must wake the watcher.
     pub fn queue(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -182,19 +180,19 @@ impl Reader {
         }
     }
 
-    /// Ends the stream after what is queued.
+    /// Ends the stream after the queued entries.
     pub fn end(&self) {
         self.update(|queue| queue.is_over = true);
     }
 
-    /// Waits after [`Next::Wait`].
+    /// Waits for a wakeup. Call it after [`Next::Wait`].
     pub async fn woken(&self) {
         self.woken.notified().await;
     }
 }
 
 impl Queue {
-    /// Takes the next notice.
+    /// Takes the next notification, or returns what to do instead.
     pub fn pop(&mut self) -> Next {
         self.polled_at = Instant::now();
         match self.entries.pop_front() {
@@ -220,7 +218,7 @@ impl Queue {
         }
     }
 
-    /// Queues the events with which the feeds have advanced.
+    /// Queues the live events by which the feeds have advanced.
     pub fn push_live(&mut self, batch: &Arc<Batch>, advances: &Advances) {
         let range = batch.range(self.scope);
         if self.cursors.is_empty() {
@@ -245,7 +243,7 @@ impl Queue {
         match own {
             None => self.push(batch, range),
             Some(items) => {
-                // Each of many watchers may need a copy.
+                // Many watchers may each need a private copy, so enforce the budget here.
                 let is_over_budget = self.queues_part.is_full() && !items.is_empty();
                 self.push_own(items);
                 if is_over_budget {
@@ -264,8 +262,9 @@ impl Queue {
         }
     }
 
-    /// Moves a cursor over the events after `read.start()` up to `read.end()`, but not past the head of the feed.
-    /// Returns the versions to queue: after the first, up to the last. None if that is no progress, or leaves a gap.
+    /// Advances a cursor over the events after `read.start()` up to `read.end()`, but not past the head of the feed.
+    ///
+    /// Returns the versions to queue as an exclusive start and an inclusive end. Returns `None` if the read makes no progress or would leave a gap.
     pub fn advance(
         &mut self,
         partition: PartitionId,
@@ -284,8 +283,9 @@ impl Queue {
         Some((after, through))
     }
 
-    /// Whether to queue a token now. The first token of a resumed watch follows the events that the watcher has missed,
-    /// except those that cannot be read, if the watcher accepts that.
+    /// Whether to queue a token now.
+    ///
+    /// The first token of a resumed watch follows the events that the watcher has missed. Unless `needs_full_resume` is set, it does not wait for events that cannot be read.
     pub fn is_token_due(&self, is_unavailable: impl Fn(PartitionId) -> bool) -> bool {
         let is_awaited = |(partition, cursor): (&PartitionId, &Cursor)| {
             let is_stuck = cursor.has_failed && is_unavailable(*partition);
@@ -297,14 +297,14 @@ impl Queue {
             && (self.has_begun || !self.cursors.iter().any(is_awaited))
     }
 
-    /// Requests a token or the freshness if its interval ends before this time.
+    /// Marks a token or a freshness report as due if its interval ends before `time`.
     pub fn check_intervals(&mut self, time: Instant) {
         self.needs_token |= self.token_at + *PROGRESS_INTERVALS.end() < time;
         self.needs_freshness |=
             self.interest.progress_interval.is_some_and(|it| self.freshness_at + it < time);
     }
 
-    /// Queues a token. `shared` is the token of `heads`.
+    /// Queues a token. `shared` is the token for `heads`.
     pub fn push_token(&mut self, heads: &Position, shared: &Arc<Token>) {
         let token = if self.cursors.is_empty() && self.unchecked.is_empty() {
             Arc::clone(shared)
@@ -336,7 +336,7 @@ impl Queue {
         self.entries.push_back(Entry::Token { token, is_sent });
     }
 
-    /// When the oldest queued entry was created.
+    /// Returns when the oldest queued entry was created.
     pub fn oldest(&self) -> Option<Instant> {
         self.entries.front().map(|entry| match entry {
             Entry::Events(batch, _) => batch.created_at,
@@ -361,7 +361,7 @@ impl Queue {
         }
     }
 
-    /// Takes back the event that was popped last, so that other partitions go first.
+    /// Puts back the last popped event, so that other partitions can go first.
     pub fn postpone(&mut self, item: &Item) {
         self.move_before(item).has_failed = true;
         self.rewind();
@@ -398,7 +398,7 @@ impl Queue {
         Some(Entry::Events(Arc::clone(batch), first..range.end))
     }
 
-    /// The slots that every watcher keeps are not charged, since no eviction could free them.
+    /// Updates the memory charges. The `SLOTS_KEPT` slots are not charged, because no eviction could free them.
     fn recharge(&mut self) {
         let slots = self.entries.capacity().saturating_sub(SLOTS_KEPT);
         self.entries_charge.resize(slots * size_of::<Entry>());

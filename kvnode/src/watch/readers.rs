@@ -1,5 +1,4 @@
-//! The periodic work for all watchers: tokens, unchecked anchors, eviction, and ending the watches of a node
-//! that is cut off.
+//! Periodic work for all watchers: sending tokens, checking anchors, evicting, and ending the watches of a node that is cut off.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use super::token::Position;
 use super::{Scope, State};
 use crate::runtime::clock;
 
-/// A watcher that has asked for nothing for this long gives way to others.
+/// A watcher that has not polled for this long may be evicted in favor of other watchers.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 
 /// The heads of each scope and their token, computed once for all watchers.
@@ -71,8 +70,7 @@ impl State {
         }
     }
 
-    /// Makes room in the queues, by rewinding the watchers that are furthest behind. Call it before queuing a batch, so
-    /// that a batch of any size is delivered.
+    /// Frees queue memory by rewinding the watchers that are furthest behind. Call it before queuing a batch, so that a batch of any size can be delivered.
     pub(super) fn trim_queues(&self, budget: &Budget) {
         if !budget.queues.is_full() {
             return;
@@ -89,7 +87,7 @@ impl State {
         }
     }
 
-    /// Makes room for cursors, by evicting the watchers that have read nothing for longest.
+    /// Frees cursor memory by evicting the watchers that have been idle the longest.
     pub(super) fn trim_cursors(&self, budget: &Budget) {
         if !budget.cursors.is_half_full() {
             return;

@@ -1,4 +1,4 @@
-//! Limits concurrent requests for each node separately, so that a paused node holds only its own slots.
+//! Limits concurrent requests per node, so that a paused node blocks only its own slots.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,7 +18,7 @@ impl Slots {
         Self { per_node, nodes: Mutex::default() }
     }
 
-    /// Waits for a slot, in order of arrival.
+    /// Waits for a slot, in FIFO order.
     pub async fn acquire(&self, node: NodeId) -> OwnedSemaphorePermit {
         self.of(node).acquire_owned().await.expect("the semaphore is never closed")
     }

@@ -1,10 +1,8 @@
-//! Tokens: how far a watcher is, in a form that it keeps and hands back.
+//! Resume tokens: a watcher's position, encoded for the client to store and send back.
 //!
-//! A token holds for a cluster as long as no partition had to be recovered without a majority: after that, versions may
-//! stand for something else. Numbers are written with 7 bits to a byte, since there is one for each partition.
+//! A token is valid for a cluster until a partition is recovered without a majority. After that, the same versions may denote different writes. Numbers are encoded as varints, since there is one per partition.
 //!
-//! A restore from disk snapshots repeats versions too, and leaves no trace in the view. So a token also has anchors: the
-//! log entries that the node heard of last. If a restore has lost any entry that the watcher knows, it has lost those.
+//! A restore from disk snapshots also repeats versions, but leaves no trace in the view. So a token also contains anchors: the log entries that the node learned of most recently. If a restore lost any entry that the watcher has seen, it also lost these.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -15,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::view::View;
 
-/// One anchor is enough for snapshots of one moment. The others are for partitions whose snapshots are older.
+/// One anchor is enough if all disk snapshots were taken at the same instant. The others cover partitions whose snapshots are older.
 pub(super) const ANCHORS_MAX: usize = 16;
 
 const FORMAT: u8 = 1;
@@ -23,20 +21,20 @@ const FORMAT: u8 = 1;
 const FORMAT_WITH_ANCHORS: u8 = 2;
 const SUM_BYTES: usize = 4;
 
-/// How far a watcher is in each of its partitions, which follow one another.
+/// A watcher's position in a contiguous range of partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Position {
-    /// What its versions refer to.
+    /// The history that the versions refer to.
     pub(super) history: History,
     /// The first partition.
     pub(super) first: PartitionId,
-    /// All events up to these versions have been told.
+    /// For each partition, the version up to which all events have been sent.
     pub(super) versions: Vec<Version>,
-    /// Entries of the partitions that changed last, newest first.
+    /// Log entries of the most recently changed partitions, newest first.
     pub(super) anchors: Vec<(PartitionId, Anchor)>,
 }
 
-/// A history in which each version means one thing.
+/// Identifies a history, within which each version denotes exactly one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct History {
     cluster: u64,
@@ -51,12 +49,12 @@ impl History {
 }
 
 impl Position {
-    /// The partitions with their versions.
+    /// Returns each partition with its version.
     pub(super) fn iter(&self) -> impl Iterator<Item = (PartitionId, Version)> {
         (self.first.get()..).map(PartitionId::new).zip(self.versions.iter().copied())
     }
 
-    /// The token.
+    /// Encodes the position as a token.
     #[must_use]
     pub fn encode(&self) -> String {
         let mut bytes = vec![if self.anchors.is_empty() { FORMAT } else { FORMAT_WITH_ANCHORS }];
@@ -73,7 +71,7 @@ impl Position {
         seal(bytes)
     }
 
-    /// Reads a token, which may be followed by a dot and the anchor of a later event; none if either is invalid.
+    /// Decodes a token, optionally followed by a dot and the anchor of a later event. Returns `None` if either is invalid.
     #[must_use]
     pub fn decode(text: &str) -> Option<Self> {
         let Some((token, anchor)) = text.split_once('.') else { return Self::decode_token(text) };
@@ -103,7 +101,7 @@ impl Position {
     }
 }
 
-/// The anchor of an event. It covers the events after the last token, which follows them only a moment later.
+/// Encodes an event's anchor. The anchor covers the events after the last token, because the next token is sent slightly later.
 #[must_use]
 pub fn encode_anchor(partition: PartitionId, anchor: Anchor) -> String {
     let mut bytes = Vec::new();

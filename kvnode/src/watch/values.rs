@@ -1,10 +1,8 @@
-//! The cache of encoded values, which all watchers of a node share.
+//! The cache of encoded values, shared by all watchers of a node.
 //!
-//! A value is read and encoded once, and watchers take it a chunk at a time. No watcher can pin a value: when another
-//! value needs the room, the value of a stalled or slow watcher is evicted, and is read again if that watcher continues.
+//! A value is read and encoded once, and watchers take it one chunk at a time. No watcher can pin a value: when another value needs the memory, the value of a stalled or slow watcher is evicted, and is read again if that watcher continues.
 //!
-//! Values are admitted in three lanes, so that smaller values do not wait for larger ones. Small values never wait.
-//! Values too large for the budget are admitted one at a time, on top of it.
+//! Values are admitted in three lanes, so that smaller values do not wait for larger values. Small values never wait. Values too large for the budget are admitted one at a time, in addition to the budget.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,9 +26,9 @@ const IDLE_MAX: Duration = Duration::from_millis(500);
 const IDLE_MIN: Duration = Duration::from_millis(10);
 /// A value that is read slowly is evicted after this many times the idle limit.
 const RESIDENCE_FACTOR: u32 = 4;
-/// How often the first waiting value checks for room.
+/// How often the first waiting value checks for free capacity.
 const ADMIT_EVERY: Duration = Duration::from_millis(2);
-/// The memory of an entry, without its key and chunks.
+/// Memory of an entry, excluding its key and chunks.
 const ENTRY_BYTES: usize = 384;
 
 const SMALL: usize = 0;
@@ -45,7 +43,7 @@ pub(super) struct ValueId {
     pub version: Version,
 }
 
-/// A value cannot be read now, or has changed since a part of it was sent.
+/// The value cannot be read right now, or has changed since part of it was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unavailable;
 
@@ -58,13 +56,13 @@ pub(super) struct Offset {
     chunks_taken: usize,
 }
 
-/// The cache.
+/// The cache of encoded values.
 #[derive(Debug)]
 pub(super) struct Values {
     pool: Pool,
     lanes: [Lane; 3],
     cache: Mutex<Cache>,
-    /// Evicted values queue here first, so that at most one of them is ahead of a new value.
+    /// Evicted values queue here before they reload, so that at most one of them is ahead of a new value.
     reloading: tokio::sync::Mutex<()>,
 }
 
@@ -89,7 +87,7 @@ struct Entry {
     id: ValueId,
     /// The encoded size.
     loaded: OnceCell<Result<usize, Unavailable>>,
-    /// None before loading and after eviction.
+    /// `None` before loading and after eviction.
     stored: Mutex<Option<Stored>>,
 }
 
@@ -129,8 +127,7 @@ impl Values {
         Self { pool: budget.pool.clone(), lanes, cache, reloading }
     }
 
-    /// The next chunk of a value's field. `read` returns the value, or none if the key has changed; then the field is
-    /// one empty chunk.
+    /// Returns the next chunk of a value's field. `read` returns the value, or `None` if the key has changed. In that case the field is one empty chunk.
     pub async fn next_chunk<F>(
         &self,
         id: &ValueId,
@@ -162,7 +159,7 @@ impl Values {
         }
     }
 
-    /// Removes the values that no watcher is sending, and that none has used for this long.
+    /// Removes the values that no watcher is sending and that have been unused for `idle`.
     pub fn remove_idle(&self, idle: Duration) {
         let mut cache = self.cache();
         let Cache { by_id, by_lane } = &mut *cache;
@@ -179,9 +176,9 @@ impl Values {
         by_id.retain(|_, entry| Arc::strong_count(entry) > 1);
     }
 
-    /// Reads and stores a value, and returns its encoded size. `known` is that size, if the value was evicted.
+    /// Reads and caches a value, and returns its encoded size. `known` is that size if the value was evicted earlier.
     ///
-    /// A value that has to wait for room is dropped and read again, so waiting takes no memory.
+    /// A value that must wait for capacity is dropped and read again later, so waiting takes no memory.
     async fn load<F>(
         &self,
         entry: &Arc<Entry>,
@@ -231,11 +228,11 @@ impl Values {
         }
     }
 
-    /// Room for a value, unless it has to wait.
+    /// Reserves capacity for a value. Returns `None` if the value must wait.
     fn admit_now(&self, entry: &Entry, bytes: usize) -> Option<(usize, Permit)> {
         let (lane, bytes) = (self.lane_of(bytes), bytes + entry.overhead());
         let room = match lane {
-            // A watcher uses a small value only for an instant.
+            // A small value may exceed the limit, because a watcher uses it only briefly.
             SMALL => {
                 self.make_room(lane, bytes).unwrap_or_else(|| self.lanes[lane].room.charge(bytes))
             }
@@ -245,7 +242,7 @@ impl Values {
         Some((lane, room))
     }
 
-    /// Waits for room, in order of arrival.
+    /// Waits for capacity, in FIFO order.
     async fn admit(&self, entry: &Entry, bytes: usize) -> (usize, Permit) {
         let (lane, bytes) = (self.lane_of(bytes), bytes + entry.overhead());
         let _waiting = Arc::clone(&self.lanes[lane].waiters);
@@ -258,7 +255,7 @@ impl Values {
         }
     }
 
-    /// Evicts unused values, and then those of stalled or slow watchers, until the bytes fit.
+    /// Reserves `bytes` in a lane. Evicts unused values, then the values of stalled or slow watchers, until the bytes fit.
     fn make_room(&self, lane: usize, bytes: usize) -> Option<Permit> {
         let waiting = u32::try_from(self.lanes[lane].waiting()).unwrap_or(u32::MAX);
         let idle = (IDLE_MAX / waiting.max(1)).max(IDLE_MIN);
@@ -304,7 +301,7 @@ impl Entry {
         ENTRY_BYTES + self.id.key.len()
     }
 
-    /// None if the value was evicted.
+    /// Returns a chunk, or `None` if the value was evicted.
     fn chunk(&self, index: usize) -> Option<Bytes> {
         let mut stored = self.stored();
         let stored = stored.as_mut()?;
@@ -312,7 +309,7 @@ impl Entry {
         Some(stored.chunks[index].clone())
     }
 
-    /// Whether it was last used at least `idle` ago, or loaded at least `resident` ago.
+    /// Whether the entry was last used at least `idle` ago, or loaded at least `resident` ago.
     fn is_older_than(&self, idle: Duration, resident: Duration) -> bool {
         let is_older =
             |it: &Stored| it.used_at.elapsed() >= idle || it.loaded_at.elapsed() >= resident;
@@ -320,7 +317,7 @@ impl Entry {
     }
 }
 
-/// Whether only the two indexes of the cache refer to a loaded entry.
+/// Whether only the cache's two indexes refer to a loaded entry.
 fn is_unused(entry: &Arc<Entry>) -> bool {
     Arc::strong_count(entry) <= 2
 }

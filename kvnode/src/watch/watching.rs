@@ -1,4 +1,4 @@
-//! One open watch, as its connection uses it.
+//! The handle through which a connection consumes one open watch.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ pub struct Watching {
     hold: Hold,
     reader: Arc<Reader>,
     history: History,
-    /// The first token of a new watch. It is not in the queue, which can be dropped.
+    /// The first token of a new watch. It is kept outside the queue, because the queue can be dropped.
     first_token: Option<Arc<Progress>>,
-    /// The pages that are being read, and their sources.
+    /// The catch-up reads in progress, and their sources.
     reads: JoinSet<Source>,
     sources: BTreeSet<Source>,
 }
@@ -58,7 +58,7 @@ impl Watching {
         Self { hold, reader, history, first_token, reads: JoinSet::new(), sources: BTreeSet::new() }
     }
 
-    /// The next notice; none once the watcher has to resume with its last token. Cancel-safe.
+    /// Returns the next notification, or `None` once the client must resume with its last token. Cancel-safe.
     pub async fn next(&mut self) -> Option<Notice> {
         if let Some(token) = self.first_token.take() {
             return Some(Notice::Progress(token));
@@ -86,7 +86,7 @@ impl Watching {
         !self.reader.queue().unchecked.is_empty()
     }
 
-    /// The window for this watch's frames.
+    /// Creates the send window for this watch's frames.
     #[must_use]
     pub fn window(&self) -> Window {
         Window::new(&self.hold.shared.budget)
@@ -100,17 +100,17 @@ impl Watching {
         ValueField { item: item.clone(), id, offset: Offset::default() }
     }
 
-    /// The next chunk of an incomplete value. Other watchers may wait for this call, so poll it until it returns.
+    /// Returns the next chunk of an incomplete value. Other watchers may be waiting on this call, so poll it to completion.
     ///
     /// # Errors
-    /// For the first chunk, [`Watching::postpone`] the event. For a later chunk, end the stream.
+    /// If the first chunk fails, [`WatchHandle::postpone`] the event. If a later chunk fails, end the stream.
     pub async fn next_chunk(&self, value: &mut ValueField) -> Result<Bytes, Unavailable> {
         let (shared, item) = (&*self.hold.shared, &value.item);
         let read = move || shared.read_value(item);
         shared.values.next_chunk(&value.id, &mut value.offset, read).await
     }
 
-    /// Takes back the last event. It is returned again later, and other partitions continue meanwhile.
+    /// Puts back the last event. It is returned again later, and other partitions continue in the meantime.
     pub fn postpone(&self, item: &Item) {
         self.reader.update(|queue| queue.postpone(item));
     }

@@ -1,6 +1,6 @@
-//! Bounds the frames that a connection has taken from a watch and not yet written.
+//! Bounds the frames that a connection has taken from a watch but not yet written.
 //!
-//! hyper would buffer up to 400 KiB for each stream, and nothing can take those bytes back from a stalled client.
+//! Without this, hyper would buffer up to 400 KiB per stream, and that memory cannot be reclaimed from a stalled client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,9 +12,9 @@ use super::budget::Budget;
 use super::field::CHUNK_BYTES;
 use crate::runtime::memory::{Permit, Pool};
 
-/// A stream with fewer unwritten bytes may always send a frame, so that stalled streams cannot stop it.
+/// A stream with fewer unwritten bytes than this may always send a frame, so that stalled streams cannot block it.
 const GUARANTEED_BYTES: usize = 1 << 10;
-/// The window while the node has room.
+/// The window size while the node's frame budget has capacity.
 const BYTES_MAX: usize = 64 << 10;
 
 /// The unwritten frames of one stream.
@@ -60,8 +60,7 @@ impl Window {
         }
     }
 
-    /// Tracks a chunk of a value. While the node has room, the frame includes `following` chunks, because older
-    /// clients search the whole event again after each frame.
+    /// Builds a frame from a value's chunk. While the frame budget has capacity, the frame also includes `following` chunks, because older clients rescan the whole event after each frame.
     #[must_use]
     pub fn send_chunks(&self, first: Bytes, following: impl Iterator<Item = Bytes>) -> Bytes {
         if !self.has_room() {
@@ -75,14 +74,14 @@ impl Window {
         self.frames.used() < self.frames.limit()
     }
 
-    /// Tracks a frame that is charged already.
+    /// Tracks a frame whose bytes are already charged to the pool.
     fn send_shared(&self, bytes: Bytes) -> Bytes {
         self.unwritten.bytes.fetch_add(bytes.len(), Ordering::AcqRel);
         let (permit, unwritten) = (self.frames.charge(bytes.len()), Arc::clone(&self.unwritten));
         Bytes::from_owner(Frame { bytes, unwritten, _permit: permit })
     }
 
-    /// Charges and tracks a frame of this stream alone.
+    /// Charges and tracks a frame that only this stream uses.
     #[must_use]
     pub fn send(&self, bytes: Vec<u8>) -> Bytes {
         self.send_shared(charged(bytes, &self.pool))

@@ -13,8 +13,7 @@ use serde::{Deserialize, Deserializer, Serializer};
 
 const BINARY: &str = "base64:";
 
-/// Passes each field and its value to `visit`. Text without escapes is not copied. An object that was stored over HTTP
-/// can repeat a field. Returns none if the value is not a hash.
+/// Passes each field and its value to `visit`. Text without escapes is not copied. An object that was stored over HTTP can repeat a field. Returns `None` if the value is not a valid hash.
 pub(super) fn decode<'a>(
     stored: &'a [u8],
     visit: impl FnMut(Cow<'a, [u8]>, Cow<'a, [u8]>),
@@ -23,7 +22,7 @@ pub(super) fn decode<'a>(
     json.deserialize_map(Pairs(visit)).and_then(|()| json.end()).ok()
 }
 
-/// The stored form of these fields. `capacity` is its length, if that is known.
+/// Encodes fields in the stored form. `capacity` is the encoded length, if known.
 pub(super) fn encode<'a>(
     pairs: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
     capacity: usize,
@@ -34,7 +33,7 @@ pub(super) fn encode<'a>(
     json.into_inner().into()
 }
 
-/// The bytes that a field adds to the stored form, including its colon and the comma or brace after it.
+/// Returns the bytes that a field adds to the stored form, including its colon and the following comma or brace.
 pub(super) fn pair_bytes(field: &[u8], value: &[u8]) -> usize {
     let mut counter = Counter(2);
     for bytes in [field, value] {

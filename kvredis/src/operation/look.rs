@@ -7,28 +7,26 @@ use super::wrong_type;
 use crate::hash::{self, is_hash};
 use crate::reply::Reply;
 
-/// What a look at a value tells.
+/// The property of a key that a read returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Look {
-    /// The value.
     Value,
-    /// The value, or null if it is no string.
+    /// The value, or null if it is not a string.
     ValueIfString,
-    /// Null, whatever the key holds. It keeps the position of an invalid key in the reply to `MGET`.
+    /// Always null. Holds the position of an invalid key in the reply to `MGET`.
     Nothing,
-    /// The bytes between two places, both included; from the end where negative.
+    /// The bytes between two inclusive offsets. A negative offset counts from the end.
     Range(i64, i64),
-    /// Its length.
     Length,
-    /// 1 if there is one.
+    /// 1 if the key exists, and 0 otherwise.
     Exists,
     /// `string`, `hash` or `none`.
     Type,
-    /// When it expires.
+    /// `TTL`, `PTTL`, `EXPIRETIME` or `PEXPIRETIME`.
     Expiry {
-        /// In unix time, not from now on.
+        /// Whether to return a Unix time instead of the remaining time.
         is_absolute: bool,
-        /// In milliseconds, not seconds.
+        /// Whether to return milliseconds instead of seconds.
         in_millis: bool,
     },
 }
@@ -66,9 +64,9 @@ impl Look {
     }
 }
 
-/// The part of a value between two places, both included. It is a copy, so that it does not keep a long value in memory.
+/// Returns the bytes between two inclusive offsets. They are copied, so that the result does not keep a large value in memory.
 pub(crate) fn range(value: &[u8], first: i64, last: i64) -> Bytes {
-    let length = i64::try_from(value.len()).expect("it is in memory");
+    let length = i64::try_from(value.len()).expect("an in-memory length fits in i64");
     if first < 0 && last < 0 && first > last {
         return Bytes::new();
     }
@@ -77,6 +75,6 @@ pub(crate) fn range(value: &[u8], first: i64, last: i64) -> Bytes {
     if length == 0 || first > last {
         return Bytes::new();
     }
-    let place = |at: i64| usize::try_from(at).expect("it lies within the value");
+    let place = |at: i64| usize::try_from(at).expect("the index is within the value");
     Bytes::copy_from_slice(&value[place(first)..=place(last)])
 }

@@ -8,7 +8,7 @@ use crate::call::Call;
 
 const START_MS: u64 = 1_700_000_000_000;
 
-/// A partition in memory, whose clock the tests set.
+/// An in-memory partition whose clock the tests control.
 struct Store {
     state: PartitionState,
     rows: RecordMap,
@@ -36,14 +36,14 @@ impl Store {
         record.filter(|record| record.head().is_live(self.state.clock_ms))
     }
 
-    /// Executes a command; what is done `between` happens after each step that only reads.
+    /// Executes a command, and calls `between` after each of its reads.
     fn run_with(&mut self, line: &str, mut between: impl FnMut(&mut Self)) -> Reply {
         let words: Vec<Bytes> =
             line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
         let origin = crate::Origin { now_ms: self.state.clock_ms, database: Default::default() };
         let operation = match crate::parse(&words, origin) {
             Ok(Call::Key(operation)) => operation,
-            Ok(other) => panic!("{other:?} is not about one key"),
+            Ok(other) => panic!("{other:?} is not a single-key command"),
             Err(reply) => return reply,
         };
         let mut effect = operation.next(Event::Begun, &self.context());
@@ -75,7 +75,7 @@ impl Store {
     }
 }
 
-/// Runs lines such as `get a -> 1`, where the reply stands as text.
+/// Runs lines such as `get a -> 1`, each a command and its expected reply as text.
 fn story(store: &mut Store, lines: &str) {
     for line in lines.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let (command, expected) = line.split_once(" -> ").unwrap();
@@ -249,7 +249,7 @@ fn who_was_overtaken_begins_anew() {
     assert_eq!(reply, Reply::Number(4));
     assert_eq!(store.run("get a"), Reply::Bulk(Bytes::from("2\0\0x")));
 
-    // An expiry alone counts as well.
+    // A change of only the expiry is also a conflict.
     store.run("persist a");
     let mut others = vec!["expire a 10"];
     let reply = store.run_with("expire a 100 nx", |store| {
@@ -259,7 +259,7 @@ fn who_was_overtaken_begins_anew() {
     assert_eq!(store.run("ttl a"), Reply::Number(10));
 }
 
-/// What some commands do, said in another way: to a map of values that expire.
+/// A reference implementation of some commands on a plain map.
 fn model(values: &mut BTreeMap<&'static str, String>, line: &'static str) -> Reply {
     let words: Vec<&'static str> = line.split(' ').collect();
     let text = |value: Option<String>| value.map_or(Reply::Null, Reply::text);

@@ -20,7 +20,7 @@ fn encode(arguments: &[Vec<u8>]) -> Vec<u8> {
     bytes
 }
 
-/// All requests of an input that arrives in pieces.
+/// Parses all requests from input that arrives in pieces.
 fn read<'a>(
     pieces: impl IntoIterator<Item = &'a [u8]>,
     mut parser: Parser,

@@ -1,4 +1,4 @@
-//! Commands on when keys expire, and the times that others take.
+//! Parses the expiry commands, and the expiry options of other commands.
 
 use super::keys::on_key;
 use super::{Arguments, number};
@@ -8,7 +8,6 @@ use crate::reply::Reply;
 
 type Parsed = Result<Call, Reply>;
 
-/// What a time is counted in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unit {
     Seconds,
@@ -32,7 +31,7 @@ fn now(arguments: &Arguments<'_>) -> i64 {
     i64::try_from(arguments.origin.now_ms).unwrap_or(i64::MAX)
 }
 
-/// The end of a value that is stored for so long.
+/// Parses a positive TTL.
 pub(super) fn ends_after_now(
     arguments: &Arguments<'_>,
     word: &[u8],
@@ -43,7 +42,7 @@ pub(super) fn ends_after_now(
     at.map(Ends::At).ok_or_else(|| invalid(arguments))
 }
 
-/// The end of a value by an option: `ex`, `px`, `exat` or `pxat`, and its number.
+/// Parses the option `ex`, `px`, `exat` or `pxat` with its argument.
 pub(super) fn ends_of_word(
     arguments: &Arguments<'_>,
     option: &[u8],
@@ -73,7 +72,7 @@ pub(super) fn pexpireat(arguments: &Arguments<'_>) -> Parsed {
     change(arguments, Unit::Millis, 0)
 }
 
-/// `EXPIRE key time [NX | XX | GT | LT ...]`, where a time that is over removes the key.
+/// `EXPIRE key time [NX | XX | GT | LT ...]`. A time in the past deletes the key.
 fn change(arguments: &Arguments<'_>, unit: Unit, since: i64) -> Parsed {
     let mut rule = ExpiryRule::default();
     for word in &arguments.words[3..] {

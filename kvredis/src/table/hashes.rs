@@ -1,4 +1,4 @@
-//! Commands on hashes.
+//! Parses hash commands.
 
 use super::keys::on_key;
 use super::keyspace::scan_options;

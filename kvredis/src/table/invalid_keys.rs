@@ -1,7 +1,6 @@
 //! Keys that cannot be stored, because they are empty or too long.
 //!
-//! Redis allows such keys, so commands treat them as missing. Only a command that could create one keeps the key, and
-//! fails when the key is checked.
+//! Redis allows such keys, so commands treat them as missing. Only a command that could create the key keeps it, and then fails when the key is validated.
 
 use kvcore::Level;
 use kvcore::partition::{Condition, Limits, WriteResult};
@@ -51,7 +50,7 @@ pub(super) fn treat_as_missing(mut call: Call) -> Call {
     reply.map_or(call, Call::Answered)
 }
 
-/// The reply for a missing key; none if the operation would create the key.
+/// Returns the operation's reply for a missing key, or `None` if the operation would create the key.
 fn reply_if_missing(operation: &Operation) -> Option<Reply> {
     // Nothing is written, so no value is allowed and the time does not matter.
     let context = Context { now_ms: 0, value_bytes_max: 0, level: Level::default() };

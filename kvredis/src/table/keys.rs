@@ -1,4 +1,4 @@
-//! Commands on values.
+//! Parses string commands and generic key commands.
 
 use kvcore::partition::Condition;
 
@@ -10,7 +10,7 @@ use crate::reply::Reply;
 
 type Parsed = Result<Call, Reply>;
 
-/// A deed on the first key.
+/// Builds an operation on the request's first key.
 pub(super) fn on_key(arguments: &Arguments<'_>, deed: Deed) -> Parsed {
     Ok(Call::Key(Operation { key: arguments.key(), deed }))
 }
@@ -157,7 +157,7 @@ pub(super) fn getex(arguments: &Arguments<'_>) -> Parsed {
     let options = &arguments.words[2..];
     let Some(option) = options.first() else { return get(arguments) };
     let option = option.to_ascii_lowercase();
-    // An option can be repeated, and its last time counts.
+    // An option can be repeated, and its last value wins.
     let repeats = |length: usize| {
         options.chunks(length).all(|it| it.len() == length && it[0].eq_ignore_ascii_case(&option))
     };
@@ -181,7 +181,7 @@ pub(super) fn msetnx(arguments: &Arguments<'_>) -> Parsed {
 
 fn together(arguments: &Arguments<'_>, only_new: bool) -> Parsed {
     let pairs = arguments.pairs(1)?.map(|(key, value)| (arguments.stored(&key), value));
-    // Of several values for a key, the last one is there in the end.
+    // If a key is repeated, its last value wins.
     let pairs: std::collections::BTreeMap<_, _> = pairs.collect();
     Ok(Call::Together(Together { pairs: pairs.into_iter().collect(), only_new }))
 }

@@ -1,4 +1,4 @@
-//! Commands that list, rename, copy and flush keys.
+//! Parses the commands that list, rename, copy and flush keys.
 
 use bytes::Bytes;
 
@@ -15,7 +15,7 @@ pub(super) fn scan(arguments: &Arguments<'_>) -> Parsed {
 
 /// Parses the cursor at a position, and the options after it.
 pub(super) fn scan_options(arguments: &Arguments<'_>, position: usize) -> Result<Scan, Reply> {
-    /// More than in Redis, where a page costs no way to other nodes.
+    /// Larger than in Redis, where a page needs no round trip to other nodes.
     const COUNT_DEFAULT: u32 = 100;
     let words = &arguments.words[position..];
     let cursor = std::str::from_utf8(&words[0]).ok().and_then(|text| text.parse().ok());
@@ -62,7 +62,7 @@ pub(super) fn flushall(arguments: &Arguments<'_>) -> Parsed {
     flush_mode(&arguments.words[1..]).map(|()| Call::FlushAll)
 }
 
-/// Accepts `SYNC` and `ASYNC`. The reply waits for the flush with both.
+/// Accepts `SYNC` and `ASYNC`. In both modes, the reply waits for the flush.
 pub(super) fn flush_mode(words: &[Bytes]) -> Result<(), Reply> {
     match words {
         [] => Ok(()),

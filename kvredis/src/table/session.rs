@@ -1,4 +1,4 @@
-//! Commands on the connection and the node.
+//! Parses commands on the connection and the node.
 
 use bytes::Bytes;
 
@@ -49,7 +49,7 @@ pub(super) fn cluster(arguments: &Arguments<'_>) -> Parsed {
     }))
 }
 
-/// Clients of a Redis cluster send it before they read from a replica. Here every node answers every read.
+/// Redis Cluster clients send `READONLY` before they read from a replica. It is a no-op here, because every node serves every read.
 pub(super) fn readonly(_: &Arguments<'_>) -> Parsed {
     answered(Reply::OK)
 }
@@ -108,7 +108,7 @@ pub(super) fn hello(arguments: &Arguments<'_>) -> Parsed {
     ask(Session::Hello { protocol, credentials, name })
 }
 
-/// Names stand in lines with others, separated by blanks.
+/// Validates a client name, which appears in the space-separated output of `CLIENT INFO`.
 fn legal_name(word: &Bytes) -> Result<Bytes, Reply> {
     if word.iter().all(u8::is_ascii_graphic) {
         return Ok(word.clone());
@@ -162,7 +162,7 @@ pub(super) fn command(arguments: &Arguments<'_>) -> Parsed {
     })
 }
 
-/// The keys in a request.
+/// Executes `COMMAND GETKEYS`.
 fn keys_of(request: &[Bytes]) -> Result<Reply, Reply> {
     let row = row(&request[0]).ok_or_else(|| Reply::error("Invalid command specified"))?;
     if !takes(row.arity, request.len()) {

@@ -1,4 +1,4 @@
-//! Commands on transactions and scripts.
+//! Parses transaction and script commands.
 
 use super::Arguments;
 use super::keyspace::flush_mode;
@@ -61,7 +61,7 @@ pub(super) fn script(arguments: &Arguments<'_>) -> Parsed {
         ("flush", mode) => flush_mode(mode)
             .map(|()| ScriptCall::Flush)
             .map_err(|_| Reply::error("SCRIPT FLUSH only support SYNC|ASYNC option"))?,
-        // Limits end every script.
+        // `SCRIPT KILL` is never needed, because the limits end every script.
         _ => return Err(Reply::Error("NOTBUSY No scripts in execution right now.".to_owned())),
     }))
 }

@@ -48,7 +48,7 @@ impl Executor<'_, '_> {
         }
     }
 
-    /// Asks the guard whether the next command may run.
+    /// Checks with the guard that the next command may run.
     fn proceed(&self) -> Result<(), Stop> {
         match (self.guard)(self.workspace.drafts.extra_bytes()) {
             true => Ok(()),
@@ -95,7 +95,7 @@ impl Executor<'_, '_> {
         }
         match parse_in_script(words, origin, is_read_only) {
             Ok(call) => match self.command(call)? {
-                // The size of a value is a limit too, and a script that exceeds a limit changes nothing.
+                // The value size is also a limit, and a script that exceeds a limit changes nothing.
                 error if is_too_long(&error) => Err(Stop::Rejected(error)),
                 reply => Ok(reply),
             },
@@ -103,7 +103,7 @@ impl Executor<'_, '_> {
         }
     }
 
-    /// Executes any command but a script.
+    /// Executes any command except a script.
     fn command(&mut self, call: Call) -> Result<Reply, Stop> {
         for used in call.uses() {
             if !self.transaction.scopes.as_ref().is_none_or(|scopes| used.is_allowed(scopes)) {
@@ -160,7 +160,7 @@ impl Executor<'_, '_> {
                     Ok(event) => event,
                     Err(error) => return Ok(error),
                 },
-                // Nobody else writes to the private copy, so the condition holds.
+                // The workspace has no concurrent writers, so the condition holds.
                 Effect::Replace(write, reply) => {
                     return Ok(self.write(vec![write])?.err().unwrap_or(reply));
                 }

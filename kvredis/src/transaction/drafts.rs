@@ -6,15 +6,14 @@ use bytes::Bytes;
 
 use crate::hash::{self, Hash};
 
-/// The most memory that the parsed hashes of a transaction keep beyond their stored forms, apart from the hash in use.
-/// That is half a million fields. A transaction on more fields parses its hashes again.
+/// The limit on the memory that a transaction's parsed hashes use beyond their stored forms, excluding the hash in use. It allows half a million fields. A transaction that uses more fields reparses its hashes.
 const OVERHEAD_BYTES_MAX: usize = 64 << 20;
 
-/// The value of a key that exists.
+/// The editable value of an existing key.
 #[derive(Debug)]
 pub(super) struct Draft {
     pub value: Value,
-    /// Whether it differs from the value in the key's record.
+    /// Whether the value differs from the value in the key's record.
     pub is_changed: bool,
 }
 
@@ -25,7 +24,7 @@ pub(super) enum Value {
 }
 
 impl Draft {
-    /// The content type of its record, given the type that the record had.
+    /// Returns the content type for the draft's record, given the record's previous content type.
     pub fn content_type(&self, before: Option<String>) -> Option<String> {
         match self.value {
             Value::String(_) => before,
@@ -33,7 +32,7 @@ impl Draft {
         }
     }
 
-    /// A copy of its stored form.
+    /// Returns a copy of the stored form.
     pub fn copy_value(&mut self) -> Bytes {
         match &mut self.value {
             Value::String(string) => Bytes::copy_from_slice(string),
@@ -41,10 +40,10 @@ impl Draft {
         }
     }
 
-    /// Its stored form.
+    /// Converts the draft to its stored form.
     pub fn into_value(self) -> Bytes {
         match self.value {
-            // Spare capacity would not count against any limit.
+            // Release spare capacity, which no limit would account for.
             Value::String(string) => string.into_boxed_slice().into(),
             Value::Hash(mut hash) => hash.encode(),
         }
@@ -70,7 +69,7 @@ impl Draft {
 #[derive(Debug, Default)]
 pub(super) struct Drafts {
     by_key: HashMap<Bytes, Draft>,
-    /// The keys whose hash a command has read without keeping it.
+    /// The keys whose hash has been read without creating a draft.
     read_once: HashSet<Bytes>,
     changed_bytes: usize,
     overhead_bytes: usize,
@@ -101,22 +100,22 @@ impl Drafts {
         assert!(self.by_key.insert(key, draft).is_none(), "a key has one draft");
     }
 
-    /// Notes a read of a key's hash. Returns whether it is the first one.
+    /// Records a read of a key's hash. Returns whether it is the first read.
     pub fn is_first_read(&mut self, key: &Bytes) -> bool {
         !self.by_key.contains_key(key) && self.read_once.insert(key.clone())
     }
 
-    /// The bytes that the changed drafts will take in their records.
+    /// Returns the bytes that the changed drafts will take in their records.
     pub fn changed_bytes(&self) -> usize {
         self.changed_bytes
     }
 
-    /// The memory that keeping hashes parsed takes. It is 0 for one hash, which any command may have to parse.
+    /// Returns the memory overhead of keeping hashes parsed. A single hash counts as 0, because any command may have to parse one.
     pub fn extra_bytes(&self) -> usize {
         if self.hashes > 1 { self.overhead_bytes } else { 0 }
     }
 
-    /// Whether the drafts must be closed before another one is kept.
+    /// Whether the drafts must be closed before another draft is opened.
     pub fn is_full(&self) -> bool {
         self.overhead_bytes > OVERHEAD_BYTES_MAX
     }

@@ -1,5 +1,4 @@
-//! Executes the commands that use a part of a value on its [draft](super::drafts), so that their cost does not depend
-//! on the size of the value.
+//! Executes commands that access part of a value on the value's [draft](super::drafts), so that their cost does not depend on the size of the value.
 
 use bytes::Bytes;
 use kvcore::partition::{Action, Condition, Write};
@@ -11,8 +10,7 @@ use crate::hash::Hash;
 use crate::operation::{Deed, Look, Operation, overwrite, range, wrong_type};
 use crate::reply::Reply;
 
-/// Executes an operation on a draft. Returns none if the operation must run on the key's record, which then has all that
-/// the operation needs. The caller has rejected string writes to a hash.
+/// Executes an operation on a draft. Returns `None` if the operation must run on the key's record, which then has everything that the operation needs. The caller must already have rejected string writes to a hash.
 pub(super) fn edit(
     workspace: &mut Workspace<'_>,
     Operation { key, deed }: &Operation,
@@ -25,7 +23,7 @@ pub(super) fn edit(
     };
     Ok(match deed {
         Deed::ReadHash(_) | Deed::WriteHash(_) if string.is_some() => Some(wrong_type()),
-        // One read is cheaper without a draft.
+        // A single read is cheaper without a draft.
         Deed::ReadHash(_) if is_first_read => None,
         Deed::ReadHash(read) => Some(on_hash(workspace, key, |it| Ok((it.read(read), false)))?),
         Deed::WriteHash(write) => {
@@ -45,7 +43,7 @@ pub(super) fn edit(
         | Deed::Delete
         | Deed::Expire(_, _)
         | Deed::Persist => None,
-        // These need the whole string. On a hash they fail without looking at its value.
+        // These operations need the whole string. On a hash they fail without reading its value.
         Deed::Look(_)
         | Deed::Exchange { .. }
         | Deed::Take
@@ -85,7 +83,7 @@ fn on_hash(
     Ok(reply)
 }
 
-/// Writes a part into a key's string, at an offset or at its end.
+/// Writes `part` into a key's string at `offset`, or appends it if there is no offset.
 fn on_string(
     workspace: &mut Workspace<'_>,
     key: &Bytes,

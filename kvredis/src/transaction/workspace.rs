@@ -1,5 +1,4 @@
-//! The private copy of a round. Writes go through the same `apply` as in a replica, except for edits of a
-//! [draft](super::drafts).
+//! A round's private view of its keys. Writes go through the same `apply` as on a replica, except for edits of a [draft](super::drafts).
 //!
 //! While a key has a changed draft, its pending record has the key's type and expiry, but an empty value.
 
@@ -18,13 +17,13 @@ use super::drafts::{Draft, Drafts};
 use crate::operation::{Context, Event, command_of};
 use crate::reply::Reply;
 
-/// The most keys that a transaction can read, write or watch.
+/// The maximum number of keys that a transaction can read, write or watch.
 pub const KEYS_MAX: usize = Limits::BATCH_MAX;
 const READ_BYTES_MAX: usize = 32 << 20;
-/// As for an atomic batch over HTTP. One value may be larger, if the node's limit on values allows it.
+/// The same limit as for an atomic batch over HTTP. A single value may be larger if the node's value size limit allows it.
 const WRITTEN_BYTES_MAX: usize = 4 << 20;
 
-/// A key could not be read. The [`Source`] knows why.
+/// A key could not be read. The [`Source`] keeps the cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unreadable;
 
@@ -33,7 +32,7 @@ pub type Source<'a> = dyn FnMut(&Bytes) -> Result<Option<Record>, Unreadable> + 
 
 type Rows = BTreeMap<Bytes, Option<Record>>;
 
-/// Three layers of records. A lookup takes the last layer that has the key.
+/// Three layers of records. A lookup tries `pending`, then `kept`, then `read`.
 #[derive(Default)]
 struct Layers {
     read: Rows,
@@ -53,7 +52,7 @@ pub(super) struct Workspace<'a> {
     pub drafts: Drafts,
     /// The keys that the running transaction has added to `layers.read`.
     loaded: Vec<Bytes>,
-    /// Whether a record counts as expired here, although the source has returned it.
+    /// Whether the source returned a record that has expired by the round's clock.
     has_expired: bool,
 }
 
@@ -71,7 +70,7 @@ impl<'a> Workspace<'a> {
         self.layers.read.is_empty() && self.layers.kept.is_empty()
     }
 
-    /// The live record of a key. Its value is empty if the key has a changed draft.
+    /// Returns the live record of a key. Its value is empty if the key has a changed draft.
     pub fn read(&mut self, key: &Bytes) -> Result<Option<Record>, Stop> {
         loop {
             match self.layers.record(key) {
@@ -81,7 +80,7 @@ impl<'a> Workspace<'a> {
         }
     }
 
-    /// Whether a watched key is as it was. Versions on the private copy mean nothing, so any write counts as a change.
+    /// Whether a watched key is unchanged. Versions in the workspace are meaningless, so any write counts as a change.
     pub fn is_unchanged(&mut self, key: &Bytes, watched: Condition) -> Result<bool, Stop> {
         let is_written = self.layers.kept.contains_key(key);
         Ok(!is_written && watched.holds(self.read(key)?.map(|record| record.head())))
@@ -102,10 +101,10 @@ impl<'a> Workspace<'a> {
         }
     }
 
-    /// Applies writes together or not at all. If one needs the value of a string, [close](Self::close) its key first.
+    /// Applies writes atomically. If a write needs the value of a string, [close](Self::close) its key first.
     pub fn write(&mut self, writes: Vec<Write>) -> Result<Event, Stop> {
         let outcome = loop {
-            // A state in which nothing expires lets an unconditional write skip the read.
+            // A state without expiring rows lets an unconditional write skip the read.
             let mut state = PartitionState { clock_ms: self.context.now_ms, ..Default::default() };
             match apply(&mut state, &mut self.layers, command_of(writes.clone())) {
                 Ok(outcome) => break outcome,
@@ -113,7 +112,7 @@ impl<'a> Workspace<'a> {
             }
         };
         let event =
-            Event::of(outcome).expect("a write without an idempotency key is always settled");
+            Event::of(outcome).expect("a write without an idempotency key always has a result");
         if matches!(event, Event::Written(_)) {
             let replaces = |it: &&Write| matches!(it.action, Action::Put { .. } | Action::Delete);
             writes.iter().filter(replaces).for_each(|write| drop(self.drafts.take(&write.key)));
@@ -139,7 +138,7 @@ impl<'a> Workspace<'a> {
         self.check_pending()
     }
 
-    /// Moves the value of a key's draft into its record, if it has one.
+    /// Moves the value of a key's draft, if any, into its record.
     pub fn close(&mut self, key: &Bytes) {
         if let Some(draft) = self.drafts.take(key).filter(|draft| draft.is_changed) {
             let record = self.layers.pending.get(key).cloned().flatten();
@@ -148,12 +147,11 @@ impl<'a> Workspace<'a> {
         }
     }
 
-    /// Closes all drafts.
     pub fn close_all(&mut self) {
         self.drafts.keys().iter().for_each(|key| self.close(key));
     }
 
-    /// Checks that the batch can take the running transaction, whose drafts must be closed.
+    /// Checks that the running transaction fits in the batch. Its drafts must be closed.
     pub fn check_size(&self) -> Result<(), Stop> {
         let Layers { read, kept, pending, pending_bytes } = &self.layers;
         let unread = |key: &&Bytes| !read.contains_key(*key);
@@ -179,7 +177,7 @@ impl<'a> Workspace<'a> {
         }
     }
 
-    /// Ends the running transaction. Returns whether it has written.
+    /// Ends the running transaction and keeps its writes. Returns whether it wrote anything.
     pub fn keep(&mut self) -> bool {
         let pending = mem::take(&mut self.layers.pending);
         let has_written = !pending.is_empty();
@@ -189,7 +187,7 @@ impl<'a> Workspace<'a> {
         has_written
     }
 
-    /// Forgets what the running transaction has read and written.
+    /// Discards the reads and writes of the running transaction.
     pub fn roll_back(&mut self) {
         self.layers.pending.clear();
         (self.layers.pending_bytes, self.drafts) = Default::default();
@@ -200,7 +198,7 @@ impl<'a> Workspace<'a> {
 
     pub fn into_batch(self) -> Vec<Write> {
         let Layers { mut read, kept, .. } = self.layers;
-        // One linearizable read is a consistent snapshot.
+        // A single linearizable read is already a consistent snapshot.
         if kept.is_empty() && read.len() <= 1 && !self.has_expired {
             return Vec::new();
         }
@@ -228,7 +226,7 @@ impl<'a> Workspace<'a> {
     }
 }
 
-/// The action that turns one record into another. If the value has only grown, the log gets only the new part.
+/// Returns the action that turns one record into another. If the value was only appended to, only the suffix is logged.
 fn change(before: Option<Record>, after: Option<Record>) -> Action {
     /// For a shorter value, the read that an append needs on every replica costs more than it saves.
     const APPEND_BYTES_MIN: usize = 1024;

@@ -21,20 +21,20 @@ use crate::plan::{Distribution, PlanOptions};
 use crate::tally::{Report, Tally};
 use crate::worker::{Load, Pace, Worker};
 
-/// What a node of these tests does with every request.
+/// How a mock node handles every request.
 #[derive(Clone)]
 enum Behavior {
-    /// It leads every partition.
+    /// Acts as the leader of every partition.
     Leads,
-    /// It names this node.
+    /// Redirects to this node.
     Names(DirectoryNode),
-    /// It names this node to so many requests, and leads from then on.
+    /// Redirects this many requests to this node, then acts as the leader.
     NamesAtFirst(DirectoryNode, u64),
-    /// It refuses with this code.
+    /// Rejects the request with this code.
     Rejects(ProblemCode),
-    /// It takes the request and closes the connection.
+    /// Reads the request and closes the connection.
     Breaks,
-    /// It never answers.
+    /// Never responds.
     Hangs,
 }
 
@@ -74,14 +74,14 @@ async fn respond(
     })
 }
 
-/// Two nodes with one copy of each of 16 partitions, and how often each was asked.
+/// Two mock nodes that each own a replica of all 16 partitions, with a request count per node.
 struct Pair {
     document: RingDocument,
     calls: [Arc<AtomicU64>; 2],
 }
 
 impl Pair {
-    /// The second node leads nothing on its own account: the manners are given the directory.
+    /// Starts both nodes. `behaviors` receives the directory, so that a node can redirect to its peer.
     async fn start(behaviors: impl Fn(&[DirectoryNode]) -> [Behavior; 2]) -> Self {
         let mut listeners = Vec::new();
         let mut nodes = Vec::new();
@@ -111,9 +111,9 @@ impl Pair {
             weight: Weight::ONE,
             state: NodeState::Active,
         });
-        let topology = Topology::new(specs.collect()).expect("a legal topology");
+        let topology = Topology::new(specs.collect()).expect("a valid topology");
         let partition_bits = PartitionBits::new(4).expect("few bits");
-        let replication_factor = ReplicationFactor::new(2).expect("two copies");
+        let replication_factor = ReplicationFactor::new(2).expect("a valid replication factor");
         let policy = TokenPolicy::Random;
         let tokens =
             placement::allocate(&topology, partition_bits, replication_factor, 16, None, policy);
@@ -125,12 +125,12 @@ impl Pair {
             tokens,
             activated_at_ms: 0,
         };
-        let snapshot = RingSnapshot::publish(parts, None).expect("a legal ring");
+        let snapshot = RingSnapshot::publish(parts, None).expect("a valid ring");
         let document = RingDocument { snapshot, directory: Directory { revision: 1, nodes } };
         Self { document, calls }
     }
 
-    /// Lets one worker write each of 64 keys once, with all the time that a busy machine takes to answer.
+    /// Runs one worker that writes to 64 keys, with a timeout long enough for a busy machine.
     async fn write_all(&self, pace: Pace) -> Report {
         self.write_all_within(Duration::from_secs(10), pace).await
     }
@@ -175,7 +175,7 @@ impl Pair {
     }
 }
 
-/// A closed loop that [`end_after_two_operations`] ends long before its time is up.
+/// Returns a closed loop that [`stop_after_two_operations`] stops long before its deadline.
 fn closed_loop() -> Pace {
     Pace::Closed(Instant::now() + Duration::from_secs(60))
 }

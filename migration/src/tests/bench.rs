@@ -1,4 +1,4 @@
-//! A plan and one group on a bench: facts are set by hand, records and steps follow.
+//! A test harness with one plan and one group. Tests set the observed state, and the real code derives the records and steps.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -60,7 +60,7 @@ pub struct Bench {
 }
 
 impl Bench {
-    /// A group of these owners, led by the first.
+    /// Creates a group of these owners, led by the first.
     pub fn new(owners: &[u64], moves: &[(Option<u64>, Option<u64>)]) -> Self {
         let partition = placement::PartitionId::new(0);
         let moves = moves
@@ -110,7 +110,7 @@ impl Bench {
         self.observed.followers.iter_mut().find(|it| it.member == member(number))
     }
 
-    /// Entries are written and reach all followers that are whole.
+    /// Appends entries, and replicates them to all active followers that need no snapshot.
     pub fn write(&mut self, entries: u64) {
         self.observed.last = LogIndex(self.observed.last.get() + entries);
         self.observed.committed = self.observed.last;
@@ -119,7 +119,7 @@ impl Bench {
         self.observed.followers.iter_mut().filter(reached).for_each(|it| it.matched = last);
     }
 
-    /// Lets group 0 admit, then holds every move against the facts.
+    /// Acts as group 0's leader: admits moves, then advances every move based on the observed state.
     pub fn facts(&mut self) {
         self.now_ms += 1000;
         let admitted = admit(&self.plan, Budget { moves_per_node: 1 }, |_| vec![node(1)]);
@@ -140,7 +140,7 @@ impl Bench {
             self.plan.moves.iter().map(|it| next_advance(it, &self.observed, &standing)).collect();
         for (number, advance) in advances.into_iter().enumerate() {
             let moved = &mut self.plan.moves[number];
-            moved.advance(&advance, self.now_ms).expect("a judgement follows from the stage");
+            moved.advance(&advance, self.now_ms).expect("the advance is legal in this stage");
             if let Stage::Aborted(reason) = moved.stage.clone()
                 && self.plan.is_moving()
             {
@@ -153,7 +153,7 @@ impl Bench {
         reconcile(&self.desired(), &self.observed)
     }
 
-    /// The group takes its next step, if it can.
+    /// Takes the group's next reconciliation step, if there is one.
     pub fn step(&mut self) {
         let Next::Step(step) = self.next() else { return };
         self.write(1);
@@ -193,7 +193,7 @@ impl Bench {
         observed.changed_at = at;
     }
 
-    /// Compares the replicas that are close, if that is desired now. Returns whether it was.
+    /// Compares the caught-up replicas if a move needs it. Returns whether a comparison ran.
     pub fn verify(&mut self) -> bool {
         let staying = self.staying();
         let desired = |it: &Move| verification_wanted(it, &self.observed, &self.owners, &staying);
@@ -210,7 +210,7 @@ impl Bench {
         true
     }
 
-    /// Publishes the plan's ring, if that may be. Returns whether it was.
+    /// Publishes the plan's ring if that is allowed. Returns whether it was published.
     pub fn publish(&mut self) -> bool {
         if may_publish(&self.plan).is_err() {
             return false;
@@ -228,7 +228,7 @@ impl Bench {
         true
     }
 
-    /// A node says that a condemned replica of its is destroyed.
+    /// Reports a replica as destroyed, if it is due to be destroyed and has left the configuration.
     pub fn destroy(&mut self, number: u64) {
         let condemned = self.plan.moves.iter().filter_map(Move::condemned);
         if condemned.into_iter().any(|it| it == member(number))
@@ -244,14 +244,14 @@ impl Bench {
         }
     }
 
-    /// What must hold at any time.
+    /// Asserts the invariants.
     pub fn check(&self) {
         for moved in &self.plan.moves {
             if moved.stage.step() == Some(Step::Retiring) {
                 assert!(moved.after_swap.is_some(), "{moved:?} retires unverified");
             }
             if moved.condemned().is_some_and(|it| self.owners.contains(&it)) {
-                panic!("an owner is condemned: {moved:?}");
+                panic!("an owner is due to be destroyed: {moved:?}");
             }
         }
         let published = !matches!(self.plan.phase, Phase::Moving | Phase::Aborted { .. });
@@ -262,7 +262,7 @@ impl Bench {
         }
     }
 
-    /// The stages and the group's next step, for a person to read.
+    /// Formats the stages and the group's next step.
     pub fn show(&self) -> String {
         let mut text = String::new();
         for moved in &self.plan.moves {

@@ -1,4 +1,4 @@
-//! The time left, against a plan whose real end is known.
+//! Checks the estimated time left against simulated plans whose real duration is known.
 
 use placement::{Epoch, PartitionId};
 
@@ -17,12 +17,12 @@ struct Target {
     transfer_rate: u64,
     verify_rate: u64,
     throttle: u64,
-    /// Whether verification waits for all transfers, as it does when clients leave little room for either.
+    /// Whether verification waits for all transfers, as it does when client load leaves little capacity for either.
     is_starved: bool,
 }
 
 impl Target {
-    /// The plan at each tick. Like the real records, it shows transferred bytes once a second.
+    /// Returns the plan's state at each tick. Like the real records, it updates the transferred bytes once a second.
     fn run(self) -> Vec<Plan> {
         let size = self.mebibytes * MIB;
         let new = |number| Move::new(PartitionId::new(number), Some(member(4)), None, 0);

@@ -1,4 +1,4 @@
-//! Random interleavings of facts, failures and steps keep the invariants; after healing, all ends.
+//! Property test: random interleavings of reports, failures and steps preserve the invariants, and every move ends once the faults heal.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! What leaders of partitions report comes over the network: whatever it says, group 0's leader goes on.
+//! Reports from partition leaders are untrusted input. Group 0's leader must handle any values in them.
 
 use std::collections::BTreeSet;
 

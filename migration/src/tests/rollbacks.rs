@@ -1,4 +1,4 @@
-//! A rollback reuses the earlier gate only for the same generation, and only while no mismatch is known.
+//! Tests that a rollback reuses the earlier gate only for the same generation, and only while no mismatch is known.
 
 use std::collections::BTreeSet;
 
@@ -13,14 +13,14 @@ use crate::{
 
 const GATE: Gate = Gate { index: LogIndex(5), digest: 1 };
 
-/// Replica 4 catches up to the watermark 10, in place of replica 3.
+/// Returns a move in which replica 4 replaces replica 3 and is catching up to watermark 10.
 fn catching_up(earlier_gate: Option<EarlierGate>) -> (Move, Observed) {
     let moved = Move::back_to(PartitionId::new(0), member(4), Some(member(3)), 0);
     let (stage, watermark) = (Stage::Running(Step::CatchingUp), Some(LogIndex(10)));
     (Move { stage, watermark, earlier_gate, ..moved }, Bench::new(&[1, 2, 3, 4], &[]).observed)
 }
 
-/// What is logged, and whether the leader starts a comparison.
+/// Returns the update to log, and whether the leader starts a comparison.
 fn decide(moved: &Move, observed: &Observed) -> (Advance, bool) {
     let owners = [1, 2, 3].map(member);
     let (staying, down) = (&owners[..2], &BTreeSet::new());
@@ -49,7 +49,7 @@ fn the_gate_records_the_generation_of_the_old_replica_only_if_it_was_compared() 
 #[test]
 fn only_a_caught_up_replica_of_the_same_generation_passes_without_a_comparison() {
     let earlier = Some(EarlierGate { gate: GATE, generation: 7 });
-    // The record, the reported generation and index, a mismatch; then: passes, is queried, is compared.
+    // Columns: the earlier gate, the reported generation and index, whether a mismatch is known, and the expected (passes, is queried, is compared).
     for (record, reported, is_mismatch_known, expected) in [
         (earlier, Some((7, 10)), false, (true, false, false)),
         (earlier, None, false, (false, true, false)),

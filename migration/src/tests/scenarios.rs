@@ -1,5 +1,6 @@
-//! Scenarios as text: an event per line, and under it the stages and the group's next step.
-//! `RINGKV_REWRITE=1` writes the files anew; what changed is for a person to read.
+//! Data-driven scenarios. Each line is an event, followed by the expected stages and the group's next step.
+//!
+//! Run with `RINGKV_REWRITE=1` to regenerate the files, then review the diff.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +13,7 @@ fn numbers(words: &[&str]) -> Vec<u64> {
     words.iter().filter_map(|word| word.parse().ok()).collect()
 }
 
-/// `group 1 2 3 moves +4-3 +5-2`
+/// Parses a line such as `group 1 2 3 moves +4-3 +5-2`.
 fn set_up(words: &[&str]) -> Bench {
     let (owners, moves) = words.split_at(words.iter().position(|word| *word == "moves").unwrap());
     let parse = |word: &&str| {
@@ -22,7 +23,7 @@ fn set_up(words: &[&str]) -> Bench {
     Bench::new(&numbers(owners), &moves[1..].iter().map(parse).collect::<Vec<_>>())
 }
 
-/// Returns whether the event fitted.
+/// Runs an event, and returns whether it was possible in the current state.
 fn carry_out(bench: &mut Bench, words: &[&str]) -> bool {
     let number = words.get(1).and_then(|word| word.parse().ok()).unwrap_or(0);
     match words[0] {
@@ -97,7 +98,7 @@ pub fn testdata() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata")
 }
 
-/// Holds a text to a file, or writes the file anew.
+/// Compares `text` with a golden file, after rewriting the file if `RINGKV_REWRITE` is set.
 pub fn check(path: &Path, text: &str) {
     if std::env::var_os("RINGKV_REWRITE").is_some() {
         std::fs::write(path, text).unwrap();

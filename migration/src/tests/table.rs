@@ -1,4 +1,4 @@
-//! The whole transition relation, and every explanation, as text to be read.
+//! Golden-file tests of the complete transition relation and of every explanation.
 
 use std::fmt::Write as _;
 

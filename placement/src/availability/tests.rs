@@ -1,6 +1,6 @@
 use super::*;
 
-/// Nodes n1 to n6 stand in zones z1, z2, z3, z1, z2, z3.
+/// Nodes n1 to n6 are in zones z1, z2, z3, z1, z2, z3.
 fn zones() -> Vec<Zone> {
     (0..6).map(|number| format!("z{}", number % 3 + 1).parse().expect("a zone")).collect()
 }
@@ -9,7 +9,7 @@ fn node(number: u128) -> NodeId {
     NodeId::from_u128(number)
 }
 
-/// Partitions on each choice of one node per zone: eight of them.
+/// Returns eight groups, one for each combination of one node per zone.
 fn groups(state: impl Fn(u128) -> VoterState) -> Vec<Group> {
     let voter = |number| Voter { node: node(number), state: state(number) };
     let pick = |bits: u128, zone: u128| 1 + zone + 3 * (bits >> zone & 1);
@@ -124,7 +124,11 @@ fn while_voters_change_both_halves_need_their_majority() {
     assert!(by_node(&look(vec![group(up)])).is_empty());
     let all = look(vec![group(VoterState::Down)]);
     assert_eq!((all.without_leader, all.under_replicated), (0, 0));
-    assert_eq!(by_node(&all), [(2, 1), (3, 1)], "n1 is in the new half alone, which can spare it");
+    assert_eq!(
+        by_node(&all),
+        [(2, 1), (3, 1)],
+        "n1 is only in the incoming voters, which survive its loss"
+    );
     let mut broken = group(VoterState::Down);
     broken.voters_outgoing[1].state = VoterState::Down;
     assert_eq!(look(vec![broken]).without_leader, 1);

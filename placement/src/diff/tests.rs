@@ -1,4 +1,4 @@
-//! Differences of small rings.
+//! Tests diffs of small rings.
 
 use crate::tests::support::{Plan, equal_nodes};
 use crate::{DiffError, RingDiff};

@@ -1,4 +1,4 @@
-//! What moves, seen from the nodes.
+//! A plan's data movement, per node.
 
 use std::collections::BTreeMap;
 
@@ -10,24 +10,24 @@ use crate::ids::{NodeId, Zone};
 use crate::ring::Ring;
 use crate::topology::NodeSpec;
 
-/// What a plan does to one node.
+/// The effect of a plan on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeMovement {
     /// The node.
     pub node: NodeId,
-    /// Where it stands.
+    /// The node's zone.
     pub zone: Zone,
-    /// Copies that it owns now.
+    /// Replicas that the node owns before the plan.
     pub copies_before: u32,
-    /// Copies that it will own.
+    /// Replicas that the node owns after the plan.
     pub copies_after: u32,
-    /// Copies that it receives.
+    /// Replicas that the node receives.
     pub copies_gained: u32,
-    /// Copies that it gives up.
+    /// Replicas that the node loses.
     pub copies_lost: u32,
-    /// Partitions of which it is the primary now.
+    /// Partitions for which the node is the primary before the plan.
     pub primaries_before: u32,
-    /// Partitions of which it will be the primary.
+    /// Partitions for which the node is the primary after the plan.
     pub primaries_after: u32,
 }
 
@@ -52,19 +52,18 @@ impl NodeMovement {
     }
 }
 
-/// Copies that one node receives from another.
+/// The replicas that one node receives from another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyFlow {
-    /// Who is expected to be read from: an owner that gives the copy up, if it can, in the zone of
-    /// the target, if there is one. Any other owner may take its place while the plan runs.
+    /// The expected source. An owner in the target's zone is preferred, then an owner that loses the replica. Any other owner may be used instead while the plan runs.
     pub source: NodeId,
-    /// Who receives.
+    /// The receiving node.
     pub target: NodeId,
-    /// How many copies.
+    /// The number of replicas.
     pub copies: u32,
 }
 
-/// What each node gains and loses, in order of identity.
+/// Returns each node's gains and losses, ordered by node ID.
 pub(super) fn by_node(base: &Ring, target: &Ring, diff: &RingDiff) -> Vec<NodeMovement> {
     let mut nodes: BTreeMap<NodeId, NodeMovement> = base
         .nodes()
@@ -96,7 +95,7 @@ pub(super) fn by_node(base: &Ring, target: &Ring, diff: &RingDiff) -> Vec<NodeMo
     nodes.into_values().filter(|movement| !movement.is_untouched()).collect()
 }
 
-/// The copies by source and target.
+/// Groups the replica transfers by source and target.
 pub(super) fn flows(base: &Ring, target: &Ring, diff: &RingDiff, staged: &Staged) -> Vec<CopyFlow> {
     let mut flows: BTreeMap<(NodeId, NodeId), u32> = BTreeMap::new();
     for change in &diff.partitions {
@@ -113,7 +112,7 @@ pub(super) fn flows(base: &Ring, target: &Ring, diff: &RingDiff, staged: &Staged
         .collect()
 }
 
-/// The owner to copy from: never one that is dead, one that is being replaced only if need be.
+/// Picks the owner to transfer from. Never picks a dead owner, and picks an owner that is being replaced only as a last resort.
 fn source(base: &Ring, change: &PartitionDiff, zone: &Zone, staged: &Staged) -> Option<NodeId> {
     let owners = base.owners(change.partition).iter().map(|index| base.node(*index));
     let alive = owners.filter(|owner| !staged.removed.contains(&owner.id));

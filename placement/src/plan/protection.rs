@@ -1,8 +1,6 @@
-//! What a plan may not make worse: the copies, the zones and the majorities of each partition.
+//! Checks that a plan does not reduce any partition's replicas, zones or tolerance of a zone loss.
 //!
-//! What is achieved now counts, not what was planned: copies on nodes that are removed as dead are
-//! lost already, so that a repair is never refused for a loss that it did not cause. A node that changes its zone
-//! has moved already, too.
+//! The baseline is the actual protection, not the intended protection. Replicas on nodes that are removed as dead are already lost, so a repair is never rejected for a loss that it did not cause. Likewise, a node whose zone changes has already moved.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,9 +9,9 @@ use super::{AffectedPartitions, PlanRefusal};
 use crate::ids::{NodeId, PartitionId, Zone};
 use crate::ring::Ring;
 
-/// The partitions of which the nodes that are removed as dead hold a majority.
+/// Returns the partitions that have no majority without the nodes that are removed as dead.
 ///
-/// Without one the newest copy cannot be told, and the partition's Raft group cannot agree on new members.
+/// Without a majority, the newest replica cannot be determined, and the partition's Raft group cannot agree on new members.
 pub(super) fn without_majority(base: &Ring, staged: &Staged) -> Option<AffectedPartitions> {
     let is_without_majority = |partition: &PartitionId| {
         let left = base.owner_ids(*partition).filter(|node| !staged.removed.contains(node)).count();
@@ -22,11 +20,10 @@ pub(super) fn without_majority(base: &Ring, staged: &Staged) -> Option<AffectedP
     AffectedPartitions::collect(base.partition_bits().partitions().filter(is_without_majority))
 }
 
-/// Refuses a ring that lowers the redundancy or the zone cover of any partition. Copies on the nodes named
-/// as dead count for nothing.
+/// Rejects a ring that lowers the redundancy or the zone coverage of any partition. Replicas on the nodes in `dead` do not count.
 ///
 /// # Errors
-/// [`PlanRefusal`] names what would be lower, and where.
+/// Returns a [`PlanRejection`] that names the lowered guarantee and the affected partitions.
 pub fn check_protection(
     base: &Ring,
     target: &Ring,
@@ -68,7 +65,7 @@ pub fn check_protection(
     }
 }
 
-/// What the copies of one partition protect from.
+/// The fault tolerance of one partition's replicas.
 struct Protection {
     copies: usize,
     zones: usize,
@@ -76,7 +73,7 @@ struct Protection {
 }
 
 impl Protection {
-    /// Of the copies on the nodes that count, in the zones that the `newest` ring has for them.
+    /// Computes the protection from the owners that `counts` accepts. Their zones are taken from the `newest` ring.
     fn of<'a>(
         ring: &'a Ring,
         newest: &'a Ring,
@@ -104,7 +101,7 @@ fn majority(ring: &Ring) -> usize {
     ring.owners_per_partition() / 2 + 1
 }
 
-/// The zones that hold data.
+/// Returns the zones that hold data.
 fn zones(ring: &Ring) -> Vec<Zone> {
     let owners = ring.partition_bits().partitions().flat_map(|partition| ring.owners(partition));
     let mut nodes: Vec<_> = owners.collect();

@@ -1,4 +1,4 @@
-//! Why a plan is refused: one variant for each rule.
+//! The reasons for rejecting a plan, with one variant per rule.
 
 use std::fmt;
 
@@ -9,89 +9,88 @@ use super::CHANGES_MAX;
 use crate::error::{PlacementError, SnapshotError};
 use crate::ids::{NodeId, NodeName, PartitionId, Zone};
 
-/// The rule that a plan would violate, with what an operator needs to see why.
+/// The rule that a plan would violate, with the details that an operator needs.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PlanRefusal {
-    /// The members and their weights would stay as they are.
+    /// The changes leave the members and their weights unchanged.
     #[error("the changes have no effect")]
     NothingToDo,
-    /// More changes than one plan may have.
+    /// There are more changes than a plan allows.
     #[error("a plan has at most {CHANGES_MAX} changes, not {count}")]
     TooManyChanges {
         /// The number of changes given.
         count: usize,
     },
-    /// Two changes name one node.
+    /// Two changes refer to the same node.
     #[error("node {node} appears in more than one change")]
     DuplicateChange {
         /// The node.
         node: NodeId,
     },
-    /// A node that is to leave, to be replaced or to be weighted is no member.
+    /// A node to remove, replace, reweight or rezone is not a member.
     #[error("node {node} is not in the ring")]
     UnknownNode {
         /// The node.
         node: NodeId,
     },
-    /// A node that is to join is a member.
+    /// A joining node is already a member.
     #[error("node {node} is already in the ring")]
     AlreadyMember {
         /// The node.
         node: NodeId,
     },
-    /// A node that is to join has the name of another. A leaving member keeps its name until its data
-    /// is gone; only who replaces it may have the same.
+    /// A joining node has the name of another node. A leaving member keeps its name until its data has moved; only its replacement may reuse the name.
     #[error("node {node} cannot join: the name {name} belongs to node {holder}")]
     NameTaken {
-        /// The node that is to join.
+        /// The joining node.
         node: NodeId,
-        /// Its name.
+        /// The joining node's name.
         name: NodeName,
-        /// The node with that name.
+        /// The node that already has the name.
         holder: NodeId,
     },
-    /// Nobody would be left to own the data.
+    /// No node would remain to own the data.
     #[error("no node would be left in the ring")]
     NoNodesLeft,
-    /// Partitions would have fewer copies than they have now on nodes that are not removed as dead.
+    /// Some partitions would have fewer replicas than now. Replicas on nodes that are removed as dead do not count.
     #[error(
         "only {nodes_left} nodes would remain for {replication_factor} replicas: {partitions} \
          would lose a replica"
     )]
     Redundancy {
-        /// Nodes that would own data.
+        /// The number of nodes that would own data.
         nodes_left: usize,
-        /// Copies asked for.
+        /// The configured number of replicas.
         replication_factor: u8,
-        /// The partitions that would have fewer copies.
+        /// The partitions that would have fewer replicas.
         partitions: AffectedPartitions,
     },
-    /// Partitions would lie in fewer zones than now.
+    /// Some partitions would span fewer zones than now.
     #[error("only {zones_left} zones would remain: {partitions} would span fewer zones than now")]
     ZoneCover {
-        /// Zones that would hold data.
+        /// The number of zones that would hold data.
         zones_left: usize,
-        /// Zones that would hold data no more.
+        /// The zones that would stop holding data.
         zones_lost: Vec<Zone>,
         /// The partitions that would cover fewer zones.
         partitions: AffectedPartitions,
     },
-    /// Partitions would lose their majority with some zone, which now they would keep.
+    /// Some partitions that now survive the loss of any zone would lose their majority with one zone.
     #[error("the loss of one zone would then stop {partitions}")]
     ZoneLoss {
-        /// The partitions that would not survive the loss of some zone any more.
+        /// The partitions that would not survive the loss of some zone.
         partitions: AffectedPartitions,
     },
-    /// No tokens can be handed out to the nodes that there would be.
+    /// Token allocation failed for the resulting nodes.
     #[error("no ring can be built from these nodes")]
     Placement(#[from] PlacementError),
-    /// The tokens do not make a legal ring.
+    /// The tokens do not form a valid ring.
     #[error("the resulting ring is not valid")]
     Snapshot(#[from] SnapshotError),
 }
 
 impl PlanRefusal {
-    /// The violated rule, as a word that stays the same in every release.
+    /// Returns the name of the violated rule, which is stable across releases.
     pub const fn rule(&self) -> &'static str {
         match self {
             Self::NothingToDo => "nothing-to-do",
@@ -110,20 +109,20 @@ impl PlanRefusal {
     }
 }
 
-/// How many partitions a refusal is about, and the first of them.
+/// The number of partitions that a rejection or warning affects, and the first few of them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AffectedPartitions {
-    /// How many.
+    /// The number of affected partitions.
     pub count: u32,
-    /// Those with the lowest numbers, at most [`AffectedPartitions::FIRST_MAX`].
+    /// The lowest-numbered affected partitions, at most [`AffectedPartitions::FIRST_MAX`].
     pub first: Vec<PartitionId>,
 }
 
 impl AffectedPartitions {
-    /// Most partitions that are named one by one: enough to look some up, short enough for a line.
+    /// Maximum number of partitions listed individually: enough to look some up, and short enough for one line.
     pub const FIRST_MAX: usize = 8;
 
-    /// The partitions in question, if there are any.
+    /// Summarizes `partitions`, or returns `None` if it is empty.
     pub(super) fn collect(partitions: impl Iterator<Item = PartitionId>) -> Option<Self> {
         let mut affected = Self { count: 0, first: Vec::new() };
         for partition in partitions {

@@ -1,4 +1,4 @@
-//! From changes to the next topology: every rule that needs no ring to be checked.
+//! Applies changes to the topology, and checks every rule that does not need the next ring.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,19 +7,19 @@ use crate::ids::NodeId;
 use crate::snapshot::RingSnapshot;
 use crate::topology::{NodeSpec, NodeState, Topology};
 
-/// Changes that fit together and fit the members.
+/// Changes that are consistent with each other and with the members.
 pub(super) struct Staged {
-    /// In order of the node that each names first.
+    /// Ordered by the ID of their first node.
     pub(super) changes: Vec<Change>,
     /// The members after the changes.
     pub(super) topology: Topology,
-    /// Dead members that leave: their copies count for nothing.
+    /// Members that are removed as dead. Their replicas do not count toward redundancy.
     pub(super) removed: BTreeSet<NodeId>,
-    /// Who takes the tokens of whom.
+    /// Maps each replaced node to the node that takes its tokens.
     pub(super) replacements: BTreeMap<NodeId, NodeId>,
 }
 
-/// Checks the changes one by one and against each other, and applies them to the members.
+/// Validates the changes individually and against each other, and applies them to the members.
 pub(super) fn stage(base: &RingSnapshot, changes: &[Change]) -> Result<Staged, PlanRefusal> {
     if changes.len() > CHANGES_MAX {
         return Err(PlanRefusal::TooManyChanges { count: changes.len() });
@@ -95,12 +95,12 @@ fn take(nodes: &mut BTreeMap<NodeId, NodeSpec>, node: NodeId) -> Result<NodeSpec
     nodes.remove(&node).ok_or(PlanRefusal::UnknownNode { node })
 }
 
-/// The node as the next ring has it: it owns what it is given.
+/// Returns the node with the `Active` state that it has in the next ring.
 fn activated(node: &NodeSpec) -> NodeSpec {
     NodeSpec { state: NodeState::Active, ..node.clone() }
 }
 
-/// Names stay unique while the data moves, when those who come and those who leave are both there.
+/// Checks that names stay unique during the migration, when joining and leaving nodes coexist.
 fn check_names(members: &Topology, changes: &[Change]) -> Result<(), PlanRefusal> {
     let mut holders: BTreeMap<_, NodeId> =
         members.nodes().iter().map(|node| (&node.name, node.id)).collect();

@@ -1,4 +1,4 @@
-//! The next ring: tokens for the members after the changes, as near to those in force as can be.
+//! Builds the next ring: allocates tokens to the new members, as close to the current tokens as possible.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::snapshot::{RingSnapshot, SnapshotParts};
 use crate::tokens::{Token, TokenPolicy, allocate};
 use crate::topology::{NodeSpec, Topology};
 
-/// A preview of the next ring. It is activated at no time.
+/// Returns a preview of the next ring, with an activation time of 0.
 pub(super) fn snapshot(
     base: &RingSnapshot,
     staged: &Staged,
@@ -25,8 +25,7 @@ pub(super) fn snapshot(
     Ok(RingSnapshot::publish(parts, Some(base))?)
 }
 
-/// The ring in force, with each replacement in the place of whom it replaces: with the same tokens
-/// and, so far, the same weight and zone.
+/// Returns the current ring with each replaced node swapped for its replacement. At this step, the replacement has the old node's tokens, weight and zone.
 fn inherit(base: &RingSnapshot, staged: &Staged) -> Result<RingSnapshot, PlanRefusal> {
     let heir = |node: NodeId| staged.replacements.get(&node).copied().unwrap_or(node);
     let spec_of = |node: &NodeSpec| match staged.replacements.get(&node.id) {
@@ -60,8 +59,7 @@ fn hand_out(
     }
 }
 
-/// Random tokens say nothing of the ring in force. Who inherited tokens and has the weight that it
-/// had keeps them; only the others take the ones drawn for them.
+/// Random allocation ignores the current ring, so this restores the `inherited` tokens of every node whose weight is unchanged. Only the other nodes use their `drawn` tokens.
 fn keep_inherited(inherited: &RingSnapshot, staged: &Staged, drawn: Vec<Token>) -> Vec<Token> {
     let weights: BTreeMap<NodeId, _> =
         inherited.nodes().iter().map(|node| (node.id, node.weight)).collect();

@@ -1,4 +1,4 @@
-//! Plans: why they are refused, what they lead to, and what they warn of.
+//! Tests plans: their rejections, resulting rings and warnings.
 
 mod bars;
 mod least_moves;
@@ -14,7 +14,7 @@ use crate::{NodeSpec, Ring, RingSnapshot, TokenPolicy, Weight};
 const BALANCED: PlanRules = PlanRules { policy: TokenPolicy::Balanced, vnodes_per_node: 0 };
 const RANDOM: PlanRules = PlanRules { policy: TokenPolicy::Random, vnodes_per_node: 16 };
 
-/// A balanced ring of these nodes.
+/// Returns the initial balanced ring of these nodes.
 fn founded(bits: u8, replicas: u8, nodes: &[NodeSpec]) -> Ring {
     Plan::balanced(bits, replicas).ring(nodes, None)
 }
@@ -60,9 +60,9 @@ fn the_order_of_staging_does_not_matter_and_the_kind_of_change_does() {
     dead[1] = Change::Remove(nodes[4].id);
     let other = planned(&base, &dead);
     assert!(plan.target.snapshot().tokens().eq(other.target.snapshot().tokens()));
-    assert_ne!(plan.digest, other.digest, "one can be copied from, the other cannot");
+    assert_ne!(plan.digest, other.digest, "a drained node is a source, a dead node is not");
     let later = Plan::balanced(6, 3).ring(&nodes, Some(&base));
-    assert_ne!(plan.digest, planned(&later, &changes).digest, "another base, another plan");
+    assert_ne!(plan.digest, planned(&later, &changes).digest, "the digest covers the base");
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn a_lost_node_is_replaced_token_by_token_from_the_copies_that_are_left() {
     assert_eq!((replaced.diff.copies_moved, replaced.diff.primaries_moved), (64, 22));
     assert!(replaced.flows.iter().all(|flow| flow.source != nodes[1].id && flow.target == new.id));
     assert_ne!(replaced.digest, planned(&base, &[replace(&nodes[1], &new)]).digest);
-    // Of two that are lost at once no majority is left.
+    // Losing two nodes together leaves no majority.
     let second = Change::Remove(nodes[2].id);
     let both = planned(&base, &[Change::ReplaceLost { old: nodes[1].id, new }, second]);
     let PlanWarning::NoMajority { partitions } = &both.warnings[0] else {
@@ -183,5 +183,5 @@ fn random_tokens_stay_where_nothing_is_asked_of_their_node() {
     }
     let (before, after) = kept(nodes[0].id);
     assert_eq!((before.len(), after.len()), (16, 32));
-    assert!(before.iter().all(|token| after.contains(token)), "only more come");
+    assert!(before.iter().all(|token| after.contains(token)), "tokens are only added");
 }

@@ -1,4 +1,4 @@
-//! What a plan leads to that deserves attention, and does not forbid it.
+//! Plan warnings: risks that an operator should review, but that do not block the plan.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,74 +10,70 @@ use crate::balance::{Balance, NodeLoad};
 use crate::ids::{NodeId, NodeName, Zone};
 use crate::ring::{Redundancy, Ring};
 
-/// A node is overloaded from this many percent above its share. A disk is sized with more headroom
-/// than a tenth, and rounding of a few copies stays below it on all but the smallest rings.
+/// A node is overloaded if it exceeds its share by more than this percentage. Disks are sized with more than 10% headroom, and rounding by a few replicas stays below 10% on all but the smallest rings.
 const OVERLOAD_PERCENT: u64 = 10;
-/// Zones are uneven when one holds this many percent more copies per weight than another. With one
-/// copy in each of three zones, 4, 4 and 3 nodes are uneven; 5, 5 and 4 are not.
+/// Zones are uneven if one holds at least this many percent more replicas per unit of weight than another. With one replica in each of three zones, 4, 4 and 3 nodes are uneven; 5, 5 and 4 are not.
 const UNEVEN_PERCENT: u128 = 30;
 
-/// Something about the next ring that an operator should know before applying a plan.
+/// A risk in the next ring that an operator should review before applying a plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PlanWarning {
-    /// The nodes that are removed as dead hold a majority of some partitions: nothing can be copied of them until
-    /// one of these nodes is back.
+    /// Some partitions have no majority without the nodes that are removed as dead. These partitions cannot be transferred until one of those nodes returns.
     NoMajority {
-        /// The partitions.
+        /// The affected partitions.
         partitions: AffectedPartitions,
     },
-    /// There are fewer nodes than copies asked for.
+    /// There are fewer nodes than the replication factor.
     FewerNodesThanCopies {
-        /// Nodes that own data.
+        /// The number of nodes that own data.
         nodes: u32,
-        /// Copies asked for.
+        /// The replication factor.
         copies: u32,
     },
-    /// When a node fails, no other can take its copies: every node holds a copy of everything.
+    /// Every node holds a replica of every partition, so no node can take over the replicas of a failed node.
     NoSpareNode {
-        /// Nodes that own data.
+        /// The number of nodes that own data.
         nodes: u32,
     },
-    /// All nodes stand in one zone, and fail with it.
+    /// All nodes are in one zone, and fail with it.
     OneZone {
         /// The zone.
         zone: Zone,
     },
-    /// There are several zones, but fewer than copies asked for: some zone holds several copies.
+    /// There are several zones, but fewer than the replication factor, so some zone holds several replicas of a partition.
     FewerZonesThanCopies {
-        /// Zones that hold data.
+        /// The number of zones that hold data.
         zones: u32,
-        /// Copies asked for.
+        /// The replication factor.
         copies: u32,
     },
-    /// There are several zones, and yet the loss of one takes the majority of some partition.
+    /// There are several zones, but the loss of one leaves some partition without a majority.
     ZoneLossStopsWrites,
-    /// A zone holds more copies per weight than another: its nodes carry more. This comes of zones of
-    /// different weight that have to hold equally many copies.
+    /// Some zones hold more replicas per unit of weight than others, so their nodes carry more load. This happens when zones of different total weight must hold the same number of replicas.
     UnevenZones {
-        /// The zones with the most copies per weight.
+        /// The zones with the most replicas per unit of weight.
         fullest: Vec<Zone>,
-        /// The zone with the fewest copies per weight.
+        /// The zone with the fewest replicas per unit of weight.
         emptiest: Zone,
-        /// By how many percent the fullest is above the emptiest, rounded down.
+        /// The percentage by which the fullest zones exceed the emptiest zone, rounded down.
         percent_more: u32,
     },
-    /// A node holds more copies than its weight calls for.
+    /// A node holds more replicas than its weight calls for.
     Overloaded {
         /// The node.
         node: NodeId,
-        /// Its name.
+        /// The node's name.
         name: NodeName,
-        /// Copies that it will own.
+        /// The number of replicas that the node will own.
         copies: u32,
-        /// By how many percent that is above its share, rounded down.
+        /// The percentage by which the node exceeds its share, rounded down.
         percent_above_share: u32,
     },
 }
 
 impl PlanWarning {
-    /// What is warned of, as a word that stays the same in every release.
+    /// Returns the warning's code, which is stable across releases.
     pub const fn code(&self) -> &'static str {
         match self {
             Self::NoMajority { .. } => "no-majority",
@@ -137,7 +133,7 @@ impl fmt::Display for PlanWarning {
     }
 }
 
-/// All that deserves attention in a ring, gravest first.
+/// Returns all warnings for a ring, most severe first.
 pub(super) fn warnings(
     ring: &Ring,
     balance: &Balance,
@@ -183,7 +179,7 @@ fn uneven_zones(balance: &Balance) -> Option<PlanWarning> {
         *copies += u128::from(node.copies);
         *weight += u128::from(node.weight.get());
     }
-    // By copies per weight, compared as fractions.
+    // Compare replicas per unit of weight by cross-multiplying.
     let by_fill = |(_, a): &(&&Zone, &(u128, u128)), (_, b): &(&&Zone, &(u128, u128))| {
         (a.0 * b.1).cmp(&(b.0 * a.1))
     };
@@ -203,7 +199,7 @@ fn small(percent: u128) -> u32 {
     u32::try_from(percent).unwrap_or(u32::MAX)
 }
 
-/// Adds the overloaded nodes, but for those of zones of which it was said already.
+/// Adds a warning for each overloaded node, except in `reported_zones`, which already have a warning.
 fn with_overloaded(
     mut warnings: Vec<PlanWarning>,
     balance: &Balance,
@@ -216,8 +212,7 @@ fn with_overloaded(
     warnings
 }
 
-/// A node's share is its part of all copies by weight. One copy more than it is never too much:
-/// shares are whole numbers.
+/// Returns a warning if the node exceeds its weighted share of all replicas. An excess of one replica is always tolerated, because shares are rounded to integers.
 fn overloaded(node: &NodeLoad, copies: u64, weight: u64) -> Option<PlanWarning> {
     let held = u128::from(node.copies) * u128::from(weight);
     let share = u128::from(copies) * u128::from(node.weight.get());

@@ -1,26 +1,26 @@
-//! What the places of the copies protect from.
+//! The fault tolerance of a ring's replica placement.
 
 use serde::{Deserialize, Serialize};
 
 use super::Ring;
 use crate::ids::PartitionId;
 
-/// What a ring's copies protect from, over all partitions. The worst partition counts.
+/// The failures that a ring's replicas tolerate. The worst partition determines each value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redundancy {
-    /// Copies asked for.
+    /// The configured number of replicas.
     pub replication_factor: u8,
-    /// Copies that every partition has.
+    /// The actual number of replicas of every partition.
     pub owners_per_partition: u8,
-    /// Zones that hold any data.
+    /// The number of zones that hold data.
     pub zones_total: u32,
-    /// Zones covered by the partition that covers the fewest.
+    /// The lowest number of zones that any partition spans.
     pub zones_covered_min: u8,
-    /// How many partitions cover only that many.
+    /// The number of partitions that span only `zones_covered_min` zones.
     pub partitions_at_min: u32,
-    /// There are fewer zones than copies asked for, so that some zone holds several.
+    /// There are fewer zones than the replication factor, so some zone holds several replicas.
     pub fewer_zones_than_replicas: bool,
-    /// There are fewer nodes than copies asked for.
+    /// There are fewer nodes than the replication factor.
     pub under_replicated: bool,
     /// Every partition keeps a majority of its owners when any one node is lost.
     pub survives_node_loss: bool,

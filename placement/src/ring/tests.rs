@@ -1,4 +1,4 @@
-//! The ring rule on small rings that can be checked by eye.
+//! Tests the ring rule on rings that are small enough to check by eye.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::{
     Topology,
 };
 
-/// Four partitions; tokens as (partition, rank, node).
+/// Builds a ring of four partitions. Tokens are given as (partition, rank, node).
 fn ring(nodes: &[NodeSpec], replicas: u8, tokens: &[(u32, u16, usize)]) -> Ring {
     let partition_bits = PartitionBits::new(2).unwrap();
     let token = |(index, (partition, rank, node)): (usize, &(u32, u16, usize))| Token {
@@ -28,7 +28,7 @@ fn ring(nodes: &[NodeSpec], replicas: u8, tokens: &[(u32, u16, usize)]) -> Ring 
     Ring::new(Arc::new(RingSnapshot::publish(parts, None).unwrap()))
 }
 
-/// The names of the owners of each partition.
+/// Returns the owner names of each partition.
 fn table(ring: &Ring) -> Vec<String> {
     let names = |partition| {
         let owners = ring.owners(partition).iter().map(|owner| ring.node(*owner).name.as_str());

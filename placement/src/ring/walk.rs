@@ -1,11 +1,11 @@
-//! The ring rule, twice: for all partitions at once, and for one hash in the plainest way.
+//! Two implementations of the ring rule: a fast one for all partitions, and a simple one for a single hash.
 
 use crate::ids::NodeId;
 use crate::ring::NodeIndex;
 use crate::snapshot::{PackedToken, RingSnapshot};
 use crate::tokens::Token;
 
-/// The owners of every partition, one row after the other, and the length of a row.
+/// Returns the owners of every partition as a row-major table, and the row length.
 pub(crate) fn partition_table(snapshot: &RingSnapshot) -> (Box<[NodeIndex]>, usize) {
     let tokens = snapshot.packed_tokens();
     let mut walker = Walker::new(snapshot);
@@ -18,7 +18,7 @@ pub(crate) fn partition_table(snapshot: &RingSnapshot) -> (Box<[NodeIndex]>, usi
         while start < tokens.len() && tokens[start].partition < partition {
             start += 1;
         }
-        // Past the last token the walk begins at the first.
+        // After the last token, the walk wraps around to the first.
         let first = if start == tokens.len() { 0 } else { start };
         if start_of_last_row == Some(first) {
             table.extend_from_within(table.len() - row..);
@@ -31,14 +31,14 @@ pub(crate) fn partition_table(snapshot: &RingSnapshot) -> (Box<[NodeIndex]>, usi
 }
 
 struct Walker {
-    /// Zone of each node, as a small number.
+    /// The zone index of each node.
     zone_of: Vec<usize>,
     /// Entry k - 1: the number of zones with at least k nodes that have tokens.
     zones_with_nodes: Vec<usize>,
     owners_per_partition: usize,
-    /// Owners chosen so far in each zone.
+    /// The number of owners chosen so far in each zone.
     used: Vec<usize>,
-    /// Distance from the start of the walk, and node.
+    /// The chosen owners, each with its distance from the start of the walk.
     chosen: Vec<(usize, NodeIndex)>,
 }
 
@@ -75,8 +75,7 @@ impl Walker {
         }
     }
 
-    /// Each round ends as soon as it cannot find more, so that a ring with few zones is not walked
-    /// to its end for every partition.
+    /// Returns the owners, starting at token `first`. Each round ends as soon as it cannot find more owners, so that a ring with few zones is not walked in full for every partition.
     fn walk(&mut self, tokens: &[PackedToken], first: usize) -> impl Iterator<Item = NodeIndex> {
         self.used.fill(0);
         self.chosen.clear();
@@ -99,7 +98,7 @@ impl Walker {
     }
 }
 
-/// The rule as it is written down, for one hash.
+/// Applies the ring rule to one hash, exactly as documented.
 pub(super) fn owners_of_hash(snapshot: &RingSnapshot, hash: u64) -> Vec<NodeId> {
     let zone_of = |id: NodeId| &snapshot.topology().get(id).expect("tokens name members").zone;
     let before = |token: &Token| token.position < hash;

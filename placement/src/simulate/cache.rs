@@ -1,12 +1,11 @@
-//! A fleet of caches, each keeping what was asked for most recently, and what its hit ratio does
-//! when a server goes or comes. The store itself is no cache; this is for people who run one.
+//! Models a fleet of LRU caches, and its hit ratio when a server joins or leaves. The store itself is not a cache; the model is for users who run one.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::strategy::Placer;
 use crate::ids::NodeId;
 
-/// A cache that drops what was used least recently.
+/// A cache that evicts the least recently used key.
 #[derive(Debug, Clone)]
 pub struct Lru {
     capacity: usize,
@@ -16,12 +15,12 @@ pub struct Lru {
 }
 
 impl Lru {
-    /// An empty cache for this many keys. One for none never hits.
+    /// Creates an empty cache for `capacity` keys. A cache of capacity 0 never hits.
     pub fn new(capacity: usize) -> Self {
         Self { capacity, clock: 0, last_use: HashMap::new(), by_use: BTreeMap::new() }
     }
 
-    /// Asks for a key, and keeps it. Whether it was there.
+    /// Looks up a key and caches it. Returns whether the lookup was a hit.
     pub fn ask(&mut self, key: u64) -> bool {
         if self.capacity == 0 {
             return false;
@@ -40,24 +39,23 @@ impl Lru {
     }
 }
 
-/// Hits among the requests of a stretch of time.
+/// The cache hits and requests in a time window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Hits {
-    /// Requests.
+    /// Number of requests.
     pub requests: u64,
-    /// Those that a cache answered.
+    /// Number of requests served from a cache.
     pub hits: u64,
 }
 
 impl Hits {
-    /// The part of the requests that a cache answered; none of none is 0.
+    /// Returns the hit ratio, or 0 if there were no requests.
     pub fn ratio(self) -> f64 {
         if self.requests == 0 { 0.0 } else { self.hits as f64 / self.requests as f64 }
     }
 }
 
-/// Caches, one for each node, found by a placer. A node that goes takes its cache with it; one that
-/// comes starts empty.
+/// One cache per node, with a placer that routes keys to them. A leaving node's cache is discarded, and a joining node's cache starts empty.
 #[derive(Debug, Clone)]
 pub struct CacheFleet<'a> {
     placer: &'a Placer,
@@ -66,19 +64,19 @@ pub struct CacheFleet<'a> {
 }
 
 impl<'a> CacheFleet<'a> {
-    /// Empty caches of this many keys each.
+    /// Creates empty caches of `capacity` keys each.
     pub fn new(placer: &'a Placer, capacity: usize) -> Self {
         let caches = placer.members().iter().map(|id| (*id, Lru::new(capacity))).collect();
         Self { placer, caches, capacity }
     }
 
-    /// From now on another placer finds the caches.
+    /// Switches to another placer, and discards the caches of the nodes that left.
     pub fn change(&mut self, placer: &'a Placer) {
         self.placer = placer;
         self.caches.retain(|id, _| placer.members().contains(id));
     }
 
-    /// Asks for the key with this hash. Whether a cache had it.
+    /// Looks up the key with this hash. Returns whether the lookup was a hit.
     pub fn ask(&mut self, hash: u64) -> bool {
         let capacity = self.capacity;
         let cache =
@@ -86,7 +84,7 @@ impl<'a> CacheFleet<'a> {
         cache.ask(hash)
     }
 
-    /// Asks for each key, and adds up.
+    /// Looks up each key, and counts the requests and hits.
     pub fn ask_all(&mut self, hashes: impl Iterator<Item = u64>) -> Hits {
         hashes.fold(Hits::default(), |sum, hash| Hits {
             requests: sum.requests + 1,

@@ -1,4 +1,4 @@
-//! A change of membership: which ring follows, what moves, and what the survivors carry meanwhile.
+//! Simulates a membership change: the next ring, the data that moves, and the load on the surviving nodes in the meantime.
 
 use std::collections::BTreeMap;
 
@@ -8,23 +8,23 @@ use crate::ids::{NodeId, NodeName, PartitionId, Zone};
 use crate::ring::{NodeIndex, Ring};
 use crate::topology::{NodeSpec, NodeState, Topology, Weight};
 
-/// What happens to a cluster.
+/// A simulated membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// A node comes.
+    /// A node joins.
     Join(NodeSpec),
-    /// A node gives everything away; it serves until it has.
+    /// A node is drained. It keeps serving until all its replicas have moved.
     Drain(NodeName),
-    /// A node dies, and its copies are made anew from the others.
+    /// A node fails, and its replicas are rebuilt from the other owners.
     Fail(NodeName),
-    /// All nodes of a zone die.
+    /// All nodes of a zone fail.
     LoseZone(Zone),
-    /// A node gets another weight.
+    /// A node's weight changes.
     Reweight(NodeName, Weight),
 }
 
 impl Change {
-    /// The nodes afterwards, and the identities of those that died on the way.
+    /// Returns the nodes after the change, and the IDs of the nodes that failed.
     fn apply(&self, nodes: &[NodeSpec]) -> Result<(Vec<NodeSpec>, Vec<NodeId>), SimulateError> {
         let mut after = nodes.to_vec();
         let find = |name: &NodeName| {
@@ -55,18 +55,18 @@ impl Change {
 /// The rings before and after a change.
 #[derive(Debug, Clone)]
 pub struct Transition {
-    /// The ring before.
+    /// The ring before the change.
     pub before: Ring,
     /// The ring that the planner would publish.
     pub after: Ring,
-    /// What differs.
+    /// The difference between the two rings.
     pub diff: RingDiff,
-    /// The nodes that died.
+    /// The nodes that failed.
     pub dead: Vec<NodeId>,
 }
 
 impl Transition {
-    /// Makes the ring that follows `before` under these rules.
+    /// Builds the ring that follows `before` under these rules.
     pub fn new(before: Ring, rules: &RingRules, change: &Change) -> Result<Self, SimulateError> {
         let (nodes, dead) = change.apply(before.nodes())?;
         let after = rules.ring(Topology::new(nodes)?, Some(&before))?;
@@ -74,7 +74,7 @@ impl Transition {
         Ok(Self { before, after, diff, dead })
     }
 
-    /// What moves of a load.
+    /// Computes how much of a load moves.
     pub fn movement(&self, loads: &PartitionLoads) -> Movement {
         let mut movement = Movement {
             copies: Load::default(),
@@ -101,66 +101,66 @@ impl Transition {
         movement
     }
 
-    /// Who gives a copy: the owner that makes way, else the first owner that lives.
+    /// Picks the source of a transfer: the outgoing owner if it is alive, otherwise the first live owner.
     fn source(&self, partition: PartitionId, making_way: Option<NodeId>) -> Option<NodeId> {
         let lives = |id: &NodeId| !self.dead.contains(id);
         making_way.filter(lives).or_else(|| self.before.owner_ids(partition).find(lives))
     }
 
-    /// Copies per key that have to move when every node goes from one fair share to the next.
+    /// Returns the expected replica moves per key when every node goes from its old fair share to its new one.
     pub fn copies_expected(&self) -> f64 {
         let copies = self.after.snapshot().replication_factor();
         theory::fair_movement(self.before.nodes(), self.after.nodes(), copies)
     }
 
-    /// Before the change, with every node alive.
+    /// Returns the state before the change, with every node alive.
     pub fn stage_before(&self, loads: &PartitionLoads) -> Stage {
         Stage::of(&self.before, loads, &[])
     }
 
-    /// Right after the change: the dead are gone, and nothing has moved yet.
+    /// Returns the state right after the change: the failed nodes are down, and no data has moved yet.
     pub fn stage_at_once(&self, loads: &PartitionLoads) -> Stage {
         Stage::of(&self.before, loads, &self.dead)
     }
 
-    /// When all copies are where the new ring wants them.
+    /// Returns the state after all replicas have moved to their new owners.
     pub fn stage_after(&self, loads: &PartitionLoads) -> Stage {
         Stage::of(&self.after, loads, &[])
     }
 }
 
-/// What a transition moves of a load.
+/// The load that a transition moves.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Movement {
-    /// What nodes receive as copies.
+    /// The load of the replicas that nodes receive.
     pub copies: Load,
-    /// What changes its primary.
+    /// The load of the partitions whose primary changes.
     pub primaries: Load,
-    /// All there is, once.
+    /// The total load, counting each partition once.
     pub total: Load,
-    /// What each node sends.
+    /// The load that each node sends.
     pub sources: BTreeMap<NodeId, Load>,
-    /// What each node receives.
+    /// The load that each node receives.
     pub targets: BTreeMap<NodeId, Load>,
-    /// Copies to be made of which no owner lives.
+    /// The number of replicas to rebuild whose partition has no live owner.
     pub without_source: u64,
 }
 
-/// A ring at work, with some of its nodes dead.
+/// The load and health of a ring in which some nodes may be down.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stage {
-    /// What each living node has as the first living owner, which is where leadership goes.
+    /// Each live node's load from the partitions where it is the first live owner, and therefore the leader.
     pub primaries: BTreeMap<NodeId, Load>,
-    /// What each living node has as any owner.
+    /// Each live node's load from all its replicas.
     pub copies: BTreeMap<NodeId, Load>,
     /// Entry z: the number of partitions with living owners in z zones.
     pub zone_cover: Vec<u32>,
-    /// Partitions of which less than a majority of the owners lives.
+    /// The number of partitions without a live majority of owners.
     pub without_majority: u32,
 }
 
 impl Stage {
-    /// Adds up a ring whose nodes in `dead` are gone.
+    /// Computes the stage of a ring in which the nodes in `dead` are down.
     pub fn of(ring: &Ring, loads: &PartitionLoads, dead: &[NodeId]) -> Self {
         let lives = |index: &NodeIndex| !dead.contains(&ring.node(*index).id);
         let living = ring.nodes().iter().filter(|node| !dead.contains(&node.id));

@@ -1,4 +1,4 @@
-//! Nodes that do not exist, and rings over them.
+//! Synthetic nodes, and rings built from them.
 
 use std::sync::Arc;
 
@@ -13,39 +13,39 @@ use crate::snapshot::{RingSnapshot, SnapshotParts};
 use crate::tokens::{TokenPolicy, allocate};
 use crate::topology::{NodeSpec, NodeState, ReplicationFactor, Topology, Weight};
 
-/// A simulation that makes no sense.
+/// Invalid simulation parameters.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SimulateError {
-    /// A number, a name or a set of nodes is not legal.
+    /// A number, name or set of nodes is invalid.
     #[error(transparent)]
     Placement(#[from] PlacementError),
-    /// The tokens do not make a ring.
+    /// The tokens do not form a valid ring.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// No zones for the nodes to stand in.
+    /// The number of zones is zero.
     #[error("there must be at least one zone")]
     NoZones,
-    /// Zones without a node of their own.
+    /// There are more zones than nodes.
     #[error("{nodes} nodes cannot fill {zones} zones: a zone would be empty")]
     EmptyZone {
-        /// Nodes asked for.
+        /// The requested number of nodes.
         nodes: u32,
-        /// Zones asked for.
+        /// The requested number of zones.
         zones: u32,
     },
-    /// No list of weights.
+    /// The list of weights is empty.
     #[error("there must be at least one weight")]
     NoWeights,
-    /// A node that is not there.
+    /// No node has the given name.
     #[error("no node is named {name}")]
     NoSuchNode {
-        /// The name asked for.
+        /// The requested name.
         name: NodeName,
     },
-    /// A zone that is not there.
+    /// No node is in the given zone.
     #[error("zone {zone} has no nodes")]
     NoSuchZone {
-        /// The zone asked for.
+        /// The requested zone.
         zone: Zone,
     },
     /// The change leaves no node that may own data.
@@ -53,26 +53,26 @@ pub enum SimulateError {
     NothingLeft,
 }
 
-/// Nodes to make up.
+/// The parameters for generating nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FleetSpec {
-    /// How many nodes.
+    /// Number of nodes.
     pub nodes: u32,
-    /// How many zones; nodes are dealt to them in turn.
+    /// Number of zones; nodes are assigned round-robin.
     pub zones: u32,
-    /// Weights, dealt to the nodes of each zone in turn: every zone gets the same mix.
+    /// Node weights, assigned round-robin within each zone, so every zone gets the same mix.
     pub weights: Vec<u32>,
-    /// Identities are hashes under this seed: another seed is another draw of random tokens.
+    /// The seed for hashing node IDs. A different seed gives different random tokens.
     pub seed: u64,
 }
 
 impl FleetSpec {
-    /// Nodes of weight 1.
+    /// Creates a spec for nodes of weight 1.
     pub fn equal(nodes: u32, zones: u32, seed: u64) -> Self {
         Self { nodes, zones, weights: vec![1], seed }
     }
 
-    /// The nodes, named n1, n2, ... in zones z1, z2, ...
+    /// Generates the nodes, named n1, n2, ... in zones z1, z2, ...
     pub fn topology(&self) -> Result<Topology, SimulateError> {
         let Self { nodes, zones, weights, .. } = self;
         if *nodes == 0 {
@@ -88,7 +88,7 @@ impl FleetSpec {
         if weights.is_empty() {
             return Err(SimulateError::NoWeights);
         }
-        // Checked before the nodes are made: a slip of the finger shall not cost the memory.
+        // Check before generating the nodes, so that a typo cannot exhaust memory.
         if *nodes as usize > crate::topology::NODES_MAX {
             return Err(PlacementError::TooManyNodes { count: *nodes as usize }.into());
         }
@@ -101,7 +101,7 @@ impl FleetSpec {
         Ok(Topology::new(made?)?)
     }
 
-    /// The node with this index, in a zone and with a weight of the caller's choice.
+    /// Generates the node with this index, zone and weight.
     pub fn node(&self, index: u32, zone: u32, weight: u32) -> Result<NodeSpec, SimulateError> {
         Ok(NodeSpec {
             id: NodeId::from_u128(xxh3_128_with_seed(&index.to_be_bytes(), self.seed)),
@@ -113,21 +113,21 @@ impl FleetSpec {
     }
 }
 
-/// How a ring is made from nodes.
+/// The parameters for building a ring from nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RingRules {
-    /// How finely the hash space is cut.
+    /// The number of hash bits that select a partition.
     pub partition_bits: PartitionBits,
-    /// Copies of each partition.
+    /// The number of replicas per partition.
     pub replication_factor: ReplicationFactor,
-    /// How tokens are handed out.
+    /// The token allocation policy.
     pub policy: TokenPolicy,
-    /// Tokens of a node of weight 1 under the random policy.
+    /// Tokens per unit of weight under the random policy.
     pub vnodes_per_node: u32,
 }
 
 impl RingRules {
-    /// The first ring of these nodes, or the one that follows.
+    /// Builds the first ring of these nodes, or the successor of `previous`.
     pub fn ring(&self, nodes: Topology, previous: Option<&Ring>) -> Result<Ring, SimulateError> {
         let previous = previous.map(|ring| &**ring.snapshot());
         let Self { partition_bits, replication_factor, policy, vnodes_per_node } = *self;
@@ -144,7 +144,7 @@ impl RingRules {
             replication_factor,
             topology: nodes,
             tokens,
-            // The checksum of a simulated ring shall not depend on the day.
+            // The checksum of a simulated ring must not depend on the time.
             activated_at_ms: 0,
         };
         Ok(Ring::new(Arc::new(RingSnapshot::publish(parts, previous)?)))

@@ -1,22 +1,20 @@
-//! One key that many ask for. It has one partition and that one leader, whatever the ring looks
-//! like.
+//! Models a hot key. In any ring, the key has one partition, and the partition has one leader.
 
 use super::PartitionLoads;
 use crate::ring::Ring;
 
-/// The busiest node's part of all requests.
+/// The busiest node's share of all requests.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Busiest {
-    /// Its part when every request goes to the primary.
+    /// The share when every request goes to the primary.
     pub at_primaries: f64,
-    /// Its part when each request goes to any of the owners in turn.
+    /// The share when requests go to all owners round-robin.
     pub at_all_owners: f64,
-    /// One part for each node that has tokens: what is even.
+    /// The share under a perfectly even load: 1 divided by the number of nodes with tokens.
     pub even: f64,
 }
 
-/// The busiest node when one key has `hot_share` of all requests and the others share the rest as
-/// `loads` says. With a share of 0 this is the load without a hot key.
+/// Returns the busiest node's share when one key receives `hot_share` of all requests, and the rest is distributed as in `loads`. A `hot_share` of 0 gives the load without a hot key.
 pub fn busiest(ring: &Ring, loads: &PartitionLoads, hot_hash: u64, hot_share: f64) -> Busiest {
     let total = loads.total().millirequests as f64;
     let hot_partition = ring.partition_bits().partition_of(hot_hash);

@@ -1,27 +1,26 @@
-//! Key by key: do exactly the keys of the ring difference change their owners?
+//! Checks, key by key, that exactly the keys in the ring diff change owners.
 
 use super::change::Transition;
 use super::{Sample, Tally};
 
-/// Asks the plain ring rule for each key, in both rings, and compares with the difference. The rule
-/// walks the tokens and knows neither partition tables nor differences, so an error in those shows.
+/// Evaluates the plain ring rule for each key in both rings, and compares the result with the diff. The rule walks the tokens and uses neither partition tables nor diffs, so it exposes errors in both.
 #[derive(Debug, Clone)]
 pub struct Proof<'a> {
     transition: &'a Transition,
-    /// What the difference says of each partition.
+    /// Whether each partition is in the diff.
     differs: Vec<bool>,
-    /// Keys asked for.
+    /// Keys checked.
     pub keys: u64,
     /// Keys whose owners or primary differ between the rings.
     pub moved: u64,
-    /// Keys outside the difference that moved all the same. Must be zero.
+    /// Keys outside the diff that moved. Must be zero.
     pub moved_outside: u64,
-    /// Keys inside the difference that did not move. Must be zero.
+    /// Keys inside the diff that did not move. Must be zero.
     pub stayed_inside: u64,
 }
 
 impl<'a> Proof<'a> {
-    /// Nothing asked yet.
+    /// Creates a proof with no keys checked.
     pub fn new(transition: &'a Transition) -> Self {
         let partitions = transition.before.partition_bits().count() as usize;
         let mut differs = vec![false; partitions];
@@ -31,7 +30,7 @@ impl<'a> Proof<'a> {
         Self { transition, differs, keys: 0, moved: 0, moved_outside: 0, stayed_inside: 0 }
     }
 
-    /// Whether every key bears the difference out.
+    /// Returns whether every checked key agrees with the diff.
     pub fn holds(&self) -> bool {
         self.moved_outside == 0 && self.stayed_inside == 0
     }

@@ -1,4 +1,4 @@
-//! How evenly a load lies on the nodes.
+//! Measures how evenly a load is spread over the nodes.
 
 use serde::Serialize;
 
@@ -6,16 +6,16 @@ use super::{Load, Measure, PartitionLoads};
 use crate::ring::Ring;
 use crate::topology::NodeSpec;
 
-/// The load per node, by the place of the node in [`Ring::nodes`].
+/// The load per node, indexed like [`Ring::nodes`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeLoads {
-    /// What a node has as the primary of partitions.
+    /// Each node's load as a primary.
     pub primaries: Vec<Load>,
-    /// What it has as any owner.
+    /// Each node's load from all its replicas.
     pub copies: Vec<Load>,
 }
 
-/// Adds up what each node of a ring has.
+/// Sums the partition loads for each node of a ring.
 pub fn loads_of(ring: &Ring, loads: &PartitionLoads) -> NodeLoads {
     let mut sums = NodeLoads {
         primaries: vec![Load::default(); ring.nodes().len()],
@@ -33,22 +33,22 @@ pub fn loads_of(ring: &Ring, loads: &PartitionLoads) -> NodeLoads {
     sums
 }
 
-/// How far loads per weight lie from their mean.
+/// The dispersion of the nodes' loads per unit of weight around their mean.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Spread {
-    /// The busiest over the mean; 1 is even.
+    /// The highest load divided by the mean; 1 is perfectly even.
     pub max_over_mean: f64,
-    /// The idlest over the mean.
+    /// The lowest load divided by the mean.
     pub min_over_mean: f64,
-    /// Coefficient of variation: standard deviation over the mean; 0 is even.
+    /// Coefficient of variation: the standard deviation divided by the mean; 0 is perfectly even.
     pub variation: f64,
 }
 
 impl Spread {
-    /// What a load of nothing has.
+    /// A perfectly even spread, which is also the spread of a zero load.
     pub const EVEN: Self = Self { max_over_mean: 1.0, min_over_mean: 1.0, variation: 0.0 };
 
-    /// The spread over the nodes that may own data. `loads` stand in the order of `nodes`.
+    /// Computes the spread over the nodes that may own data. `loads` is indexed like `nodes`.
     pub fn of(nodes: &[NodeSpec], loads: &[Load], measure: Measure) -> Self {
         let takes_part = |(node, load): (&NodeSpec, &Load)| {
             let weight = f64::from(node.weight.get());
@@ -57,8 +57,7 @@ impl Spread {
         Self::of_weighted(nodes.iter().zip(loads).filter_map(takes_part))
     }
 
-    /// The spread of pairs of load and weight. The mean is that of all load over all weight, so a
-    /// node counts by its weight.
+    /// Computes the spread of (load, weight) pairs. The mean is the total load divided by the total weight, so each node counts in proportion to its weight.
     pub fn of_weighted(pairs: impl Iterator<Item = (f64, f64)> + Clone) -> Self {
         let load: f64 = pairs.clone().map(|(load, _)| load).sum();
         let weight: f64 = pairs.clone().map(|(_, weight)| weight).sum();
@@ -76,7 +75,7 @@ impl Spread {
         }
     }
 
-    /// The mean of several spreads, for what several draws give on average.
+    /// Averages the spreads of several random draws.
     pub fn mean(spreads: &[Self]) -> Self {
         let mean = |part: fn(&Self) -> f64| {
             spreads.iter().map(part).sum::<f64>() / spreads.len().max(1) as f64

@@ -1,4 +1,4 @@
-//! The ring beside other schemes, one copy per key: who owns it, and who owns it after a change.
+//! Compares the ring with other schemes at one replica per key: each key's owner before and after a change.
 
 use std::num::NonZeroU32;
 
@@ -9,18 +9,18 @@ use crate::ring::Ring;
 use crate::tokens::TokenPolicy;
 use crate::topology::{NodeSpec, ReplicationFactor, Topology, Weight};
 
-/// A way to place keys.
+/// A key placement strategy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Strategy {
     /// Hash modulo the number of nodes.
     Modulo,
     /// The ring with pseudo-random tokens.
     RingRandom,
-    /// The ring with allocated tokens.
+    /// The ring with balanced tokens.
     RingBalanced,
     /// The node with the highest hash of key and node.
     Rendezvous,
-    /// The same with the score -w / ln(u).
+    /// Rendezvous hashing with the score -w / ln(u).
     WeightedRendezvous,
     /// Jump consistent hash.
     Jump,
@@ -29,7 +29,7 @@ pub enum Strategy {
 }
 
 impl Strategy {
-    /// All of them.
+    /// All strategies.
     pub const ALL: [Self; 7] = [
         Self::Modulo,
         Self::RingRandom,
@@ -40,7 +40,7 @@ impl Strategy {
         Self::FixedTable,
     ];
 
-    /// Its name.
+    /// Returns the strategy's name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Modulo => "modulo",
@@ -53,7 +53,7 @@ impl Strategy {
         }
     }
 
-    /// Why it cannot give nodes shares by weight, if it cannot.
+    /// Returns the reason why the strategy does not support weights, or `None` if it does.
     pub const fn refuses_weights(self) -> Option<&'static str> {
         match self {
             Self::Modulo => Some("modulo hashing does not support weights"),
@@ -65,7 +65,7 @@ impl Strategy {
         }
     }
 
-    /// Why it cannot let a node go that is not the last of the list, if it cannot.
+    /// Returns the reason why the strategy can remove only the last node of the list, or `None` if it can remove any node.
     pub const fn refuses_removal(self) -> Option<&'static str> {
         match self {
             Self::Jump => Some("jump hashing can remove only the last bucket"),
@@ -96,17 +96,17 @@ enum Scheme {
     FixedTable(FixedTable),
 }
 
-/// A ring of one copy.
+/// A ring with one replica per partition.
 #[derive(Debug, Clone)]
 struct Sole {
     ring: Ring,
     policy: TokenPolicy,
-    /// The place among the members of each of the ring's nodes.
+    /// For each of the ring's nodes, its index in the placer's members.
     place_of: Vec<u16>,
 }
 
 impl Placer {
-    /// Places keys on these nodes. Rings follow the rules, with one copy and the strategy's policy.
+    /// Creates a placer for these nodes. Ring strategies use `rules`, but with one replica and their own token policy.
     pub fn new(
         strategy: Strategy,
         nodes: &[NodeSpec],
@@ -130,12 +130,12 @@ impl Placer {
         Ok(Self { members, scheme })
     }
 
-    /// The placer after one more node came to the end of the list.
+    /// Returns the placer after a node was appended to the list.
     pub fn grown(&self, nodes: &[NodeSpec], rules: &RingRules) -> Result<Self, SimulateError> {
         self.followed(nodes, rules, |table| table.dealt_anew(&weights(nodes)))
     }
 
-    /// The placer after the node at a place went. `nodes` are those that are left, in their order.
+    /// Returns the placer after the node at `index` was removed. `nodes` are the remaining nodes, in order.
     pub fn shrunk(
         &self,
         nodes: &[NodeSpec],
@@ -164,7 +164,7 @@ impl Placer {
         Ok(Self { members, scheme })
     }
 
-    /// The place in [`Placer::members`] of the node that owns a hash.
+    /// Returns the index in [`Placer::members`] of the node that owns a hash.
     #[inline]
     pub fn place(&self, hash: u64) -> usize {
         const NODES: &str = "a placer has at least one node";
@@ -181,17 +181,17 @@ impl Placer {
         }
     }
 
-    /// The node that owns a hash.
+    /// Returns the node that owns a hash.
     pub fn owner(&self, hash: u64) -> NodeId {
         self.members[self.place(hash)]
     }
 
-    /// The nodes, in the order of their list.
+    /// Returns the nodes in list order.
     pub fn members(&self) -> &[NodeId] {
         &self.members
     }
 
-    /// Bytes that a lookup needs at hand, the list of nodes aside.
+    /// Returns the size in bytes of the state that a lookup reads. The member list counts only for rendezvous hashing, which scans it.
     pub fn memory_bytes(&self) -> usize {
         match &self.scheme {
             Scheme::Modulo(buckets) | Scheme::Jump(buckets) => size_of_val(buckets),
@@ -235,24 +235,23 @@ fn sole_ring(
     Ok(Scheme::Ring(Box::new(Sole { ring, policy, place_of })))
 }
 
-/// What one strategy does with a stream of keys, before and after a change.
+/// A tally of one strategy's key placement before and after a change.
 #[derive(Debug, Clone)]
 pub struct Comparison<'a> {
     before: &'a Placer,
     after: &'a Placer,
-    /// The node that comes or goes.
+    /// The node that joins or leaves.
     changed: NodeId,
-    /// What each member has before, by its place.
+    /// Each member's load before the change, by member index.
     pub loads: Vec<Load>,
-    /// What has another owner afterwards.
+    /// The load whose owner changes.
     pub moved: Load,
-    /// The part of `moved` that goes between two nodes that are there before and after, which no
-    /// change of membership calls for.
+    /// The part of `moved` that moves between two nodes that are members both before and after. No membership change requires such moves.
     pub moved_between_others: Load,
 }
 
 impl<'a> Comparison<'a> {
-    /// Nothing counted yet. `changed` is the node that only one of the two has.
+    /// Creates an empty tally. `changed` is the node that is in only one of the two placers.
     pub fn new(before: &'a Placer, after: &'a Placer, changed: NodeId) -> Self {
         Self {
             before,
@@ -287,16 +286,16 @@ impl Tally for Comparison<'_> {
     }
 }
 
-/// What a strategy gives to each member.
+/// A tally of the load that a strategy assigns to each member.
 #[derive(Debug, Clone)]
 pub struct Shares<'a> {
     placer: &'a Placer,
-    /// By the place of the member.
+    /// Each member's load, by member index.
     pub loads: Vec<Load>,
 }
 
 impl<'a> Shares<'a> {
-    /// Nothing counted yet.
+    /// Creates an empty tally.
     pub fn new(placer: &'a Placer) -> Self {
         Self { placer, loads: vec![Load::default(); placer.members.len()] }
     }

@@ -1,30 +1,30 @@
-//! Balance against the number of vnodes, and where more of them stop paying.
+//! Measures balance by number of vnodes, and finds the point of diminishing returns.
 
 use super::{Load, Measure, PartitionLoads, RingRules, SimulateError, Spread, loads_of};
 use crate::ring::Ring;
 use crate::tokens::TokenPolicy;
 use crate::topology::Topology;
 
-/// What rings of one kind do to a load, on average over several draws of node identities.
+/// The balance of one ring configuration, averaged over several draws of node IDs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SweepPoint {
-    /// How the tokens were handed out.
+    /// The token allocation policy.
     pub policy: TokenPolicy,
-    /// Tokens of a node of weight 1. Zero for a policy that does not ask.
+    /// Tokens per unit of weight, or zero if the policy ignores this setting.
     pub vnodes: u32,
-    /// Spread of what nodes have as primaries: by keys, bytes, requests.
+    /// The spread of the nodes' loads as primaries, by keys, bytes and requests.
     pub primaries: [Spread; 3],
-    /// Spread of what they have as any owner.
+    /// The spread of the nodes' loads from all replicas, in the same order.
     pub copies: [Spread; 3],
-    /// The largest draw by keys: one ring is not the mean of many.
+    /// The worst `max_over_mean` of primary keys in any draw. A single ring can be much worse than the average.
     pub primaries_worst: f64,
-    /// Bytes of the published document.
+    /// Size of the published document, in bytes.
     pub snapshot_bytes: usize,
-    /// Bytes of snapshot and partition table in memory.
+    /// Memory used by the snapshot and the partition table, in bytes.
     pub memory_bytes: usize,
 }
 
-/// Measures rings of these rules, one for each set of nodes.
+/// Builds one ring with these rules for each topology in `draws`, and averages their balance.
 pub fn measure(
     rules: RingRules,
     draws: &[Topology],
@@ -58,10 +58,7 @@ pub fn measure(
     })
 }
 
-/// The number of vnodes from which on no further step of the sweep lowers the overload (busiest
-/// over mean, less one) by at least the part `gain`. None when the last step still does: the point
-/// then lies beyond the sweep. `points` are pairs of vnodes and busiest over mean, in order of
-/// vnodes.
+/// Returns the number of vnodes after which no step of the sweep lowers the overload (max over mean, minus one) by at least the fraction `gain`. Returns `None` if the last step still does, because the point is then beyond the sweep. `points` are (vnodes, max over mean) pairs, ordered by vnodes.
 pub fn diminishing_from(points: &[(u32, f64)], gain: f64) -> Option<u32> {
     let pays = |pair: &[(u32, f64)]| {
         let (before, after) = (pair[0].1 - 1.0, pair[1].1 - 1.0);

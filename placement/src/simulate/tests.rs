@@ -1,4 +1,4 @@
-//! Simulations of clusters small enough to know the answer, and of large ones against theory.
+//! Tests simulations of small clusters against known results, and of large clusters against theory.
 
 mod closed_forms;
 mod comparison;
@@ -20,7 +20,7 @@ pub(super) fn rules(bits: u8, copies: u8, policy: TokenPolicy, vnodes: u32) -> R
     }
 }
 
-/// Keys of 100 bytes, asked for once each.
+/// Returns keys with 100-byte values and one request each.
 pub(super) fn keys(count: u32) -> impl Iterator<Item = Sample> + Clone {
     let load = Load { keys: 1, bytes: 100, millirequests: 1000 };
     (0..count).map(move |number| Sample { hash: key_hash(&number.to_be_bytes()), load })
@@ -77,8 +77,12 @@ fn a_spread_is_per_weight_and_that_of_nothing_is_even() {
 fn more_vnodes_stop_paying_after_the_last_step_that_paid() {
     let point = |points: &[(u32, f64)]| diminishing_from(points, 0.1);
     assert_eq!(point(&[(1, 3.0), (2, 2.0), (4, 1.95), (8, 1.94)]), Some(2));
-    assert_eq!(point(&[(1, 3.0), (2, 2.98), (4, 1.5), (8, 1.49)]), Some(4), "a pause is no end");
-    assert_eq!(point(&[(1, 3.0), (2, 2.0), (4, 1.5)]), None, "the last step still pays");
+    assert_eq!(
+        point(&[(1, 3.0), (2, 2.98), (4, 1.5), (8, 1.49)]),
+        Some(4),
+        "a later step still improves"
+    );
+    assert_eq!(point(&[(1, 3.0), (2, 2.0), (4, 1.5)]), None, "the last step still improves");
     assert_eq!(point(&[(1, 1.0), (2, 1.0)]), Some(1), "an even ring needs no more");
     assert_eq!(point(&[(1, 3.0)]), None);
     assert_eq!(point(&[]), None);

@@ -1,7 +1,6 @@
-//! The canonical byte layout of a snapshot, described for other languages in `docs/ring-format.md`.
+//! The canonical byte layout of a snapshot, specified for other languages in `docs/ring-format.md`.
 //!
-//! All integers are big-endian. There is exactly one document for one ring: the reader refuses any
-//! order or length that the writer would not have produced.
+//! All integers are big-endian. Each ring has exactly one encoding: the decoder rejects any order or length that the encoder would not produce.
 
 use super::{Checksum, PackedToken, RingSnapshot};
 use crate::error::SnapshotError;
@@ -13,11 +12,11 @@ use crate::topology::{NODES_MAX, NodeSpec, NodeState, ReplicationFactor, Topolog
 
 const LAYOUT: u16 = 1;
 const CHECKSUM_BYTES: usize = 16;
-/// Shortest node entry: identity, state, weight, and two texts of one byte with their lengths.
+/// The shortest node entry: ID, state, weight, and two one-byte strings with their lengths.
 const NODE_BYTES_MIN: usize = 16 + 1 + 4 + 2 + 2;
 const TOKEN_BYTES: usize = 4 + 2 + 2 + 4;
 
-/// Everything that the checksum covers.
+/// Encodes everything that the checksum covers.
 pub(super) fn encode_body(snapshot: &RingSnapshot) -> Vec<u8> {
     let nodes = snapshot.nodes();
     let tokens = snapshot.packed_tokens();
@@ -56,7 +55,7 @@ pub(super) fn encode_body(snapshot: &RingSnapshot) -> Vec<u8> {
     out
 }
 
-/// Checks a document's layout and checksum. Returns a reader for what follows the layout, and the checksum.
+/// Verifies a document's magic, layout version and checksum. Returns a reader positioned after the layout version, and the checksum.
 fn verified(bytes: &[u8]) -> Result<(Reader<'_>, Checksum), SnapshotError> {
     let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().unwrap_or((bytes, &[0; 16]));
     let mut reader = Reader { rest: body };
@@ -67,7 +66,7 @@ fn verified(bytes: &[u8]) -> Result<(Reader<'_>, Checksum), SnapshotError> {
     if layout != LAYOUT {
         return Err(SnapshotError::UnsupportedLayout { found: layout, supported: LAYOUT });
     }
-    // Before anything else is believed, so that damage is called damage wherever it is.
+    // Verify the checksum before parsing further, so that corruption in any field is reported as corruption.
     let stated = Checksum(u128::from_be_bytes(*checksum));
     let computed = Checksum::of(body);
     if stated != computed {
@@ -76,7 +75,7 @@ fn verified(bytes: &[u8]) -> Result<(Reader<'_>, Checksum), SnapshotError> {
     Ok((reader, stated))
 }
 
-/// Reads a document up to its number of partitions, whatever its hash.
+/// Decodes a document up to its partition bits, without checking that its hash is supported.
 pub(super) fn decode_partition_bits(bytes: &[u8]) -> Result<PartitionBits, SnapshotError> {
     let (mut reader, _) = verified(bytes)?;
     let (epoch, _activated_at_ms) = (Epoch::new(reader.u64()?), reader.u64()?);
@@ -85,7 +84,7 @@ pub(super) fn decode_partition_bits(bytes: &[u8]) -> Result<PartitionBits, Snaps
     Ok(PartitionBits::new(reader.u8()?)?)
 }
 
-/// Reads a document. What holds between tokens and nodes is left to the caller.
+/// Decodes a document. The caller must check the tokens against the nodes.
 pub(super) fn decode(bytes: &[u8]) -> Result<RingSnapshot, SnapshotError> {
     let (mut reader, stated) = verified(bytes)?;
     let epoch = Epoch::new(reader.u64()?);
@@ -210,7 +209,7 @@ fn put_text(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-/// Takes fields off the front of untrusted bytes.
+/// Reads fields from the front of untrusted bytes.
 struct Reader<'a> {
     rest: &'a [u8],
 }
@@ -249,7 +248,7 @@ impl<'a> Reader<'a> {
             .map_err(|_| SnapshotError::Malformed { reason: "text is not UTF-8" })
     }
 
-    /// Checked before memory is set aside for entries that a lying count promises.
+    /// Checks that `count` bytes remain. Call it before allocating, so that a false entry count cannot reserve memory.
     fn expect_at_least(&self, count: usize) -> Result<(), SnapshotError> {
         if self.rest.len() < count { Err(SnapshotError::Truncated) } else { Ok(()) }
     }

@@ -1,5 +1,4 @@
-//! Snapshots in serde formats. Text formats get the named fields of [`RawSnapshot`]; binary formats
-//! get the canonical bytes, which are a third of the size. Both ways in verify everything.
+//! Serde support for snapshots. Text formats use the named fields of [`RawSnapshot`]. Binary formats use the canonical bytes, which are a third of the size. Both are fully verified on deserialization.
 
 use std::fmt;
 
@@ -12,7 +11,7 @@ use crate::ids::Epoch;
 use crate::tokens::Token;
 use crate::topology::{NodeSpec, ReplicationFactor, Topology};
 
-/// The unverified twin of a snapshot, field by field as in JSON.
+/// An unverified snapshot, with the fields of the JSON form.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawSnapshot {
@@ -120,7 +119,7 @@ impl de::Visitor<'_> for CanonicalVisitor {
     }
 }
 
-/// serde keeps only text of an error, so the sources go into it.
+/// Formats an error with all its sources, because serde keeps only an error's text.
 fn chain(error: &dyn std::error::Error) -> String {
     match error.source() {
         Some(source) => format!("{error}: {}", chain(source)),

@@ -1,4 +1,4 @@
-//! Snapshots: the golden bytes, hostile bytes, and which ring may follow which.
+//! Tests snapshots: golden bytes, malformed input, and the succession rules.
 
 mod binary;
 
@@ -15,10 +15,10 @@ use crate::{
 
 const DOCUMENT: &str = include_str!("../../../docs/ring-format.md");
 
-/// The ring of the first golden document as it was written before keys had tags.
+/// The ring of the first golden document under hash version 1, which has no key tags.
 const OF_HASH_VERSION_1: &[u8] = include_bytes!("../../testdata/hash-version-1.ring");
 
-/// The two documents of `docs/ring-format.md`, made by another implementation of that page.
+/// The two documents in `docs/ring-format.md`, produced by an independent implementation of that page.
 const GOLDEN: [(&str, &str); 2] = [
     (
         "e1e776e5f41c680e1954ba46e85e3ada",
@@ -99,7 +99,7 @@ fn golden() -> [RingSnapshot; 2] {
     [first, second]
 }
 
-/// The document with some bytes replaced and the checksum set right again.
+/// Returns the document after applying `change` and recomputing the checksum.
 fn forged(snapshot: &RingSnapshot, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = snapshot.canonical_bytes();
     bytes.truncate(bytes.len() - 16);
@@ -283,7 +283,7 @@ fn only_the_same_ring_or_its_direct_successor_follows() {
     assert_eq!(second.check_newer(&first), Err(older));
     let gap = SnapshotError::EpochGap { current: Epoch::new(1), offered: Epoch::new(3) };
     assert_eq!(first.check_successor(&third), Err(gap));
-    assert_eq!(first.check_newer(&third), Ok(()), "a client that slept takes the newest");
+    assert_eq!(first.check_newer(&third), Ok(()), "a stale client may skip epochs");
 
     let rival = RingSnapshot::publish(golden_parts(4), None).unwrap();
     let conflict = first.check_successor(&rival).unwrap_err();
@@ -317,8 +317,7 @@ proptest! {
         prop_assert!(RingSnapshot::from_canonical_bytes(&bytes).is_err());
     }
 
-    /// What an attacker who can compute a checksum can do: whatever is accepted is in canonical form
-    /// and can be used.
+    /// Models an attacker who can compute checksums: any accepted document must be canonical and usable.
     #[test]
     fn a_forged_document_is_refused_or_is_a_sound_ring(
         edits in proptest::collection::vec((8..268_usize, any::<u8>()), 1..4),

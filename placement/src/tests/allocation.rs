@@ -1,4 +1,4 @@
-//! The balanced allocator: how even it is, how little it moves, and what it does at the edges.
+//! Tests the balanced allocator: balance, data movement and edge cases.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crate::{
     TokenPolicy, Topology, Weight, allocate,
 };
 
-/// The largest size planned for.
+/// The largest planned cluster size.
 const LARGE: (u32, usize, Plan) =
     (120, 3, Plan { bits: 12, replicas: 3, vnodes: 0, policy: TokenPolicy::Balanced });
 
@@ -20,7 +20,7 @@ fn diff(before: &Ring, after: &Ring) -> RingDiff {
     RingDiff::between(before, after).unwrap()
 }
 
-/// Copies and primaries of a node.
+/// Returns a node's numbers of replicas and primaries.
 fn load(ring: &Ring, node: &NodeSpec) -> (u32, u32) {
     let balance = Balance::of(ring);
     let load = balance.nodes.iter().find(|load| load.id == node.id);
@@ -44,14 +44,14 @@ fn one_node_more_or_less_among_many_moves_the_minimum() {
     let ring = plan.ring(&equal_nodes(count, zones), None);
     let grown = plan.ring(&equal_nodes(count + 1, zones), Some(&ring));
     let join = diff(&ring, &grown);
-    assert_eq!(join.copies_moved, 4096 / 41, "the newcomer's share of its zone");
+    assert_eq!(join.copies_moved, 4096 / 41, "the new node's share of its zone");
     assert_eq!(join.copies_moved, join.copies_moved_min);
     assert!(join.primaries_moved * 2 <= join.primaries_moved_min * 3, "{}", join.primaries_moved);
     assert!(Balance::of(&grown).primaries_max_over_mean <= 1.05);
 
     let shrunk = plan.ring(&equal_nodes(count, zones), Some(&grown));
     let drain = diff(&grown, &shrunk);
-    assert_eq!(drain.copies_moved, join.copies_moved, "what came in goes out again");
+    assert_eq!(drain.copies_moved, join.copies_moved, "the drain reverses the join");
     assert!(Balance::of(&shrunk).copies_max_over_mean <= 1.03);
 }
 
@@ -68,7 +68,7 @@ fn a_join_moves_copies_inside_its_zone_alone() {
         assert_eq!(diff.copies_moved, moved, "{zone_size} to {} nodes", zone_size + 1);
         assert!(
             diff.primaries_moved * 20 <= diff.primaries_moved_min * 21,
-            "the copies that move are chosen so that the primaries come out right: {} of {}",
+            "the moved replicas also balance the primaries: {} of {}",
             diff.primaries_moved,
             diff.primaries_moved_min
         );
@@ -82,7 +82,7 @@ fn a_join_moves_copies_inside_its_zone_alone() {
 
 #[test]
 fn shares_follow_weights_of_one_two_and_four() {
-    // In each zone one node of each weight.
+    // Each zone has one node of each weight.
     let nodes: Vec<NodeSpec> =
         (0..9).map(|n| node(n, n as usize % 3, [1, 2, 4][n as usize / 3])).collect();
     let ring = Plan::balanced(12, 3).ring(&nodes, None);
@@ -139,7 +139,7 @@ fn clusters_of_one_and_two_nodes_are_legal_and_say_what_they_lack() {
     }
     let one = plan.ring(&equal_nodes(1, 3), None);
     let three = plan.ring(&equal_nodes(3, 3), Some(&one));
-    assert_eq!(diff(&one, &three).copies_moved, 32, "only the newcomers' copies");
+    assert_eq!(diff(&one, &three).copies_moved, 32, "only the new nodes' replicas");
     assert!(!three.redundancy().under_replicated && three.redundancy().survives_zone_loss);
 }
 
@@ -190,7 +190,7 @@ fn draining_nodes_and_spares_receive_no_tokens() {
         assert_eq!(load(&after, idle), (0, 0));
     }
     let moved = load(&before, &nodes[2]).0 + load(&before, &nodes[6]).0;
-    assert_eq!(diff(&before, &after).copies_moved, u64::from(moved), "two drains at once");
+    assert_eq!(diff(&before, &after).copies_moved, u64::from(moved), "two drains in one step");
     assert_eq!(after.redundancy().zones_covered_min, 3);
 }
 
@@ -201,7 +201,7 @@ fn a_new_zone_takes_the_doubled_copies_and_nothing_else() {
     let before = plan.ring(&nodes, None);
     nodes.extend([node(10, 2, 1), node(11, 2, 1)]);
     let after = plan.ring(&nodes, Some(&before));
-    assert_eq!(diff(&before, &after).copies_moved, 256, "one copy of each partition");
+    assert_eq!(diff(&before, &after).copies_moved, 256, "one replica of each partition");
     assert!(before.redundancy().fewer_zones_than_replicas);
     assert!(!after.redundancy().fewer_zones_than_replicas);
 }
@@ -254,7 +254,7 @@ fn the_order_in_which_nodes_are_named_does_not_matter() {
     }
 }
 
-/// The tokens of a mixed cluster, pinned: two programs of different builds have to agree.
+/// Pins the tokens of a mixed cluster, because binaries from different builds must agree on them.
 #[test]
 fn tokens_are_the_same_in_every_build() {
     let nodes: Vec<NodeSpec> = (0..10).map(|n| node(n, n as usize % 4, 1 + n % 3)).collect();
@@ -323,8 +323,7 @@ fn names_weights_and_identities_are_checked_once_at_the_edge() {
     assert_eq!(refused(same_name), PlacementError::DuplicateNodeName { name: a.name.clone() });
 }
 
-/// Where nodes of one zone compete with nodes of others, copies first go to neighbours: what leaves
-/// the zone would only make another copy come in.
+/// When nodes compete across zones, replicas move within their zone first. A replica that left the zone would only force another replica to move in.
 #[test]
 fn zones_of_very_different_sizes_still_move_the_minimum() {
     for (replicas, zone_sizes) in [(2, [1, 1, 30]), (3, [4, 2, 24]), (5, [25, 3, 6])] {

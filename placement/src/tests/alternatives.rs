@@ -1,4 +1,4 @@
-//! The other schemes against their published vectors and closed forms.
+//! Tests the alternative schemes against their published vectors and closed forms.
 
 use std::num::NonZeroU32;
 
@@ -92,7 +92,7 @@ fn a_fixed_table_moves_the_fewest_partitions() {
     }
     let shrunk = table.dealt_anew(&[Weight::ONE; 40]);
     for (before, after) in table.buckets().iter().zip(shrunk.buckets()) {
-        assert!(before == after || *before >= 40, "only the buckets that leave give");
+        assert!(before == after || *before >= 40, "only removed buckets lose partitions");
     }
     assert_eq!(shrunk.bucket(u64::MAX), shrunk.buckets()[1023]);
 }

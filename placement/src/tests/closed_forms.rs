@@ -1,9 +1,9 @@
-//! Random rings against the closed forms for S nodes with T tokens each.
+//! Tests random rings against the closed forms for S nodes with T tokens each.
 
 use super::support::{Plan, equal_nodes, node};
 use crate::{Balance, NodeSpec, Ring, RingDiff};
 
-/// Fine enough that rounding tokens to partition ends does not show.
+/// Enough partitions that rounding tokens to partition ends has no visible effect.
 const BITS: u8 = 16;
 
 fn share(ring: &Ring, node: &NodeSpec) -> f64 {

@@ -1,4 +1,4 @@
-//! The hash against upstream's vectors, and the arithmetic of partitions at its edges.
+//! Tests the hash against upstream's vectors, and the edge cases of partition arithmetic.
 
 use proptest::prelude::*;
 use xxhash_rust::xxh3::xxh3_64;
@@ -7,7 +7,7 @@ use crate::{HashSpec, PartitionBits, PartitionId, key_hash, key_tag};
 
 const DOCUMENT: &str = include_str!("../../../docs/ring-format.md");
 
-/// The buffer of XXH3's own sanity test.
+/// Returns the buffer of XXH3's own sanity test.
 fn sanity_buffer(length: usize) -> Vec<u8> {
     let mut generator = 2_654_435_761_u64;
     let mut next = || {
@@ -124,7 +124,7 @@ proptest! {
         prop_assert_eq!(bits.partition_of(key_hash(&one)), bits.partition_of(key_hash(&other)));
     }
 
-    /// What was hashed before there were tags has kept its place, but for keys with a tag.
+    /// Keys without a tag have the same hash as under hash version 1.
     #[test]
     fn a_key_without_both_braces_is_hashed_whole(
         mut key in any::<Vec<u8>>(),

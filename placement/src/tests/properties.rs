@@ -1,4 +1,4 @@
-//! What must hold for every cluster, however its nodes, zones and weights are.
+//! Property tests for clusters with arbitrary nodes, zones and weights.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::support::{Plan, node};
 use crate::{Balance, NodeId, NodeSpec, Ring, RingDiff, RingSnapshot, TokenPolicy, Zone, key_hash};
 
-/// One to twelve nodes with weights of 1 to 4 in up to six zones.
+/// Generates one to twelve nodes with weights of 1 to 4 in up to six zones.
 fn nodes() -> impl Strategy<Value = Vec<NodeSpec>> {
     let traits = proptest::collection::vec((0..6_usize, 1..=4_u32), 1..=12);
     (traits, any::<u16>()).prop_map(|(traits, offset)| {
@@ -34,7 +34,7 @@ fn count_zones(nodes: &[NodeSpec]) -> usize {
     nodes.iter().map(|node| &node.zone).collect::<BTreeSet<_>>().len()
 }
 
-/// Whether no zone holds two owners more than another zone that has a node to spare.
+/// Returns whether no zone holds two more owners than another zone that has a spare node.
 fn is_spread_evenly(ring: &Ring, owners: &[NodeId]) -> bool {
     let mut zones: BTreeMap<&Zone, (usize, usize)> = BTreeMap::new();
     for node in ring.nodes() {
@@ -49,14 +49,13 @@ fn is_spread_evenly(ring: &Ring, owners: &[NodeId]) -> bool {
     zones.values().all(|(used, spare)| *spare == 0 || used + 1 >= most)
 }
 
-/// Loads of two nodes, where one unit could go from the first to the second: they are even when
-/// that would not help by more than rounding explains.
+/// Returns whether two (load, weight) pairs are balanced: moving one unit from `source` to `target` would not help by more than rounding explains.
 fn is_even(giver: (u32, u32), taker: (u32, u32)) -> bool {
     let ((held, weight), (held_by_taker, weight_of_taker)) = (giver, taker);
     (held - 1) * weight_of_taker <= (held_by_taker + 1) * weight
 }
 
-/// Failing cases are written into the tests by hand, not into a file beside them.
+/// Disables the regression file: add failing cases to the tests instead.
 fn config() -> ProptestConfig {
     ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() }
 }
@@ -132,7 +131,7 @@ proptest! {
                     let mut swapped = owners.clone();
                     swapped[place] = taker.id;
                     let allowed = is_spread_evenly(&ring, &swapped);
-                    prop_assert!(!allowed || is_even(copies(*giver), copies(taker.id)), "copies");
+                    prop_assert!(!allowed || is_even(copies(*giver), copies(taker.id)), "replicas");
                 }
             }
         }
@@ -168,10 +167,9 @@ proptest! {
         if one_copy_per_zone && count_zones(&after) == zones_before {
             prop_assert_eq!(diff.copies_moved, diff.copies_moved_min);
         } else {
-            // Where copies may change zones, some have to make way for others, and the minimum is
-            // not always within reach.
+            // If replicas can change zones, some must move to make space for others, so the minimum is not always reachable.
             let (moved, least) = (diff.copies_moved, diff.copies_moved_min);
-            prop_assert!(moved <= 2 * least + 2, "{} copies move, {} have to", moved, least);
+            prop_assert!(moved <= 2 * least + 2, "{} replicas move, minimum {}", moved, least);
         }
     }
 

@@ -7,8 +7,7 @@ use crate::{
     SnapshotParts, Token, TokenPolicy, Topology, Weight, Zone, allocate,
 };
 
-/// An active node. Its identity is a hash of its number, so that the order of identities says
-/// nothing of zones.
+/// Returns an active node. Its ID is a hash of its number, so ID order is unrelated to zones.
 pub(crate) fn node(number: u32, zone: usize, weight: u32) -> NodeSpec {
     let id = xxhash_rust::xxh3::xxh3_128(&number.to_be_bytes());
     NodeSpec {
@@ -20,12 +19,12 @@ pub(crate) fn node(number: u32, zone: usize, weight: u32) -> NodeSpec {
     }
 }
 
-/// Nodes of weight 1, dealt to the zones in turn.
+/// Returns nodes of weight 1, assigned to the zones round-robin.
 pub(crate) fn equal_nodes(count: u32, zones: usize) -> Vec<NodeSpec> {
     (0..count).map(|number| node(number, number as usize % zones, 1)).collect()
 }
 
-/// How a ring is to be made.
+/// The parameters for building a test ring.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Plan {
     pub(crate) bits: u8,
@@ -55,7 +54,7 @@ impl Plan {
         .unwrap()
     }
 
-    /// The first ring of these nodes, or the one that follows.
+    /// Builds the first ring of these nodes, or the successor of `previous`.
     pub(crate) fn ring(&self, nodes: &[NodeSpec], previous: Option<&Ring>) -> Ring {
         let parts = SnapshotParts {
             partition_bits: PartitionBits::new(self.bits).unwrap(),

@@ -1,19 +1,12 @@
-//! Tokens that spell out an even assignment.
+//! The balanced policy: computes an even assignment of partitions to nodes, and encodes it as tokens.
 //!
-//! With one token per owner at each partition's end, ordered by rank, the ring rule finds exactly
-//! these owners and never walks past the partition. So any assignment can be written as a ring,
-//! and finding a good ring is finding a good assignment:
+//! With one token per owner at each partition's end, ordered by rank, the ring rule finds exactly these owners and never walks past the partition. Any assignment can therefore be written as a ring, and finding a good ring means finding a good assignment:
 //!
-//! 1. How many copies each node should have follows from the weights, the zones and the number of
-//!    partitions ([`layout`]).
-//! 2. The copies start where they are. What may stay stays, what is missing is added, and then
-//!    single copies are handed on until every node has its number ([`copies`]).
-//! 3. The primaries likewise, among the owners of each partition ([`primaries`]).
+//! 1. Derive each node's replica quota from the weights, the zones and the number of partitions ([`layout`]).
+//! 2. Start from the current replicas. Keep those that the layout allows, add the missing ones, and then reassign single replicas until every node meets its quota ([`replicas`]).
+//! 3. Do the same for primaries, among the owners of each partition ([`primaries`]).
 //!
-//! Handing on is a search for the shortest chain of nodes from one that has too much to one that
-//! has too little ([`level`]), and then for circles of nodes that save moves ([`economy`]). Ties are
-//! broken by a hash of partition and node, so that the nodes that share partitions with a given one
-//! are many, and share its load when it fails.
+//! Reassignment searches for the shortest chain of nodes from a node above its quota to a node below it ([`rebalance`]), and then for cycles of nodes that save moves ([`min_cost`]). Ties are broken by a hash of partition and node, so each node shares partitions with many others, which split its load when it fails.
 
 mod copies;
 mod economy;
@@ -34,12 +27,12 @@ use crate::snapshot::RingSnapshot;
 use crate::topology::{NodeSpec, ReplicationFactor};
 use layout::Layout;
 
-/// The place of a node among those that take part.
+/// An index into the nodes that receive tokens.
 type Node = usize;
 /// The owners of each partition.
 type Rows = Vec<Vec<Node>>;
 
-/// Tokens of the assignment that is as even as possible, as near to the previous one as possible.
+/// Returns the tokens of an assignment that is as even as possible, and as close to the previous assignment as possible.
 pub(super) fn allocate(
     nodes: &[&NodeSpec],
     partition_bits: PartitionBits,
@@ -62,7 +55,7 @@ pub(super) fn allocate(
                 position: partition_bits.last_hash(partition),
                 rank: u16::try_from(rank).expect("bounded by the replication factor"),
                 node: nodes[node].id,
-                // A node has at most one token in a partition, and keeps its number with it.
+                // A node has at most one token per partition, so the partition number is a unique and stable index.
                 index: partition.get(),
             });
         }
@@ -70,7 +63,7 @@ pub(super) fn allocate(
     tokens
 }
 
-/// The owners in the previous ring that still take part, primary first.
+/// Returns each partition's previous owners that still receive tokens, primary first.
 fn owners_before(nodes: &[&NodeSpec], previous: &RingSnapshot) -> Rows {
     let place: Vec<Option<Node>> = previous
         .nodes()
@@ -84,13 +77,12 @@ fn owners_before(nodes: &[&NodeSpec], previous: &RingSnapshot) -> Rows {
         .collect()
 }
 
-/// A number that stands for a node, whatever other nodes there are.
+/// Returns a per-node seed that does not depend on the other nodes.
 fn node_seed(node: &NodeSpec) -> u64 {
     xxh3_64(&node.id.as_u128().to_be_bytes())
 }
 
-/// A pseudo-random order of nodes per partition and of partitions per node (the finalizer of
-/// SplitMix64 over both).
+/// Returns a pseudo-random sort key for a (node, partition) pair, using the SplitMix64 finalizer.
 fn tie_break(seed: u64, partition: usize) -> u64 {
     let mut x = seed ^ (partition as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);

@@ -1,12 +1,11 @@
-//! Whole-numbered shares of a total, in proportion to weights, under caps.
+//! Divides a total into integer shares in proportion to weights, subject to caps.
 //!
-//! Integers only: the same shares come out on every machine. Fractions are fixed-point numbers.
+//! The arithmetic is integer-only, with fixed-point fractions, so every machine computes the same shares.
 
-/// Fractional bits of a share. With 17 bits of copies and 32 bits of weight a product stays far
-/// below 128 bits, and the error of a share far below one copy.
+/// Fractional bits of a share. With 17 bits for replica counts and 32 bits for weights, a product stays far below 128 bits, and the error of a share far below one replica.
 const FRACTION_BITS: u32 = 40;
 const ONE: u128 = 1 << FRACTION_BITS;
-/// A share this close below a whole number is that number: the rest is the error of the level.
+/// A share this close below an integer is rounded up to it, because the gap is only the error of the water level.
 const SNAP: u128 = ONE >> 16;
 
 /// A non-negative fixed-point number.
@@ -18,30 +17,28 @@ impl Share {
         usize::try_from((self.0 + SNAP) >> FRACTION_BITS).expect("a share is at most the total")
     }
 
-    /// What is left beyond the whole part; nothing for a share that was rounded up.
+    /// Returns the fractional part, or zero if the share was rounded up.
     fn fraction(self) -> u128 {
         self.0.saturating_sub((self.whole() as u128) << FRACTION_BITS)
     }
 }
 
-/// One who takes part.
+/// One participant in a division.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Claim {
     pub(crate) weight: u32,
-    /// Most that this one can take.
+    /// The maximum share.
     pub(crate) cap: usize,
-    /// What it has now. Decides who gets the units that rounding leaves over.
+    /// The current share. It decides which claims get the units that rounding leaves over.
     pub(crate) held: usize,
 }
 
-/// The share of a claim when each unit of weight is worth `level`.
+/// Returns the share of a claim when each unit of weight is worth `level`.
 fn share_at(claim: &Claim, level: u128) -> u128 {
     ((claim.cap as u128) << FRACTION_BITS).min(u128::from(claim.weight) * level)
 }
 
-/// Divides `total` so that the shares per weight are as even as the caps allow (the level to which
-/// water rises in vessels of these widths and heights), rounded to whole numbers that differ from
-/// the exact share by less than one. Where the caps cannot hold `total`, all are filled.
+/// Divides `total` by water-filling, so that the shares per unit of weight are as even as the caps allow. Each result is an integer that differs from the exact share by less than one. If the caps sum to less than `total`, every claim gets its cap.
 pub(crate) fn divide(total: usize, claims: &[Claim]) -> Vec<usize> {
     let capacity: usize = claims.iter().map(|claim| claim.cap).sum();
     let total = total.min(capacity);
@@ -54,15 +51,14 @@ pub(crate) fn divide(total: usize, claims: &[Claim]) -> Vec<usize> {
     round(total, &shares, &caps, &held)
 }
 
-/// A group of claims that together take no less and no more than its bounds.
+/// A group of claims whose total share must be between `floor` and `cap`.
 pub(super) struct Group {
     pub(super) claims: Vec<Claim>,
     pub(super) floor: usize,
     pub(super) cap: usize,
 }
 
-/// Divides `total` first among groups and then inside each, so that the shares per weight are as
-/// even as the groups' bounds and the claims' caps allow. Answers claim by claim, group by group.
+/// Divides `total` first among the groups and then within each group, so that the shares per unit of weight are as even as the groups' bounds and the claims' caps allow. Returns the shares by group, then by claim.
 pub(super) fn divide_in_groups(total: usize, groups: &[Group]) -> Vec<Vec<usize>> {
     let group_share = |group: &Group, level: u128| {
         let sum: u128 = group.claims.iter().map(|claim| share_at(claim, level)).sum();
@@ -80,10 +76,10 @@ pub(super) fn divide_in_groups(total: usize, groups: &[Group]) -> Vec<Vec<usize>
     groups.iter().zip(totals).map(|(group, total)| divide(total, &group.claims)).collect()
 }
 
-/// The highest level at which the filled amount does not exceed `total`.
+/// Returns the highest level at which the filled amount does not exceed `total`.
 fn water_level(total: usize, height: usize, filled: impl Fn(u128) -> u128) -> u128 {
     let total = (total as u128) << FRACTION_BITS;
-    // The lightest weight is 1, so at this level every cap is reached.
+    // The minimum weight is 1, so every cap is reached at this level.
     let (mut low, mut high) = (0, (height as u128) << FRACTION_BITS);
     while low < high {
         let middle = low + (high - low).div_ceil(2);
@@ -96,8 +92,7 @@ fn water_level(total: usize, height: usize, filled: impl Fn(u128) -> u128) -> u1
     low
 }
 
-/// Whole numbers with the given sum, each the share rounded down or up. Rounded up are first those
-/// that would otherwise give something away, so that rounding alone moves nothing.
+/// Rounds each share down or up so that the results sum to `total`. Shares that would otherwise lose units are rounded up first, so that rounding alone moves nothing.
 fn round(total: usize, shares: &[Share], caps: &[usize], held: &[usize]) -> Vec<usize> {
     let mut whole: Vec<usize> = shares.iter().map(|share| share.whole()).collect();
     let mut left = total.saturating_sub(whole.iter().sum());

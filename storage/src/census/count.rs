@@ -1,7 +1,6 @@
-//! Counts one replica: its keys, their bytes, and the bytes of the table files that a snapshot of it would become.
+//! Counts one replica: its keys, their bytes, and the size of the table files that a snapshot of it would produce.
 //!
-//! Every key is visited, but only samples are compressed or read from blob files. A sample stands for the rows up to
-//! the next sample.
+//! Every key is visited, but only samples are compressed or read from blob files. Each sample represents the rows up to the next sample.
 
 use std::ffi::{c_char, c_int};
 use std::time::{Duration, Instant};
@@ -16,13 +15,13 @@ use super::scale;
 
 /// Small rows are compressed together, in blocks as large as those of table files.
 const BLOCK_BYTES: u64 = 8 << 10;
-/// Records of at least this size are sampled one by one.
+/// Records of at least this size are sampled individually.
 const LARGE_BYTES_MIN: usize = 4 << 10;
 /// The index entry and the trailer of a block.
 const BLOCK_OVERHEAD_BYTES: u64 = 40;
-/// The longest distance between samples. It is a prime, so that it does not follow a pattern in the keys.
+/// The maximum distance between samples. A prime, so that it does not align with a pattern in the keys.
 const STRIDE_MAX: u64 = 17;
-/// How long a single step may overrun the time, as in a long run of tombstones.
+/// How far a single step may overrun the deadline, for example in a long run of tombstones.
 const OVERRUN_MAX: Duration = Duration::from_millis(100);
 
 /// The result of a count.
@@ -31,7 +30,7 @@ pub(super) struct Tally {
     pub keys: u64,
     /// Bytes of keys and records, uncompressed.
     pub bytes: u64,
-    /// Bytes in table files that hold only these records.
+    /// Size of table files that would hold only these records.
     pub stored: u64,
     /// The part of `stored` that is in blob files on this node.
     pub in_blobs: u64,
@@ -48,7 +47,7 @@ pub(super) enum Stop {
 /// A count in progress.
 #[derive(Debug)]
 pub(super) struct Count {
-    /// What is left to count.
+    /// The range that remains to be counted.
     pub rest: KeyRange,
     pub tally: Tally,
     blocks: Sampler,
@@ -60,7 +59,7 @@ pub(super) struct Count {
     last_key: Vec<u8>,
 }
 
-/// Chooses samples: each of the first few items, and then fewer.
+/// Samples each of the first few items, then at increasing intervals.
 #[derive(Debug, Default)]
 struct Sampler {
     seen: u64,
@@ -83,7 +82,7 @@ impl Count {
         }
     }
 
-    /// Continues to the end of the range, or until the time is up.
+    /// Counts until the end of the range or the deadline `until`.
     pub fn run(&mut self, database: &Database, until: Instant) -> Stop {
         let range = KeyRange { from: self.rest.from.clone(), to: self.rest.to.clone() };
         let mut rows = Rows::new(database, &range, until + OVERRUN_MAX);
@@ -117,14 +116,14 @@ impl Count {
             return Stop::Failed;
         }
         self.end_block();
-        // Filters have ten bits for each key.
+        // Filters use ten bits per key.
         self.tally.stored += self.tally.keys * 10 / 8;
         Stop::Finished
     }
 
     fn add_small(&mut self, key: &[u8], record: &[u8]) {
         if self.blocks.is_due() {
-            // As in a table file: three lengths, the key without the part that it shares, a sequence number, the value.
+            // Mimics a table file entry: three lengths, the key without its shared prefix, a sequence number and the value.
             let shared = key.iter().zip(&self.last_key).take_while(|(new, old)| new == old).count();
             let lengths = [shared, key.len() - shared, record.len()].map(|it| it.to_le_bytes()[0]);
             for part in [&lengths[..], &key[shared..], &[0_u8; 8][..], record] {
@@ -153,7 +152,7 @@ impl Count {
         self.tally.stored += self.blocks.pass(bytes) + BLOCK_OVERHEAD_BYTES;
     }
 
-    /// A record that was not read is assumed to be like the last sample.
+    /// Adds a large record. A record that was not read is assumed to match the last sample.
     fn add_large(&mut self, key: &[u8], record: Option<&[u8]>) {
         if let Some(record) = record.filter(|_| self.large.is_due()) {
             self.large.sample(record.len() as u64, compressed_bytes(record));
@@ -174,14 +173,14 @@ impl Sampler {
         self.next = self.seen + (1 + self.seen / 8).min(STRIDE_MAX);
     }
 
-    /// Moves past an item of this size, and returns its size after compression.
+    /// Advances past an item of size `bytes`, and returns its estimated compressed size.
     fn pass(&mut self, bytes: u64) -> u64 {
         self.seen += 1;
         scale(bytes, self.stored, self.bytes)
     }
 }
 
-/// The size of a block in a table file. RocksDB stores it uncompressed unless LZ4 saves an eighth.
+/// Returns the size of a block in a table file. RocksDB stores it uncompressed unless LZ4 saves an eighth.
 #[expect(unsafe_code, reason = "RocksDB links LZ4, but does not expose it")]
 fn compressed_bytes(block: &[u8]) -> u64 {
     /// Four times the window of LZ4, so that the pieces compress nearly as well as the whole.

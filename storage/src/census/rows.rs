@@ -40,7 +40,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// The current key, with its record unless that is in a blob file.
+    /// Returns the current key, with its record unless the record is in a blob file.
     pub fn current(&self) -> Option<(&[u8], Option<&[u8]>)> {
         let (mut key_bytes, mut record_bytes) = (0, 0);
         // SAFETY: a valid iterator keeps both slices until it moves, which takes `&mut self`. Keys are never empty.
@@ -50,7 +50,7 @@ impl<'a> Rows<'a> {
             }
             let key = ffi::rocksdb_iter_key(self.iterator, &raw mut key_bytes);
             let record = ffi::rocksdb_iter_value(self.iterator, &raw mut record_bytes);
-            // Every record has a header, so only an unread one is empty.
+            // Every record has a header, so an empty value is an unread blob.
             let record = match record_bytes {
                 0 => None,
                 _ => Some(slice::from_raw_parts(record.cast::<u8>(), record_bytes)),
@@ -59,7 +59,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Moves to the next row, if there is a current one.
+    /// Advances to the next row. Does nothing at the end.
     pub fn advance(&mut self) {
         // SAFETY: the iterator is alive, and moves only while it is valid.
         unsafe {

@@ -1,4 +1,4 @@
-//! Garbage collection of blob files: the live values of the oldest files move to new ones, a bounded amount at a time.
+//! Blob garbage collection: relocates the live values of the oldest files to new files, in rounds of bounded size.
 
 use rocksdb::BottommostLevelCompaction;
 
@@ -8,23 +8,21 @@ use crate::blobs::{self, BlobBytes, BlobFile};
 use crate::database::Database;
 use crate::keys::{self, Family};
 
-/// Less garbage than this is left alone.
+/// Garbage below this size is never collected.
 const GARBAGE_BYTES_MIN: u64 = 8 << 20;
-/// Live bytes that a round moves. Level 0 waits while a round compacts the level below it.
+/// Live bytes relocated per round. Level 0 compactions are blocked while a round compacts the level below.
 const ROUND_BYTES: u64 = 512 << 20;
 
 /// How much garbage is tolerated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tolerance {
-    /// A third, while clients write: moving live values competes with them, and waiting leaves fewer to move. But no
-    /// more than half of the disk's headroom, down to a tenth.
+    /// A third of the stored bytes, while clients write: relocation competes with their writes, and waiting leaves fewer live values to relocate. Capped at half of the disk's headroom, but never below a tenth.
     Busy { headroom: u64 },
     /// A tenth, on a quiet node.
     Tight,
 }
 
-/// Whether a round is due. Once rounds have begun they continue down to half of what is tolerated. Each round also
-/// rewrites the table files, which has to be worth it.
+/// Returns whether a round is due. Once started, rounds continue until the garbage is below half of the tolerance. Table bytes count toward the tolerance because each round also rewrites the table files.
 pub(super) fn is_due(
     blobs: BlobBytes,
     table_bytes: u64,
@@ -40,7 +38,7 @@ pub(super) fn is_due(
     blobs.garbage >= if has_begun { tolerated / 2 } else { tolerated }
 }
 
-/// How many of the oldest files fit into so many bytes; at least one.
+/// Returns how many of the oldest files fit into `bytes_max`; at least one.
 fn files_within(files: &[BlobFile], bytes_max: u64, size: impl Fn(&BlobFile) -> u64) -> usize {
     let mut bytes = 0;
     let fits = |file: &&BlobFile| {
@@ -50,8 +48,7 @@ fn files_within(files: &[BlobFile], bytes_max: u64, size: impl Fn(&BlobFile) -> 
     files.iter().take_while(fits).count().max(1)
 }
 
-/// Rewrites the oldest blob files, up to the number `through` and within `bytes_max`. Returns the bytes of the files
-/// that went; 0 if there was none to rewrite.
+/// Rewrites the oldest blob files, up to file number `through` and within `bytes_max`. Returns the total size of the rewritten files, or 0 if there were none.
 pub(super) fn round(
     database: &Database,
     through: u64,
@@ -60,7 +57,7 @@ pub(super) fn round(
     is_retry: bool,
 ) -> Result<u64, Obstacle> {
     let all = database.blob_files()?;
-    // The newest may be one that a flush is still writing.
+    // A flush may still be writing the newest file.
     let live = usize::try_from(database.property(Family::Data, "rocksdb.num-blob-files"));
     let all = &all[..all.len().min(live.unwrap_or(usize::MAX))];
     let wanted = &all[..all.partition_point(|file| file.number <= through)];
@@ -68,8 +65,7 @@ pub(super) fn round(
     if space.available < oldest.bytes {
         return Err(Obstacle::NoSpace);
     }
-    // The old files go only when the round has ended, and RocksDB may move more than its share as new ones appear. A
-    // round must not make the node reject writes, so it uses the reserve only if that is in use already.
+    // The old files are deleted only after the round, and RocksDB may relocate more than the requested share as new files appear. A round must not make the node reject writes, so it uses the reserve only if the reserve is already in use.
     let free = if space.headroom > 0 { space.headroom } else { space.available };
     let moved_max = ROUND_BYTES.max(2 * database.all_table_bytes(Family::Data)).min(free / 3);
     let garbage = inspect::blob_garbage(database);
@@ -80,7 +76,7 @@ pub(super) fn round(
     let files = &files[..files_within(files, moved_max, live_bytes)];
     let go_on = || !database.is_stopping();
     if !files.iter().take_while(|_| go_on()).all(|file| blobs::is_intact(&file.path)) {
-        // Damage to garbage does no harm, unless a reader of an older state still keeps that value alive.
+        // Corrupt garbage is harmless, unless a reader of an older state still keeps that value alive.
         if let Some(replicas) = database.unreadable_replicas(&go_on) {
             return Err(Obstacle::DamagedBlob(replicas));
         }
@@ -89,8 +85,7 @@ pub(super) fn round(
         }
     }
     let share = ((files.len() as f64 + 0.5) / all.len() as f64).min(1.0);
-    // The optimized mode skips the files that level 0 was just merged into. It also ends at the first step that has only
-    // such files, so under steady writes it misses the same later files every time.
+    // The optimized mode skips the files that level 0 was just merged into. It also stops at the first step that has only such files, so under steady writes it misses the same later files every time.
     let lowest = match is_retry {
         true => BottommostLevelCompaction::Force,
         false => BottommostLevelCompaction::ForceOptimized,

@@ -22,17 +22,17 @@ use crate::keys::{self, Family, KeyRange};
 use crate::options::{BASE_LEVEL_BYTES, COMPACTION_BYTES_MAX};
 use crate::stats::FLUSH_BYTES_MIN;
 
-/// In a smaller store a few deletions are not followed up.
+/// In a store smaller than this, a few deletions do not trigger a compaction.
 const STORE_BYTES_MIN: u64 = 4 << 20;
-/// What the flushes and syncs around a compaction cost, as bytes.
+/// The cost of the flushes and syncs around a compaction, expressed in bytes.
 const OVERHEAD_BYTES: u64 = 16 << 20;
-/// How often a compaction that costs too much is considered again.
+/// How often a compaction that was too expensive is reconsidered.
 const RECONSIDER_EVERY: Duration = Duration::from_secs(5);
-/// The pause after garbage collection has met an obstacle; doubled each time in a row.
+/// Backoff after garbage collection hits an obstacle; doubled on each consecutive failure.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 const RETRY_MAX: Duration = Duration::from_secs(3600);
 
-/// Runs the compactions that RocksDB does not start by itself. It needs a thread of its own.
+/// Runs the compactions that RocksDB does not start automatically. Needs a dedicated thread.
 #[derive(Debug)]
 pub struct Compactor {
     database: Database,
@@ -41,19 +41,18 @@ pub struct Compactor {
     deletions_not_before: Instant,
     meter: LoadMeter,
     survey: Survey,
-    /// RocksDB's number of the set of files in which blobs were measured last.
+    /// RocksDB's super version number when the blobs were last measured.
     measured: u64,
     have_files_changed: bool,
     /// Whether files have changed since the node was last quiet.
     may_have_obsolete_files: bool,
-    /// Blob files up to this number are rewritten whatever garbage they are known to hold.
+    /// Blob files up to this number are rewritten regardless of their known garbage.
     rewrite_through: Option<u64>,
     blobs_not_before: Instant,
     retry: Duration,
 }
 
 impl Compactor {
-    /// A compactor for a store on this disk.
     #[must_use]
     pub fn new(database: Database, disk: Arc<DiskGuard>) -> Self {
         let now = Instant::now();
@@ -73,8 +72,7 @@ impl Compactor {
         }
     }
 
-    /// Does what is due at `now`, which may take long; to be called a few times a second. Returns the partitions
-    /// whose replicas were found to be damaged, with the reasons.
+    /// Runs the work that is due at `now`, which may take a long time. Call it a few times a second. Returns the partitions whose replicas were found to be corrupt, with the errors.
     pub fn step(&mut self, now: Instant) -> Vec<(PartitionId, String)> {
         self.database.follow_level();
         self.measure(now);
@@ -177,7 +175,7 @@ impl Compactor {
         }
         if want_flush {
             self.check_obstacles()?;
-            // RocksDB compacts a file that is dense with tombstones by itself.
+            // RocksDB automatically compacts a file that is dense with tombstones.
             self.flush(&[Family::Data]);
         }
         Ok(())
@@ -202,8 +200,7 @@ impl Compactor {
         self.allowance.take(rewritten, freed, now)
     }
 
-    /// Compacts partitions, then the Raft logs, which hold the same values once more. `report` hears of the bytes of
-    /// table files that are done.
+    /// Compacts the partitions and the Raft logs, which hold the same values a second time. Calls `report` with the table file bytes of each finished slice.
     fn compact_partitions(
         &self,
         partitions: &BTreeSet<PartitionId>,
@@ -214,7 +211,7 @@ impl Compactor {
         let data = self.slices(partitions).into_iter().map(|it| (Family::Data, it));
         let others = [Family::Log, Family::Meta]
             .map(|family| (family, (keys::everything(), self.database.all_table_bytes(family))));
-        // The logs first: little of them is live, so they make room for the rest.
+        // Compact the logs first: they are mostly garbage, so this frees space for the rest.
         for (family, (range, bytes)) in others.into_iter().chain(data) {
             self.check_obstacles()?;
             self.database.compact(family, &range, None);
@@ -224,12 +221,11 @@ impl Compactor {
         Ok(())
     }
 
-    /// Ranges that cover the partitions, with the bytes of their table files. A range includes other partitions where
-    /// those are small.
+    /// Returns ranges that cover the partitions, with their table file bytes. A range may span other partitions if they are small.
     fn slices(&self, partitions: &BTreeSet<PartitionId>) -> Vec<(KeyRange, u64)> {
         let bytes_max = match self.disk.room() {
             DiskRoom::Enough => slice_bytes(&self.database),
-            // What a slice writes has to fit beside what it reads.
+            // A slice's output must fit on disk alongside its input.
             DiskRoom::Low | DiskRoom::Full => self.disk.reserve() / 4,
         };
         let mut slices: Vec<(KeyRange, u64)> = Vec::new();
@@ -283,9 +279,9 @@ impl Compactor {
         Ok(())
     }
 
-    /// Runs a round of garbage collection, and waits until its files have gone.
+    /// Runs a round of garbage collection, and waits until its input files are deleted.
     fn blob_round(&self, through: u64, bytes_max: u64) -> Result<u64, Obstacle> {
-        /// A round skips the table files that another compaction writes meanwhile, so they keep their blobs.
+        /// A round skips table files that a concurrent compaction writes, so they keep their blob references.
         const ATTEMPTS: usize = 3;
         for attempt in 0..ATTEMPTS {
             self.check_obstacles()?;
@@ -293,7 +289,7 @@ impl Compactor {
             let Some(oldest) = self.database.blob_files()?.into_iter().next() else { return Ok(0) };
             let space = self.database.check_space(&self.disk)?;
             let bytes = blob_gc::round(&self.database, through, bytes_max, space, attempt > 0)?;
-            // If table files still refer to it, waiting for readers would not help.
+            // If table files still reference the oldest blob file, waiting for readers would not help.
             let is_obsolete = !inspect::blob_garbage(&self.database).contains_key(&oldest.number);
             if bytes == 0 || (is_obsolete && self.wait_until_gone(&oldest.path)?) {
                 return Ok(bytes);
@@ -302,9 +298,9 @@ impl Compactor {
         Err(Obstacle::InUse)
     }
 
-    /// Returns whether a blob file has gone, or else remains although nobody reads an older state.
+    /// Waits for a blob file to be deleted. Returns `false` if it remains although no reader of an older state is left.
     fn wait_until_gone(&self, file: &Path) -> Result<bool, Obstacle> {
-        /// An iterator keeps the files that it may read; most end far sooner.
+        /// An iterator pins the files that it may read. Most iterators end far sooner than this.
         const READERS_END: Duration = Duration::from_secs(60);
         /// Time for RocksDB's background thread to delete a file.
         const DELETION: Duration = Duration::from_secs(1);
@@ -367,7 +363,7 @@ impl Compactor {
         self.check_obstacles()
     }
 
-    /// The partitions that have a replica here. The data of others is swept, and compacted then.
+    /// Returns the partitions with a local replica. The data of other partitions is compacted when it is swept.
     fn all_partitions(&self) -> BTreeSet<PartitionId> {
         self.database.generations().into_iter().map(|(it, _)| it).collect()
     }
@@ -393,7 +389,7 @@ impl Compactor {
         }
     }
 
-    /// Bytes of the store's files, without those that wait to be deleted.
+    /// Returns the size of the store's files, excluding those pending deletion.
     fn disk_bytes(&self) -> u64 {
         let entries = fs::read_dir(self.database.inner.directory.store()).into_iter().flatten();
         let kept = entries.flatten().filter(|entry| !crate::trash::is_trash(&entry.path()));

@@ -1,4 +1,4 @@
-//! The conditions that decide how much garbage is tolerated: free space, and the rate of writes.
+//! The conditions that determine how much garbage is tolerated: free space and write rate.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -10,7 +10,7 @@ use super::Written;
 use crate::database::Database;
 use crate::guard::DiskGuard;
 
-/// The rate of writes is measured over this time.
+/// The window over which the write rate is measured.
 const PERIOD: Duration = Duration::from_secs(5);
 const QUIET_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
 const IDLE_ROWS_PER_SECOND: f64 = 200.0;
@@ -25,7 +25,7 @@ pub(super) struct Space {
     pub is_short: bool,
 }
 
-/// How much clients write.
+/// The client write load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Load {
     /// Few rows and few bytes.
@@ -44,13 +44,13 @@ pub(super) struct LoadMeter {
 }
 
 impl Database {
-    /// Whether the disk is close to its reserve, so that space is reclaimed without delay. Costs nothing.
+    /// Returns whether the disk is close to its reserve, in which case space is reclaimed without delay. Reads a cached value.
     #[must_use]
     pub fn is_short_of_space(&self) -> bool {
         self.inner.compactions.is_short.load(Ordering::Relaxed)
     }
 
-    /// The free space above the reserve, as last measured. Costs nothing.
+    /// Returns the free space above the reserve, as last measured.
     pub(crate) fn headroom(&self) -> u64 {
         self.inner.compactions.headroom.load(Ordering::Relaxed)
     }
@@ -83,7 +83,7 @@ impl LoadMeter {
         Self { since: now, written: Written::default(), load: Load::Busy }
     }
 
-    /// The load in the last complete period.
+    /// Returns the load in the last complete period.
     pub fn load(&self) -> Load {
         self.load
     }

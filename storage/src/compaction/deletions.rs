@@ -1,4 +1,4 @@
-//! The deletions that no compaction has followed yet, and when one is worth its cost.
+//! Tracks deletions that have not been compacted yet, and decides when a compaction is worth its cost.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -7,24 +7,24 @@ use placement::PartitionId;
 
 /// A burst of deletions has ended after a pause of this length.
 const PAUSE: Duration = Duration::from_millis(1500);
-/// Deletions that never pause are flushed this often. So are they compacted on a disk that is short of space.
+/// Flush interval under continuous deletions. Also the compaction interval on a disk that is short of space.
 const FLUSH_EVERY: Duration = Duration::from_secs(10);
-/// Deletions that never pause are compacted at most this often.
+/// Minimum compaction interval under continuous deletions.
 const COMPACT_EVERY: Duration = Duration::from_secs(60);
-/// Tombstones in the memtables that are worth a flush: a listing walks over them in a quarter of a millisecond.
+/// The number of tombstones in the memtables that justifies a flush. A listing skips this many in a quarter of a millisecond.
 pub(super) const TOMBSTONES_MIN: u64 = 1000;
-/// Bytes that may be rewritten for each byte that is expected to come back.
+/// Bytes that may be rewritten per byte that is expected to be freed.
 const REWRITTEN_PER_BYTE_FREED: u64 = 8;
-/// Bytes per second that may be rewritten on top, since a deleted value may be far larger than the average.
+/// Additional bytes per second that may be rewritten, since a deleted value may be far larger than the average.
 const ALLOWANCE_PER_SECOND: u64 = 1 << 20;
 const ALLOWANCE_MAX: u64 = 2 << 30;
 
-/// Deletions of clients' keys.
+/// Deletions of user keys.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Deletions {
     pub partitions: BTreeSet<PartitionId>,
     pub count: u64,
-    /// When the first and the last one happened.
+    /// The times of the first and the last deletion.
     times: Option<(Instant, Instant)>,
 }
 
@@ -34,7 +34,7 @@ impl Deletions {
         self.times = Some((self.times.map_or(now, |(first, _)| first), now));
     }
 
-    /// Whether these tombstones should leave the memtables.
+    /// Returns whether these tombstones should be flushed from the memtables.
     pub fn want_flush(&self, now: Instant) -> bool {
         self.count >= TOMBSTONES_MIN && self.have_settled(now, FLUSH_EVERY)
     }
@@ -49,7 +49,7 @@ impl Deletions {
     }
 }
 
-/// Limits the writes that compactions after deletions cause.
+/// A token bucket that limits the writes of compactions triggered by deletions.
 #[derive(Debug)]
 pub(super) struct Allowance {
     bytes: u64,
@@ -61,7 +61,7 @@ impl Allowance {
         Self { bytes: ALLOWANCE_MAX, at: now }
     }
 
-    /// Whether so many bytes may be rewritten in order to free about so many. If so, they are accounted for.
+    /// Returns whether `rewritten` bytes may be rewritten to free about `freed` bytes. If so, charges the allowance.
     pub fn take(&mut self, rewritten: u64, freed: u64, now: Instant) -> bool {
         let seconds = (now - self.at).as_secs();
         self.at += Duration::from_secs(seconds);

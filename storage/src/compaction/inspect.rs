@@ -51,8 +51,7 @@ unsafe extern "C" {
     );
 }
 
-/// Visits the versions from a key on, the newest of each key first, while `visit` returns true. Includes those under a
-/// range deletion, and reads no blob. Returns false if a table file is unreadable.
+/// Visits versions starting at key `from`, newest first within each key, while `visit` returns true. Includes versions covered by a range deletion, and reads no blobs. Returns false if a table file is unreadable.
 pub(super) fn visit_versions(database: &Database, from: &[u8], mut visit: Visitor<'_>) -> bool {
     unsafe extern "C" fn call(state: *mut c_void, raw: *const RawVersion) -> bool {
         // SAFETY: `state` is the visitor that is passed below, and the version and its key are valid during this call.
@@ -83,7 +82,7 @@ pub(super) fn visit_versions(database: &Database, from: &[u8], mut visit: Visito
     }
 }
 
-/// The known garbage in bytes, by the number of each blob file. RocksDB lists all files under its mutex for this.
+/// Returns the known garbage bytes by blob file number. RocksDB lists all files under its mutex for this.
 pub(super) fn blob_garbage(database: &Database) -> HashMap<u64, u64> {
     unsafe extern "C" fn add(state: *mut c_void, number: u64, bytes: u64) {
         // SAFETY: `state` is the map that is passed below.

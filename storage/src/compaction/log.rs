@@ -1,7 +1,6 @@
 //! Keeps the files of the Raft logs close to the size of the entries that have not been truncated.
 //!
-//! The truncation points are in the replicas' records, and the indexes of the table files show how many bytes follow
-//! them. The rest is garbage. Nothing is remembered across a restart, and nothing needs to be.
+//! The truncation points are in the replica records, and the table file indexes give the bytes after them. The rest is garbage. No state needs to survive a restart.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,19 +15,17 @@ use crate::options::COMPACTION_BYTES_MAX;
 use crate::read_point::Mark;
 use crate::stats::FLUSH_BYTES_MIN;
 
-/// Garbage that is always tolerated: on an idle node, on a disk that is short of space, and otherwise. Each compaction
-/// flushes entries that would soon have died in the memtable, so a busy node tolerates more.
+/// Garbage that is always tolerated: on an idle node, on a disk that is short of space, and otherwise. Each compaction flushes entries that would soon have been truncated while still in the memtable, so a busy node tolerates more.
 const IDLE_GARBAGE_BYTES: u64 = 4 << 20;
 const SHORT_GARBAGE_BYTES: u64 = 16 << 20;
 const BUSY_GARBAGE_BYTES: u64 = 64 << 20;
-/// The pause after a measurement is at least this, and a multiple of the time that it took.
+/// The pause after a measurement is a multiple of its duration, clamped to `PAUSE_MIN..=PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_FACTOR: u32 = 400;
 const SHORT_PAUSE_FACTOR: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// Compacts the Raft logs after truncations, and watches the free space. It needs a thread of its own, because a step
-/// of the [`Compactor`](super::Compactor) can take minutes.
+/// Compacts the Raft logs after truncations, and monitors free space. Needs a dedicated thread, because a step of the [`Compactor`](super::Compactor) can take minutes.
 #[derive(Debug)]
 pub struct LogCompactor {
     database: Database,
@@ -37,7 +34,7 @@ pub struct LogCompactor {
     not_before: Instant,
     /// The store's sequence number when nothing was left to do.
     settled_at: Option<u64>,
-    /// Garbage that the last compaction left, because read points from before the mark still see it.
+    /// Garbage that the last compaction kept because read points older than the mark can still see it.
     pinned: Option<(Mark, u64)>,
 }
 
@@ -49,7 +46,6 @@ struct Usage {
 }
 
 impl LogCompactor {
-    /// A compactor for a store on this disk.
     #[must_use]
     pub fn new(database: Database, disk: Arc<DiskGuard>) -> Self {
         let now = Instant::now();
@@ -57,7 +53,7 @@ impl LogCompactor {
         Self { database, disk, meter, not_before: now, settled_at: None, pinned: None }
     }
 
-    /// Does what is due at `now`; to be called a few times a second.
+    /// Runs the work that is due at `now`. Call it a few times a second.
     pub fn step(&mut self, now: Instant) {
         let database = &self.database;
         self.meter.update(database, now);
@@ -94,7 +90,7 @@ impl LogCompactor {
     }
 }
 
-/// The garbage at which the logs are compacted. A compaction rewrites only the `live` bytes.
+/// Returns the amount of garbage at which the logs are compacted. A compaction rewrites only the `live` bytes.
 fn tolerated(live: u64, load: Load, space: Space) -> u64 {
     match (load, space.is_short) {
         (Load::Idle, _) => (live / 4).max(IDLE_GARBAGE_BYTES),

@@ -1,9 +1,6 @@
-//! Compactions that RocksDB never starts on its own: for garbage in the data, the blob files and the Raft logs, and on
-//! request.
+//! Manual compactions: those that reclaim garbage in the data, the blob files and the Raft logs, and those that an operator requests.
 //!
-//! RocksDB compacts when levels grow. A tombstone or a new value can be small whatever it hides, and a node that is idle
-//! or full takes no writes. So `survey` and `log` compare the files with what is live, whatever made the garbage.
-//! `deletions` only reacts sooner, because tombstones also slow listings down.
+//! RocksDB compacts only when levels grow. But a small tombstone or value can shadow a large one, and an idle or full node receives no writes. So `survey` and `log` compare file sizes with the live data, regardless of what produced the garbage. `deletions` merely reacts sooner, because tombstones also slow down listings.
 
 mod blob_gc;
 mod compactor;
@@ -31,31 +28,30 @@ pub use compactor::Compactor;
 pub use log::LogCompactor;
 pub(crate) use rate::WriteRate;
 
-/// With so many files in level 0, compactions are behind and are not paced.
+/// At this many level 0 files, compactions are considered behind and are not paced.
 const LEVEL0_BEHIND: u64 = 8;
-/// A compaction of much data runs in about so many slices, each of at least [`SLICE_BYTES_MIN`]. Each slice begins with
-/// a flush and a compaction of level 0.
+/// A large compaction runs in about this many slices, each of at least [`SLICE_BYTES_MIN`]. Each slice starts with a flush and a compaction of level 0.
 const SLICES: u64 = 16;
 const SLICE_BYTES_MIN: u64 = 128 << 20;
 
-/// How far the last compaction that an operator requested has come.
+/// Progress of the last compaction that an operator requested.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CompactionProgress {
-    /// Whether it is waiting to start, or in progress.
+    /// Whether the compaction is pending or in progress.
     pub running: bool,
-    /// Bytes of files that it has been through.
+    /// File bytes processed so far.
     pub bytes_done: u64,
-    /// Bytes of files that it has to go through; 0 until it has started.
+    /// File bytes to process; 0 until the compaction has started.
     pub bytes_total: u64,
-    /// Size of the store when it started.
+    /// Size of the store before the compaction.
     pub disk_bytes_before: u64,
-    /// Size of the store when it ended; 0 until then.
+    /// Size of the store after the compaction; 0 until it has ended.
     pub disk_bytes_after: u64,
-    /// Why it ended early.
+    /// The error that ended the compaction early.
     pub error: Option<String>,
 }
 
-/// What writers and operators leave for the [`Compactor`].
+/// State shared between writers, operator requests and the [`Compactor`].
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     work: Mutex<Work>,
@@ -77,13 +73,13 @@ struct Work {
     requested: CompactionProgress,
 }
 
-/// What has been written to `data` since the store was opened.
+/// Totals written to `data` since the store was opened.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Written {
     /// Puts and deletions.
     pub rows: u64,
     pub bytes: u64,
-    /// Bytes of the records that go to blob files.
+    /// Bytes of records large enough to be stored in blob files.
     large_bytes: u64,
 }
 
@@ -96,17 +92,15 @@ impl Database {
         }
     }
 
-    /// How far the last requested compaction has come; the default if none was requested since the start.
+    /// Returns the progress of the last requested compaction, or the default if none was requested since startup.
     #[must_use]
     pub fn compaction_progress(&self) -> CompactionProgress {
         self.compaction_work().requested.clone()
     }
 
-    /// Limits the compactions that reclaim space to so many bytes per second; to be called several times a second.
-    /// Returns the bytes that they have written at a limit since the last call.
+    /// Sets the rate limit for compactions that reclaim space. Call it several times a second. Returns the bytes written under a limit since the last call.
     ///
-    /// The limit does not apply during a flush, while level 0 is behind or the disk is short of space, to the Raft logs,
-    /// or to a compaction that an operator requested.
+    /// The limit does not apply during a flush, while level 0 is behind or the disk is short of space, to the Raft logs, or to a compaction that an operator requested.
     pub fn pace_reclaiming(&self, bytes_per_second: Option<u64>) -> u64 {
         let is_urgent = |family| {
             self.property(family, "rocksdb.num-immutable-mem-table") > 0
@@ -122,7 +116,7 @@ impl Database {
         self.inner.write_rate.set_pace(bytes_per_second.filter(may_wait))
     }
 
-    /// Interrupts the compactions of this module, and lets no more begin: the node is stopping.
+    /// Interrupts manual compactions and prevents new ones. Called at shutdown.
     #[expect(unsafe_code, reason = "the wrapper has no call for this")]
     pub fn stop_compactions(&self) {
         self.inner.compactions.is_stopping.store(true, Ordering::Relaxed);
@@ -131,7 +125,7 @@ impl Database {
         unsafe { ffi::rocksdb_disable_manual_compaction(self.inner.db.as_raw_ptr()) }
     }
 
-    /// Counts the rows of a batch that was written, and notes the deletions of clients' keys.
+    /// Counts the rows of a written batch, and records deletions of user keys.
     pub(super) fn note_written(&self, batch: &WriteBatch) {
         let (mut work, mut deleted) = (self.compaction_work(), 0);
         for op in &batch.ops {
@@ -164,18 +158,17 @@ impl Database {
         self.compaction_work().written.rows += 1;
     }
 
-    /// Has all blob files rewritten: table files that referred to them were removed without a compaction.
+    /// Schedules a rewrite of all blob files. Needed after table files that referenced them were removed without a compaction.
     pub(super) fn rewrite_blobs_later(&self) {
         self.compaction_work().has_hidden_garbage = true;
     }
 
-    /// Compacts a range down to the lowest level, and waits for that. `blob_share` is the share of the blob files, the
-    /// oldest first, whose live values move to new files.
+    /// Compacts a range down to the bottommost level. Blocks until done. `blob_share` is the fraction of blob files, oldest first, whose live values are relocated to new files.
     pub(super) fn compact(&self, family: Family, range: &KeyRange, blob_share: Option<f64>) {
         self.compact_with(family, range, blob_share, BottommostLevelCompaction::ForceOptimized);
     }
 
-    /// As [`Database::compact`], with a choice of the files of the lowest level that are rewritten.
+    /// Like [`Database::compact`], but `bottommost` selects which files of the bottommost level are rewritten.
     #[expect(unsafe_code, reason = "the wrapper has no setter for blob garbage collection")]
     fn compact_with(
         &self,
@@ -192,9 +185,9 @@ impl Database {
         // while `self` lives, and each key is passed with its length.
         unsafe {
             let options = ffi::rocksdb_compactoptions_create();
-            // Automatic compactions are not held up by this one.
+            // Does not block automatic compactions.
             ffi::rocksdb_compactoptions_set_exclusive_manual_compaction(options, 0);
-            // Deleted records are in the lowest level too; without this they would stay there.
+            // Without this, deleted records would stay in the bottommost level.
             ffi::rocksdb_compactoptions_set_bottommost_level_compaction(options, lowest as u8);
             if let Some(share) = blob_share {
                 ffi::rocksdb_compactoptions_set_blob_garbage_collection_policy(options, FORCE);
@@ -213,8 +206,7 @@ impl Database {
         }
     }
 
-    /// Deletes files that a get or a size estimate still used when they became obsolete. RocksDB notices those only
-    /// after its next flush or compaction, and a quiet node has none.
+    /// Deletes files that were still referenced by a get or a size estimate when they became obsolete. RocksDB notices such files only after its next flush or compaction, and a quiet node runs neither.
     fn delete_obsolete_files(&self) {
         let db = &self.inner.db;
         if let Err(error) = db.disable_file_deletions().and_then(|()| db.enable_file_deletions()) {
@@ -235,12 +227,12 @@ impl Database {
     }
 }
 
-/// Bytes of table files in a slice.
+/// Returns the table file bytes per slice.
 fn slice_bytes(database: &Database) -> u64 {
     SLICE_BYTES_MIN.max(database.all_table_bytes(Family::Data) / SLICES)
 }
 
-/// Why a compaction cannot run or go on.
+/// Why a compaction cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 enum Obstacle {
     #[error("the node is stopping")]

@@ -15,9 +15,9 @@ use rocksdb::{AsRawPtr, Options};
 /// is short enough that a grant at the highest rate is at most this large.
 const GRANT_BYTES_MAX: u64 = 8 << 20;
 const PERIOD_MICROSECONDS: RangeInclusive<u64> = 1_000..=20_000;
-/// Compactions go before flushes once in so many times.
+/// Compactions take priority over flushes once in this many requests.
 const FAIRNESS: i32 = 10;
-/// The highest rate unless the operator sets one: more bytes per second than RocksDB's threads produce.
+/// The default ceiling: more bytes per second than RocksDB's threads can produce.
 const UNLIMITED: u64 = 4 << 30;
 
 unsafe extern "C" {
@@ -25,7 +25,7 @@ unsafe extern "C" {
     fn ringkv_ratelimiter_bytes(limiter: *mut ffi::rocksdb_ratelimiter_t) -> i64;
 }
 
-/// The rate at which flushes and compactions write.
+/// The write rate limit of flushes and compactions.
 #[derive(Debug)]
 pub(crate) struct WriteRate(Mutex<State>);
 
@@ -34,12 +34,12 @@ struct State {
     limiter: *mut ffi::rocksdb_ratelimiter_t,
     /// The operator's limit.
     ceiling: u64,
-    /// The limit for reclaiming, if it has one.
+    /// The limit for reclaiming space, if any.
     pace: Option<u64>,
-    /// How many compactions are reclaiming space, and how many of those must not be paced.
+    /// The number of running compactions that reclaim space, and how many of them must not be paced.
     running: usize,
     urgent: usize,
-    /// The limiter's count at the last change, and the bytes that were paced since they were last taken.
+    /// The limiter's byte count at the last change, and the bytes paced since the last `set_pace`.
     counted: u64,
     paced: u64,
 }
@@ -47,14 +47,14 @@ struct State {
 // SAFETY: RocksDB's rate limiter may be used from any thread.
 unsafe impl Send for State {}
 
-/// A compaction that reclaims space, while it runs.
+/// Guard that is held while a compaction reclaims space.
 pub(super) struct Reclaiming<'a> {
     rate: &'a WriteRate,
     is_urgent: bool,
 }
 
 impl WriteRate {
-    /// A rate of at most so many bytes per second; 0 means no limit.
+    /// Creates a limit of `ceiling` bytes per second; 0 means unlimited.
     pub fn new(ceiling: u64) -> Self {
         let ceiling = if ceiling == 0 { UNLIMITED } else { ceiling };
         let period = (GRANT_BYTES_MAX * 1_000_000 / ceiling)
@@ -73,9 +73,9 @@ impl WriteRate {
         }))
     }
 
-    /// Makes a store that is opened with these options follow the rate.
+    /// Installs the rate limiter in `options`.
     pub fn govern(&self, options: &mut Options) {
-        // SAFETY: both pointers are valid, and the options take a reference count of their own.
+        // SAFETY: both pointers are valid, and the options hold their own reference to the limiter.
         unsafe { ffi::rocksdb_options_set_ratelimiter(options.as_raw_ptr(), self.state().limiter) }
     }
 
@@ -91,7 +91,7 @@ impl WriteRate {
         self.state().change(|state| (state.ceiling, state.pace) = (UNLIMITED, None));
     }
 
-    /// An urgent compaction suspends the limit for reclaiming.
+    /// Registers a running compaction. An urgent compaction suspends the limit for reclaiming.
     pub(super) fn reclaiming(&self, is_urgent: bool) -> Reclaiming<'_> {
         self.state().change(|state| {
             state.running += 1;

@@ -1,9 +1,6 @@
-//! Compares the data on disk with the data that is live, and finds the ranges that are worth a compaction.
+//! Compares the data on disk with the live data, and finds the ranges that are worth compacting.
 //!
-//! RocksDB learns that a value is garbage only when a compaction meets a newer version or a deletion. Until then a small
-//! row can hide any amount of garbage. A survey walks over all versions of all keys, without reading blobs, and adds up
-//! both kinds. It runs after a start and after writes, for a bounded share of the time. It skips a store that has a
-//! single sorted run, and it writes nothing.
+//! RocksDB detects that a value is garbage only when a compaction merges it with a newer version or a deletion. Until then a small row can shadow any amount of garbage. A survey scans all versions of all keys, without reading blobs, and sums live and garbage bytes. It runs after startup and after writes, within a bounded share of the time. It skips a store with a single sorted run, and it writes nothing.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,19 +14,19 @@ use super::slice_bytes;
 use crate::database::Database;
 use crate::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
 
-/// Less garbage in a slice is left alone, and the same while clients write to a disk with enough space.
+/// Minimum garbage for compacting a slice. The second limit applies while clients write and the disk has enough space.
 const GARBAGE_BYTES_MIN: u64 = 8 << 20;
 const BUSY_GARBAGE_BYTES_MIN: u64 = 64 << 20;
-/// Bytes that one iterator walks over. It keeps the files and memtables that it reads.
+/// Bytes scanned per iterator. Bounded because an iterator pins the files and memtables that it reads.
 const BATCH_BYTES: u64 = 4 << 20;
 /// A call returns after this time, so that other compactions get their turn.
 const CALL_MAX: Duration = Duration::from_secs(1);
-/// Surveys take one part in so many of the time while clients write, and on an idle node.
+/// Surveys use `1 / share` of the time, with one share while clients write and another on an idle node.
 const BUSY_TIME_SHARE: u32 = 400;
 const IDLE_TIME_SHARE: u32 = 100;
-/// Time that an idle node can save up.
+/// The maximum time budget that an idle node can accumulate.
 const SAVED_MAX: Duration = Duration::from_secs(30);
-/// The least time from the start of a pass to the next, unless that one is urgent.
+/// The minimum interval between the starts of two passes, unless the second is urgent.
 const PASS_INTERVAL: Duration = Duration::from_secs(5);
 /// A pass is urgent once large values have taken a quarter of the headroom, and at least this much.
 const URGENT_BYTES_MIN: u64 = 16 << 20;
@@ -42,27 +39,27 @@ pub(super) struct Survey {
     pass: Option<Pass>,
     last: Option<Coverage>,
     next_pass: Instant,
-    /// Bytes of large values that had been written when the last pass began.
+    /// The total bytes of large values written when the last pass started.
     large_bytes: u64,
-    /// When the time that was used is paid off, while clients write and on an idle node.
+    /// When the time spent will have been paid back, while clients write and on an idle node.
     busy_paid_at: Instant,
     idle_paid_at: Instant,
-    /// The least free space that a postponed finding needs.
+    /// The smallest amount of free space that a postponed finding needs.
     space_wanted: Option<u64>,
 }
 
-/// What a pass has taken into account.
+/// The state of the store that a pass has covered.
 #[derive(Clone, Copy, Debug)]
 struct Coverage {
-    /// Rows that had been written when it began.
+    /// The total rows written when the pass started.
     rows: u64,
-    /// Whether all slices were judged by the lower thresholds.
+    /// Whether the lower thresholds were applied to all slices.
     is_strict: bool,
-    /// What kept garbage from being reclaimed, if anything did.
+    /// The pins that prevented garbage from being reclaimed, if any.
     pinned_by: Option<Pins>,
 }
 
-/// What keeps garbage on disk whatever is compacted.
+/// Conditions that keep garbage on disk even through a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Pins {
     /// The sequence number of the oldest read point.
@@ -75,20 +72,20 @@ struct Pass {
     coverage: Coverage,
     is_urgent: bool,
     current: BTreeMap<PartitionId, Generation>,
-    /// Where the slice in progress begins, and the next key to visit.
+    /// The start of the current slice, and the next key to visit.
     from: Vec<u8>,
     next: Vec<u8>,
     tally: Tally,
 }
 
-/// Bytes of one slice.
+/// Byte counts of one slice.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     walked: u64,
     live_tables: u64,
     live_blobs: u64,
     garbage: u64,
-    /// What kept garbage on disk. Such garbage counts as live.
+    /// The pins that kept garbage on disk. Pinned garbage counts as live.
     pinned_by: Option<Pins>,
 }
 
@@ -96,7 +93,7 @@ struct Tally {
 #[derive(Debug)]
 pub(super) struct Finding {
     pub range: KeyRange,
-    /// Bytes that the compaction writes, at most.
+    /// An upper bound on the bytes that the compaction writes.
     pub live_table_bytes: u64,
 }
 
@@ -113,7 +110,7 @@ impl Survey {
         }
     }
 
-    /// Continues for as long as its share of the time allows, or until it finds a range.
+    /// Continues the survey until its time budget is used up or it finds a range.
     pub fn step(
         &mut self,
         database: &Database,
@@ -148,7 +145,7 @@ impl Survey {
             let is_strict = is_strict || pass.is_urgent;
             let (finding, has_ended) = pass.advance(database, is_strict);
             if finding.is_some() {
-                // A survey that finds garbage is worth its time.
+                // A survey that finds garbage is not charged for its time.
                 *paid_at = now;
             } else if !pass.is_urgent {
                 *paid_at = now.max(*paid_at) + batch_began.elapsed() * share;
@@ -169,7 +166,7 @@ impl Survey {
         self.space_wanted = Some(self.space_wanted.map_or(needed, |it| it.min(needed)));
     }
 
-    /// All data has just been compacted, so what was counted before is outdated.
+    /// Discards the current counts, because all data has just been compacted.
     pub fn note_compacted(&mut self, database: &Database) {
         self.large_bytes = database.written().large_bytes;
         if self.pass.is_some() {
@@ -177,7 +174,7 @@ impl Survey {
         }
     }
 
-    /// Begins a pass if it could find something that the last one did not.
+    /// Starts a pass if it could find something that the last pass did not.
     fn begin(&mut self, database: &Database, is_strict: bool, now: Instant) {
         let written = database.written();
         let is_covered = |last: Coverage| {
@@ -208,8 +205,7 @@ impl Survey {
 }
 
 impl Pass {
-    /// Walks over one batch. Returns the slice that it completes if that is worth a compaction, and whether the pass
-    /// has ended.
+    /// Scans one batch. Returns the slice that the batch completes, if it is worth compacting, and whether the pass has ended.
     fn advance(&mut self, database: &Database, is_strict: bool) -> (Option<Finding>, bool) {
         let pins = Pins::of(database);
         let (tally, current) = (&mut self.tally, &self.current);
@@ -232,7 +228,7 @@ impl Pass {
             true
         });
         if !is_readable {
-            // A compaction must not meet the damage. Reads and scrubs report it.
+            // A compaction must not hit the corruption. Reads and scrubs report it.
             return (None, true);
         }
         let has_ended = next.is_none();
@@ -270,8 +266,7 @@ impl Tally {
         }
     }
 
-    /// A compaction rewrites the live rows of the table files, but no blobs. RocksDB's own compactions leave about a
-    /// tenth of garbage in table files, which must stay below these thresholds.
+    /// A compaction rewrites the live rows of the table files, but no blobs. RocksDB's own compactions leave about 10% garbage in table files, which must stay below these thresholds.
     fn is_worth_compacting(self, is_strict: bool) -> bool {
         let live = self.live_tables + self.live_blobs;
         let tolerated = match is_strict {
@@ -292,7 +287,7 @@ impl Pins {
     }
 }
 
-/// Whether a key belongs to a generation that has been deleted. One that is being installed has visible rows.
+/// Returns whether a key belongs to a deleted generation. A generation that is being installed is not current either, but has visible rows.
 fn has_been_swept(
     database: &Database,
     current: &BTreeMap<PartitionId, Generation>,
@@ -304,7 +299,7 @@ fn has_been_swept(
     })
 }
 
-/// Rows can hide each other only across sorted runs. The memtables count as one.
+/// Counts the sorted runs, with all memtables as one. Rows can shadow each other only across sorted runs.
 fn sorted_runs(database: &Database) -> u64 {
     let property = |name: &str| database.property(Family::Data, name);
     let files = |level: usize| property(&format!("rocksdb.num-files-at-level{level}"));

@@ -1,8 +1,6 @@
-//! The bytes of a chunk.
+//! The chunk format.
 //!
-//! Little-endian: snapshot id (8), number (4), count of records (4), length of the body (4), body,
-//! xxh3-128 over all before it (16). The body is `key length (4) | key | record length (4) | record`
-//! for each record, in key order. A chunk stands alone: it is verified before any of it is used.
+//! Little-endian: snapshot ID (8), chunk number (4), record count (4), body length (4), body, xxh3-128 of all preceding bytes (16). The body is `key length (4) | key | record length (4) | record` for each record, in key order. A chunk is self-contained, and is verified before any of it is used.
 
 use bytes::Bytes;
 use kvcore::{Generation, SnapshotId};
@@ -14,27 +12,18 @@ use kvcore::partition::RecordHead;
 pub(super) const HEADER_BYTES: usize = 20;
 pub(super) const CHECKSUM_BYTES: usize = 16;
 
-/// What is wrong with a chunk. It is refused whole; asking for it again is safe.
+/// Why a chunk is invalid. The whole chunk is rejected, and it is safe to request it again.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ChunkDamage {
-    /// Fewer bytes than its header says, or more.
+    /// The length does not match the header.
     #[error("the chunk has {found} bytes instead of {expected}")]
-    Length {
-        /// Bytes that there are.
-        found: usize,
-        /// Bytes that there should be.
-        expected: usize,
-    },
-    /// Its checksum is another.
+    Length { found: usize, expected: usize },
     #[error("the checksum does not match")]
     Checksum,
-    /// It is of another snapshot.
+    /// The chunk belongs to another snapshot.
     #[error("the chunk belongs to snapshot {found}")]
-    OtherSnapshot {
-        /// That snapshot.
-        found: SnapshotId,
-    },
-    /// Its checksum is right but its records are not: the source is faulty or newer.
+    OtherSnapshot { found: SnapshotId },
+    /// The checksum matches but the records are invalid: the source is faulty or newer.
     #[error("the records are malformed or out of order")]
     Records,
 }
@@ -43,7 +32,7 @@ pub enum ChunkDamage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Section {
     Records,
-    /// Rows that no client sees.
+    /// System rows, which clients never see.
     System,
     End,
 }
@@ -56,7 +45,7 @@ impl Section {
         }
     }
 
-    /// Where its rows are stored in an installation.
+    /// Returns the generation under which this section's rows are stored.
     pub(super) fn of(self, generation: Generation) -> Generation {
         match self {
             Self::Records => generation,
@@ -65,7 +54,7 @@ impl Section {
     }
 }
 
-/// A chunk being filled.
+/// Builds a chunk.
 pub(super) struct ChunkWriter {
     id: SnapshotId,
     number: u32,
@@ -74,9 +63,9 @@ pub(super) struct ChunkWriter {
 }
 
 impl ChunkWriter {
-    /// A chunk whose body will have about so many bytes.
+    /// Creates a writer for a body of about `body_bytes`.
     pub(super) fn new(id: SnapshotId, number: u32, body_bytes: usize) -> Self {
-        // The last record goes beyond them.
+        // The last record may exceed `body_bytes`.
         let mut bytes = Vec::with_capacity(HEADER_BYTES + body_bytes + body_bytes / 8);
         bytes.resize(HEADER_BYTES, 0);
         Self { id, number, records: 0, bytes }
@@ -96,7 +85,7 @@ impl ChunkWriter {
         self.records += 1;
     }
 
-    /// Completes the chunk.
+    /// Writes the header and the checksum, and returns the chunk.
     pub(super) fn finish(mut self) -> Bytes {
         let body = u32::try_from(self.len()).expect("a chunk ends with the record that fills it");
         self.bytes[..8].copy_from_slice(&self.id.get().to_le_bytes());
@@ -109,21 +98,21 @@ impl ChunkWriter {
     }
 }
 
-/// The checksum of a chunk that was finished here.
+/// Returns the checksum of a locally built chunk.
 pub(super) fn checksum_of(chunk: &[u8]) -> &[u8; CHECKSUM_BYTES] {
     chunk.last_chunk().expect("a finished chunk ends with its checksum")
 }
 
-/// Length of a whole chunk, as its header has it.
+/// Returns the total length of a chunk according to its header.
 pub(super) fn chunk_length(header: &[u8; HEADER_BYTES]) -> u64 {
     let body = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
     (HEADER_BYTES + CHECKSUM_BYTES) as u64 + u64::from(body)
 }
 
-/// A key and its stored record, in the memory of their chunk.
+/// A key and its stored record, borrowed from their chunk.
 pub(super) type KeyAndRecord<'a> = (&'a [u8], &'a [u8]);
 
-/// A chunk whose length and checksum are right.
+/// A chunk whose length and checksum have been verified.
 pub(super) struct VerifiedChunk<'a> {
     pub(super) id: SnapshotId,
     pub(super) number: u32,
@@ -160,7 +149,7 @@ impl<'a> VerifiedChunk<'a> {
         })
     }
 
-    /// The rows, checked to be what the chunk says and in order after `last`: records, or rows that no client sees.
+    /// Parses the rows, and checks that their count matches the header and that their keys ascend after `last`. If `are_records` is true, also checks the record headers; system rows have none.
     pub(super) fn rows(
         &self,
         last: Option<&[u8]>,
@@ -193,7 +182,7 @@ fn take_part<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(part)
 }
 
-/// The sum of a whole snapshot: xxh3-128 over the checksums of its chunks, in order.
+/// Running totals of a snapshot. The checksum is the xxh3-128 of the chunk checksums, in order.
 #[derive(Default)]
 pub(super) struct Total {
     hasher: Xxh3,

@@ -27,7 +27,7 @@ pub(super) struct Ingestion {
     pub files: Vec<PathBuf>,
 }
 
-/// The snapshots that wait for the next ingestion, each with whether another thread has ingested it.
+/// The snapshots queued for the next ingestion, each with a flag that is set once some thread has ingested it.
 #[derive(Debug, Default)]
 pub(in super::super) struct Ingestions(Mutex<Vec<Arc<(Ingestion, AtomicBool)>>>);
 
@@ -42,12 +42,12 @@ impl Ingestions {
     }
 }
 
-/// Ingests a snapshot durably, together with all others that wait. After a failure, each of the others tries again.
+/// Ingests a snapshot durably, together with all other queued snapshots. After a failure, each of the other threads retries its own.
 pub(super) fn ingest(database: &Database, ingestion: Ingestion) -> Result<(), InstallError> {
     let (own, waiting) =
         (Arc::new((ingestion, AtomicBool::new(false))), &database.inner.ingestions);
     waiting.lock().push(Arc::clone(&own));
-    // A sweep of a generation comes before this, and then its directory is gone, or after.
+    // A sweep of the generation runs either before this, and has then deleted the snapshot's directory, or after it.
     let held = database.incoming_lock();
     if own.1.load(Ordering::Acquire) {
         return Ok(());
@@ -64,7 +64,7 @@ pub(super) fn ingest(database: &Database, ingestion: Ingestion) -> Result<(), In
     let files: Vec<&PathBuf> = shared.iter().flat_map(|it| &it.0.files).collect();
     if !files.is_empty() {
         add_files(database, files)?;
-        // Immediately: nothing else would show that the manifest has lost these files.
+        // Advance the synced mark immediately: nothing else would detect that the manifest has lost these files.
         database.mark_manifest(&held);
     }
     shared.iter().for_each(|it| it.1.store(true, Ordering::Release));
@@ -81,12 +81,9 @@ fn check(database: &Database, ingestion: &Ingestion) -> Result<(), InstallError>
 
 fn add_files(database: &Database, files: Vec<&PathBuf>) -> Result<(), StorageError> {
     let mut options = IngestExternalFileOptions::default();
-    // The files were synced when they were finished; they are linked, not copied, and the
-    // manifest that names them is synced before this returns.
+    // The files were synced when they were finished. They are linked, not copied, and the manifest that lists them is synced before the ingestion returns.
     options.set_move_files(true);
-    // Nobody reads the generation at an earlier point: it is used for the first time. Asking for
-    // consistency with such readers would give the records a sequence number while any digest
-    // is being computed, and RocksDB rewrites each file of the lowest level that has one.
+    // The generation is new, so no older read point reads it. With snapshot consistency, the records would get a sequence number whenever any digest is being computed, and RocksDB rewrites every bottommost file that has one.
     options.set_snapshot_consistency(false);
     options.set_allow_global_seqno(true);
     options.set_allow_blocking_flush(true);
@@ -96,7 +93,7 @@ fn add_files(database: &Database, files: Vec<&PathBuf>) -> Result<(), StorageErr
         files,
     );
     ingested.map_err(StorageError::engine("ingesting table files")).inspect_err(|error| {
-        // Before the mark passes the record, which the next start has to take back.
+        // Exit before the synced mark passes the record, which the next start must roll back.
         if error.is_of_a_manifest_sync() {
             store_failed(error);
         }

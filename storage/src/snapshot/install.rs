@@ -1,4 +1,4 @@
-//! Installing a snapshot into a generation of its own.
+//! Installs a snapshot into a new generation.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,46 +18,34 @@ use super::chunk::{CHECKSUM_BYTES, ChunkDamage, KeyAndRecord, Section, Total, Ve
 use super::ingest::{Ingestion, ingest, refuse_used_generation};
 use super::partial::{self, FileNote, Header, PartialCopy};
 
-/// Chunks are kept uncompressed until their file is complete, so a file ends after so many bytes of them.
+/// Raw chunks are kept uncompressed until their table file is complete, so a file ends after this many bytes of chunks.
 const TAIL_BYTES_MAX: u64 = 32 << 20;
 /// A chunk of this size ends its file, because the file's writer keeps buffers as large as its largest record.
 const LARGE_CHUNK_BYTES: usize = 4 << 20;
 
-/// Why a snapshot, or a chunk of it, was not taken.
+/// Why a snapshot or one of its chunks was rejected.
 #[derive(Debug, Error)]
 pub enum InstallError {
-    /// The generation is current or has data: an installation needs a fresh one.
+    /// The generation is current or has data. An installation needs an unused generation.
     #[error("generation {generation} of partition {partition} is in use")]
-    GenerationInUse {
-        /// The partition.
-        partition: PartitionId,
-        /// The generation.
-        generation: Generation,
-    },
-    /// Not the next chunk: nothing has changed, go on with the one expected.
+    GenerationInUse { partition: PartitionId, generation: Generation },
+    /// The chunk is not the next one. Nothing has changed; continue with the expected chunk.
     #[error("received chunk {found}, expected chunk {expected}")]
-    OutOfOrder {
-        /// The chunk that is due.
-        expected: u32,
-        /// The chunk that came.
-        found: u32,
-    },
-    /// The chunk is damaged: nothing has changed, ask for it again.
+    OutOfOrder { expected: u32, found: u32 },
+    /// The chunk is corrupt. Nothing has changed; request it again.
     #[error("chunk {number} was rejected")]
     Chunk {
-        /// The chunk.
         number: u32,
-        /// What is wrong with it.
         #[source]
         source: ChunkDamage,
     },
-    /// Chunks are missing: go on with the one that is due.
+    /// Chunks are missing; continue with the next chunk.
     #[error("the snapshot is incomplete after {found} chunks")]
     Incomplete {
-        /// How many were taken.
+        /// The number of chunks received.
         found: u32,
     },
-    /// The chunks are whole, but not those of the manifest: start over.
+    /// The chunks are intact but do not match the manifest: start over.
     #[error("the chunks do not match the manifest")]
     Mismatch,
     /// An earlier error left the files incomplete: start over.
@@ -71,9 +59,9 @@ pub enum InstallError {
     Io(#[from] io::Error),
 }
 
-/// Takes the chunks of one snapshot, in order. All but the last seconds of it stay on disk when it is dropped,
-/// and an installer of the same manifest and generation goes on from there, in this process or a
-/// later one. [`Database::delete_generation`] discards it.
+/// Receives the chunks of one snapshot, in order.
+///
+/// If the installer is dropped, all but the last few seconds of progress stay on disk. An installer for the same manifest and generation resumes from there, in this process or a later one. [`Database::delete_generation`] discards the progress.
 pub struct SnapshotInstaller {
     database: Database,
     manifest: SnapshotManifest,
@@ -81,27 +69,26 @@ pub struct SnapshotInstaller {
     generation: Generation,
     partial: PartialCopy,
     writer: Option<SstFileWriter<'static>>,
-    /// Of the chunks in the file that is being written.
+    /// Checksums of the chunks in the current table file.
     checksums: Vec<[u8; CHECKSUM_BYTES]>,
     chunk_bytes: u64,
     last_key: Option<Vec<u8>>,
     key: Vec<u8>,
     total: Total,
-    /// Of the chunk that is due, and of the file that is being written.
+    /// The section of the next chunk, and that of the current table file.
     section: Section,
     file_section: Section,
-    /// When the last file was complete, and whether the chunks since then are kept too.
+    /// When the last table file was completed, and whether the raw chunks since then are also persisted.
     saved_at: Instant,
     keeps_tail: bool,
     failed: bool,
 }
 
 impl SnapshotInstaller {
-    /// Begins an installation, or goes on with it. May wait for the disk, like everything here. What
-    /// other installations of the partition left behind is deleted.
+    /// Starts or resumes an installation, and deletes the leftovers of the partition's other installations. Like the other methods, it may block on disk I/O.
     ///
     /// # Errors
-    /// [`InstallError::GenerationInUse`] and those of the store.
+    /// [`InstallError::GenerationInUse`], or a storage error.
     pub fn begin(
         database: &Database,
         manifest: SnapshotManifest,
@@ -142,7 +129,7 @@ impl SnapshotInstaller {
         Ok(installer)
     }
 
-    /// Counts the files that are complete, and writes the chunks of the tail again.
+    /// Accounts for the complete table files, and replays the chunks in the tail.
     fn resume(&mut self) -> Result<(), InstallError> {
         for file in &self.partial.files {
             for checksum in &file.checksums {
@@ -160,7 +147,7 @@ impl SnapshotInstaller {
         while let Some(bytes) = self.partial.next_of_tail()? {
             match self.check(&bytes) {
                 Ok((chunk, records)) => self.write(&records, &chunk.checksum, bytes.len())?,
-                // The process ended when the file that it is in was complete and the tail not cut.
+                // The process exited after completing this chunk's table file, but before truncating the tail.
                 Err(InstallError::OutOfOrder { expected, found }) if found < expected => {}
                 Err(_) => {
                     bad = Some(bytes);
@@ -172,35 +159,32 @@ impl SnapshotInstaller {
         Ok(())
     }
 
-    /// The chunk that is due: where a copy that was interrupted goes on.
+    /// Returns the number of the next chunk, at which an interrupted transfer resumes.
     #[must_use]
     pub fn resume_point(&self) -> u32 {
         self.total.chunks
     }
 
-    /// Whether all chunks are here.
+    /// Returns whether all chunks have been received.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.section == Section::End
     }
 
-    /// Bytes of the chunks that are here.
+    /// Returns the total size of the received chunks.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.total.bytes
     }
 
-    /// Bytes of the table files that those chunks have become.
+    /// Returns the size of the table files written so far.
     #[must_use]
     pub fn bytes_on_disk(&self) -> u64 {
         let complete: u64 = self.partial.files.iter().map(|file| file.bytes).sum();
         complete + self.writer.as_ref().map_or(0, |writer| writer.file_size())
     }
 
-    /// Verifies the next chunk and takes its records.
-    ///
-    /// # Errors
-    /// [`InstallError`]; a chunk that is refused changes nothing.
+    /// Verifies the next chunk and writes its records. A rejected chunk changes nothing.
     pub fn add_chunk(&mut self, number: u32, bytes: &[u8]) -> Result<(), InstallError> {
         if self.failed {
             return Err(InstallError::Failed);
@@ -210,8 +194,7 @@ impl SnapshotInstaller {
             return Err(InstallError::OutOfOrder { expected, found: number });
         }
         let (chunk, records) = self.check(bytes)?;
-        // From here on an error leaves half a chunk in a file, which cannot be taken back: another
-        // installer goes on from what is whole.
+        // From here on, an error leaves part of a chunk in a table file, which cannot be undone. A new installer must resume from the complete files.
         self.failed = true;
         if !records.is_empty() && self.file_section != self.section {
             self.finish_file()?;
@@ -224,7 +207,7 @@ impl SnapshotInstaller {
         Ok(())
     }
 
-    /// Whether a chunk is the one that is due, and its records.
+    /// Verifies that `bytes` is the next chunk, and parses its records.
     fn check<'a>(
         &self,
         bytes: &'a [u8],
@@ -246,7 +229,7 @@ impl SnapshotInstaller {
         Ok((chunk, records))
     }
 
-    /// Moves on to the section of the chunk that is due. An empty chunk `ends` a section of a streamed snapshot.
+    /// Advances to the section of the next chunk. In a streamed snapshot, an empty chunk `ends` a section.
     fn advance(&mut self, ends: bool) {
         let due = self.total.chunks;
         let section = match self.manifest.is_streamed {
@@ -305,10 +288,10 @@ impl SnapshotInstaller {
         Ok(())
     }
 
-    /// Makes the file that is being written durable, and notes it.
+    /// Makes the current table file durable, and records it in the journal.
     fn finish_file(&mut self) -> Result<(), InstallError> {
         let Some(path) = self.close_file()? else { return Ok(()) };
-        // The note resumes after the chunks so far, which may have ended the section of the file.
+        // The journal entry describes the state after the chunks so far, which may have ended the file's section.
         self.partial.file_complete(FileNote {
             bytes: std::fs::metadata(path)?.len(),
             checksums: std::mem::take(&mut self.checksums),
@@ -326,11 +309,10 @@ impl SnapshotInstaller {
         Ok(Some(self.partial.file(self.partial.files.len())))
     }
 
-    /// Checks that the snapshot is whole and makes its records part of the store, durably. They are
-    /// in the generation given at the beginning, which is not current until the core says so.
+    /// Checks that the snapshot is complete, and durably ingests its records into the target generation. The generation is not current until the core activates it.
     ///
     /// # Errors
-    /// [`InstallError`]; the generation is then empty, and may be tried again.
+    /// [`InstallError`]; the generation is then empty, and the installation can be retried.
     pub fn finish(mut self) -> Result<(), InstallError> {
         if self.failed {
             return Err(InstallError::Failed);
@@ -338,10 +320,10 @@ impl SnapshotInstaller {
         if !self.is_complete() {
             return Err(InstallError::Incomplete { found: self.total.chunks });
         }
-        // Each chunk's checksum covers its snapshot and its number, so a stream that has come to its end is whole.
+        // Each chunk's checksum covers its snapshot ID and number, so a stream that has reached its end is complete.
         let sums = (self.total.bytes, self.total.checksum());
         if !self.manifest.is_streamed && sums != (self.manifest.bytes, self.manifest.checksum) {
-            // Nothing of it can be used.
+            // None of the received data can be used.
             partial::discard(self.partial.path())?;
             return Err(InstallError::Mismatch);
         }

@@ -1,12 +1,8 @@
-//! What a copy that is under way keeps on disk, so that it goes on after whatever interrupts it.
+//! The on-disk state of an incoming snapshot, which lets the transfer resume after any interruption.
 //!
-//! `incoming/PARTITION-GENERATION/` holds the table files that are complete, a note that lists them,
-//! and, for a slow transfer, a tail with the chunks that came after the last complete file. The note is durable before
-//! the tail is cut. The tail needs no sync: its chunks carry their checksums, and one that a power
-//! failure damaged is where the copy goes on from.
+//! `incoming/PARTITION-GENERATION/` holds the complete table files, a journal (`NOTE`) that lists them, and, for a slow transfer, a tail with the chunks received after the last complete file. The journal is durable before the tail is truncated. The tail needs no sync: its chunks have checksums, and after a power failure the transfer resumes at the first corrupt chunk.
 //!
-//! The note is a row of records, `length (4) | bytes | xxh3-128 (16)`: first a [`Header`], then one
-//! [`FileNote`] for each file. A record that is cut off ends it.
+//! The journal is a sequence of records, `length (4) | bytes | xxh3-128 (16)`: first a [`Header`], then one [`FileEntry`] per table file. A truncated record ends the journal.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -23,16 +19,16 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::super::identity::sync_directory;
 use super::chunk::{CHECKSUM_BYTES, HEADER_BYTES, chunk_length};
 
-/// Directory, in the data directory, of what copies under way keep.
+/// The subdirectory of the data directory that holds incoming snapshots.
 pub(in super::super) const INCOMING: &str = "incoming";
 
 const NOTE: &str = "NOTE";
 const TAIL: &str = "TAIL";
 
-/// No record of a note is longer: 16 bytes for each chunk of one table file, and a key.
+/// Upper bound on a journal record: 16 bytes per chunk of one table file, and a key.
 const RECORD_BYTES_MAX: u32 = 1 << 24;
 
-/// What is being copied.
+/// Identifies the incoming snapshot and its target generation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in super::super) struct Header {
     pub partition: PartitionId,
@@ -43,20 +39,19 @@ pub(in super::super) struct Header {
 /// A table file that is complete and durable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileNote {
-    /// Its length.
+    /// The file size.
     pub bytes: u64,
-    /// The checksums of the chunks in it, in order.
+    /// The checksums of the file's chunks, in order.
     pub checksums: Vec<[u8; CHECKSUM_BYTES]>,
-    /// Bytes of those chunks together.
+    /// The total size of the file's chunks.
     pub chunk_bytes: u64,
-    /// The last key in it.
     pub last_key: Vec<u8>,
-    /// In a streamed snapshot, whether it has the rows that no client sees.
+    /// In a streamed snapshot, whether the transfer has reached the system rows.
     #[serde(with = "Since::<10>")]
     pub is_system: bool,
 }
 
-/// The directory of one copy, open to be added to.
+/// The directory of one incoming snapshot, open for appending.
 pub(super) struct PartialCopy {
     path: PathBuf,
     note: File,
@@ -65,7 +60,7 @@ pub(super) struct PartialCopy {
     pub files: Vec<FileNote>,
 }
 
-/// The directory of a copy into a generation.
+/// Returns the directory of the incoming snapshot for a generation.
 pub(in super::super) fn directory_of(
     root: &Path,
     partition: PartitionId,
@@ -74,12 +69,12 @@ pub(in super::super) fn directory_of(
     root.join(INCOMING).join(format!("{partition}-{generation}"))
 }
 
-/// Whether the copy is still wanted: it is not once its directory was discarded.
+/// Returns whether the incoming snapshot still exists, that is, has not been discarded.
 pub(super) fn is_there(directory: &Path) -> bool {
     directory.join(NOTE).exists()
 }
 
-/// Deletes what a copy kept; deleting what is not there succeeds.
+/// Deletes the directory of an incoming snapshot. Succeeds if it does not exist.
 pub(in super::super) fn discard(directory: &Path) -> io::Result<()> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -87,8 +82,7 @@ pub(in super::super) fn discard(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// The directories of all copies of a partition, by their names alone: others may be creating or
-/// deleting those of other partitions just now.
+/// Lists a partition's incoming snapshot directories by name only, because other threads may be creating or deleting the directories of other partitions.
 pub(super) fn of_partition(root: &Path, partition: PartitionId) -> io::Result<Vec<PathBuf>> {
     let prefix = format!("{partition}-");
     let mut found = entries(root)?;
@@ -107,8 +101,7 @@ fn entries(root: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Everything in the directory of copies, while no copy runs: the path, and whose it is unless it
-/// cannot be read.
+/// Lists all incoming snapshot directories with their headers (`None` if unreadable). Call it only while no transfer is running.
 pub(in super::super) fn list(root: &Path) -> io::Result<Vec<(PathBuf, Option<Header>)>> {
     let mut found = Vec::new();
     for path in entries(root)? {
@@ -121,7 +114,7 @@ pub(in super::super) fn list(root: &Path) -> io::Result<Vec<(PathBuf, Option<Hea
     Ok(found)
 }
 
-/// The next record of a note; none at its end, or where it is cut off or damaged.
+/// Reads the next journal record. Returns `None` at the end, or at a truncated or corrupt record.
 fn read_record(note: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     let whole = |read: io::Result<()>| match read {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
@@ -152,18 +145,18 @@ fn framed(bytes: &[u8]) -> Vec<u8> {
 }
 
 impl PartialCopy {
-    /// Begins anew, in place of whatever was there.
+    /// Creates an empty directory for the snapshot, replacing any existing one.
     pub fn create(directory: &Path, header: &Header) -> io::Result<Self> {
         discard(directory)?;
         fs::create_dir_all(directory)?;
         let mut note = File::create(directory.join(NOTE))?;
         note.write_all(&framed(&codec::encode(header)))?;
-        // Nothing is worth a sync before the first file is complete.
+        // Nothing needs a sync until the first table file is complete.
         let tail = open_tail(directory)?;
         Ok(Self { path: directory.to_owned(), note, tail, tail_bytes: 0, files: Vec::new() })
     }
 
-    /// Goes on with a copy of exactly this; none if there is none, or its files are not whole.
+    /// Reopens an incoming snapshot with exactly this header. Returns `None` if there is none, or if its files are incomplete.
     pub fn open(directory: &Path, header: &Header) -> io::Result<Option<Self>> {
         let path = directory.join(NOTE);
         let mut note = match OpenOptions::new().read(true).write(true).open(&path) {
@@ -201,7 +194,7 @@ impl PartialCopy {
         if !partial.files.iter().enumerate().all(is_whole) {
             return Ok(None);
         }
-        // What comes after the files of the note was never complete.
+        // A table file after those in the journal was never completed.
         discard_file(&partial.file(partial.files.len()))?;
         Ok(Some(partial))
     }
@@ -211,12 +204,11 @@ impl PartialCopy {
         self.path.join(format!("{number:06}.sst"))
     }
 
-    /// Where the copy is.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The next chunk of the tail, as its bytes; none at its end. Nothing is said of its contents.
+    /// Reads the next chunk from the tail, without verifying it. Returns `None` at the end.
     pub fn next_of_tail(&mut self) -> io::Result<Option<Vec<u8>>> {
         let rest = self.tail.metadata()?.len() - self.tail_bytes;
         let mut header = [0; HEADER_BYTES];
@@ -234,21 +226,20 @@ impl PartialCopy {
         Ok(Some(chunk))
     }
 
-    /// The tail ends before the chunk that [`PartialCopy::next_of_tail`] gave last, if that was bad, or
-    /// after it.
+    /// Truncates the tail after the last chunk that [`PartialSnapshot::next_tail_chunk`] returned, or before that chunk if it was `bad`.
     pub fn end_tail(&mut self, bad: Option<&[u8]>) -> io::Result<()> {
         self.tail_bytes -= bad.map_or(0, |chunk| chunk.len() as u64);
         self.tail.set_len(self.tail_bytes)
     }
 
-    /// Keeps a chunk.
+    /// Appends a chunk to the tail.
     pub fn keep(&mut self, chunk: &[u8]) -> io::Result<()> {
         self.tail.write_all_at(chunk, self.tail_bytes)?;
         self.tail_bytes += chunk.len() as u64;
         Ok(())
     }
 
-    /// A table file is complete and durable: its chunks are in it, and no longer in the tail.
+    /// Records a complete, durable table file in the journal, and clears the tail, whose chunks that file holds.
     pub fn file_complete(&mut self, file: FileNote) -> io::Result<()> {
         sync_directory(&self.path)?;
         let end = self.note.metadata()?.len();

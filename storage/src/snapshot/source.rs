@@ -1,4 +1,4 @@
-//! The snapshots that this node offers, and the reads of their chunks.
+//! The source side of snapshots: the snapshots that this node offers, and reads of their chunks.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::{ControlFlow, Range};
@@ -21,61 +21,54 @@ use super::super::options;
 use super::super::read_point::ReadPoint;
 use super::chunk::{ChunkWriter, Section, Total, checksum_of};
 
-/// Requests can overtake each other by so many chunks. The chunks in between are read too, and kept until they are requested.
+/// Requests can be reordered by up to this many chunks. The skipped chunks are read too, and buffered until they are requested.
 const AHEAD_MAX: usize = 4;
-/// Bytes of such chunks for all snapshots together. A chunk that does not fit is read again.
+/// Size limit of the buffered chunks of all snapshots together. A chunk that does not fit is read again.
 const AHEAD_BYTES_MAX: usize = 4 << 20;
-/// IDs that one sync reserves.
+/// The number of snapshot IDs reserved per synced write.
 const IDS_RESERVED: u64 = 1024;
 /// A transfer that has requested no chunk for this long is paused or has failed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 
-/// Why there is no snapshot.
+/// Why a snapshot could not be created.
 #[derive(Debug, Error)]
 pub enum BuildError {
-    /// Group 0's state travels in its Raft snapshot; only partitions have chunks.
+    /// Group 0's state is sent inside its Raft snapshot; only partitions have chunks.
     #[error("the membership service has no snapshot chunks")]
     NotAPartition,
     /// No replica of the group is on this node.
     #[error("this node holds no replica of group {0}")]
     NoReplica(GroupId),
-    /// The caller stopped it.
+    /// The caller canceled the snapshot.
     #[error("the snapshot was abandoned")]
     Stopped,
-    /// The store failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
-/// Why there is no such chunk.
+/// Why a chunk could not be read.
 #[derive(Debug, Error)]
 pub enum ChunkError {
-    /// The snapshot was dropped, or never was here: the receiver starts over with another.
+    /// The snapshot was dropped or never existed on this node. The receiver starts over with a new snapshot.
     #[error("snapshot {0} not found on this node")]
     NoSnapshot(SnapshotId),
-    /// The snapshot has fewer chunks, or those before it have not been requested.
+    /// The snapshot has fewer chunks, or the preceding chunks have not been requested.
     #[error("snapshot {id} has no chunk {number}")]
-    NoChunk {
-        /// The snapshot.
-        id: SnapshotId,
-        /// The requested chunk.
-        number: u32,
-    },
+    NoChunk { id: SnapshotId, number: u32 },
     /// The replica's data cannot be read.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
-/// A chunk and its position.
+/// An encoded chunk, as served to a receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacedChunk {
-    /// The chunk.
     pub bytes: Bytes,
-    /// Whether none follows it.
+    /// Whether this is the last chunk.
     pub last: bool,
 }
 
-/// The snapshots on offer. Clones share them; they keep the store open.
+/// The snapshots that this node offers. Clones share them, and they keep the store open.
 #[derive(Clone, Debug)]
 pub struct Snapshots {
     database: Database,
@@ -84,11 +77,11 @@ pub struct Snapshots {
     ahead: Arc<ReadAhead>,
 }
 
-/// Chunks that were read before they were requested, the oldest first.
+/// Chunks that were read before they were requested, oldest first.
 #[derive(Debug, Default)]
 struct ReadAhead(Mutex<VecDeque<(SnapshotId, usize, Bytes)>>);
 
-/// One snapshot.
+/// The source's state of one snapshot.
 #[derive(Debug)]
 struct Source {
     id: SnapshotId,
@@ -97,13 +90,13 @@ struct Source {
     generation: Generation,
     chunk_bytes: usize,
     is_streamed: bool,
-    /// Where each chunk starts, up to the first one that has never been read.
+    /// The start of each chunk, up to the first chunk that has not been read yet.
     starts: Vec<Start>,
-    /// What the store had written when the snapshot was offered.
+    /// The store's write totals when the snapshot was offered.
     written: Written,
     /// Whether a chunk has been requested.
     is_started: bool,
-    /// When it was offered, or a chunk was last requested.
+    /// When the snapshot was offered, or a chunk was last requested.
     used_at: Instant,
 }
 
@@ -115,16 +108,13 @@ struct Start {
 }
 
 impl Snapshots {
-    /// No snapshot is on offer yet. A store has one of these, or IDs would be wasted.
+    /// Creates an empty set. Create only one per store, or reserved IDs are wasted.
     #[must_use]
     pub fn new(database: Database) -> Self {
         Self { database, open: Arc::default(), reserved: Arc::default(), ahead: Arc::default() }
     }
 
-    /// Offers a partition's current state as a streamed snapshot. Reads no record.
-    ///
-    /// # Errors
-    /// [`BuildError`].
+    /// Offers a partition's current state as a streamed snapshot. Reads no records.
     pub fn open(&self, group: GroupId, node: NodeId) -> Result<BuiltSnapshot, BuildError> {
         let (source, mut built) = self.source(group, node, true)?;
         let (partition, generation) = (source.partition, source.generation);
@@ -135,11 +125,7 @@ impl Snapshots {
         Ok(built)
     }
 
-    /// Offers a partition's current state to receivers below feature level 10, which need its size and checksum first.
-    /// Reads all of it. `pace` is called with the bytes of each chunk; it may wait, and may stop the read.
-    ///
-    /// # Errors
-    /// [`BuildError`].
+    /// Offers a partition's current state to receivers below feature level 10, which need its size and checksum up front. Reads the whole partition. `pace` is called with the size of each chunk; it may block, and may stop the read.
     pub fn measure(
         &self,
         group: GroupId,
@@ -166,25 +152,21 @@ impl Snapshots {
         Ok(built)
     }
 
-    /// Reads a chunk; the same bytes each time. May wait for the disk.
-    ///
-    /// # Errors
-    /// [`ChunkError`].
+    /// Reads a chunk. Repeated reads return the same bytes. May block on disk I/O.
     pub fn chunk(&self, id: SnapshotId, number: u32) -> Result<PlacedChunk, ChunkError> {
         let source = lock(&self.open).get(&id).cloned().ok_or(ChunkError::NoSnapshot(id))?;
         lock(&source).chunk(number, &self.ahead)
     }
 
-    /// Drops a snapshot, if it is on offer.
+    /// Drops a snapshot, if it exists.
     pub fn discard(&self, id: SnapshotId) {
         let source = lock(&self.open).remove(&id);
-        // After the lock, because RocksDB takes its own.
+        // Dropped after releasing the lock, because RocksDB takes its own mutex.
         drop(source);
         lock(&self.ahead.0).retain(|(of, ..)| *of != id);
     }
 
-    /// Drops the snapshots that no transfer is reading, if the store has written more than `written_max` bytes since they
-    /// were taken. A snapshot keeps every value on disk that those writes have replaced. Returns how many were dropped.
+    /// Drops the snapshots that no transfer is reading, if the store has written more than `written_max` bytes since they were taken. A snapshot pins every value that those writes have replaced. Returns the number dropped.
     pub fn discard_idle(&self, written_max: u64, now: Instant) -> usize {
         let written = self.database.written().bytes;
         self.discard_if(|source| {
@@ -193,8 +175,7 @@ impl Snapshots {
         })
     }
 
-    /// Drops the snapshots that have not been read for a long time, if any row has changed since they were taken. A
-    /// deletion writes little, but its space comes back only without the snapshot. Returns how many were dropped.
+    /// Drops the snapshots that have not been read for a long time, if any row has changed since they were taken. A deletion writes little, but its space is reclaimed only once the snapshot is gone. Returns the number dropped.
     pub fn discard_abandoned(&self, now: Instant) -> usize {
         let rows = self.database.written().rows;
         self.discard_if(|source| source.is_abandoned(now) && source.written.rows < rows)
@@ -247,7 +228,7 @@ impl Snapshots {
         Ok((source, BuiltSnapshot { position: progress.applied, manifest }))
     }
 
-    /// An ID that this node has never used, even before a crash.
+    /// Allocates an ID that this node has never used, even before a crash.
     fn next_id(&self) -> Result<SnapshotId, StorageError> {
         let mut reserved = lock(&self.reserved);
         if let Some(id) = reserved.next() {
@@ -323,7 +304,7 @@ impl Source {
         self.starts.last().expect("the first chunk has a start").section
     }
 
-    /// Reads a chunk whose start is known, and notes the start of the next one.
+    /// Reads a chunk whose start is known, and records the start of the next chunk.
     fn read(&mut self, index: usize) -> Result<Bytes, StorageError> {
         let start = &self.starts[index];
         let number = u32::try_from(index).expect("receivers count chunks in 32 bits");
@@ -351,7 +332,7 @@ impl Source {
         Ok(bytes)
     }
 
-    /// The next start at which there is a row: a measured snapshot has no empty chunks.
+    /// Advances `start` past empty sections, because a measured snapshot has no empty chunks.
     fn skip_empty(&self, mut start: Start) -> Result<Start, StorageError> {
         while start.section != Section::End {
             let rows = self.point.scan_briefly(self.rest_of_section(&start));

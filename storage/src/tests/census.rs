@@ -27,7 +27,11 @@ fn only_the_current_keys_of_clients_are_counted() {
     fixture.flush();
     fixture.write(keys().take(70).map(|key| delete(1, &key)).collect());
     assert_eq!(size(&fixture, 1, 370).keys, 30);
-    assert_eq!(size(&fixture, 3, 370), ReplicaSize::default(), "a snapshot took its place");
+    assert_eq!(
+        size(&fixture, 3, 370),
+        ReplicaSize::default(),
+        "a snapshot replaced the generation"
+    );
 }
 
 #[test]
@@ -37,7 +41,7 @@ fn a_replica_that_takes_too_long_to_count_is_estimated_from_its_first_part() {
     let value = record(1, b"value");
     fixture.write((0..KEYS).map(|it| put(1, &it.to_be_bytes(), value.clone())).collect());
     fixture.flush();
-    // Each call continues the count, and a busy machine may give one of them no time.
+    // Each call continues the count, and on a busy machine a call may make no progress.
     let estimates = [(); 5].map(|()| size(&fixture, 1, 2 * u64::from(KEYS)).keys);
     let estimate = estimates[4];
     assert!(estimate.abs_diff(KEYS.into()) < u64::from(KEYS) / 5, "{estimate}");
@@ -45,7 +49,7 @@ fn a_replica_that_takes_too_long_to_count_is_estimated_from_its_first_part() {
 
 const MIB: u64 = 1 << 20;
 
-/// Waits until the live bytes of the partitions from 0 on pass a check: a busy machine may give a count no time.
+/// Waits until the live bytes of partitions `0..versions.len()` pass `check`. On a busy machine, a single call may make no progress.
 fn await_live(fixture: &Fixture, versions: &[u64], check: impl Fn(&[u64]) -> bool) {
     let replica = |(number, version): (u32, &u64)| CountedReplica {
         partition: PartitionId::new(number),
@@ -74,7 +78,7 @@ fn put_in(partition: u32, key: u32, value: &[u8]) -> WriteOp {
     }
 }
 
-/// A store with blob files, and with replicas of the partitions 0 and 1.
+/// Creates a store with blob files enabled, and replicas of partitions 0 and 1.
 fn with_blob_files() -> Fixture {
     let mut fixture = Fixture::new();
     for group in [0, 1].map(|it| GroupId::of_partition(PartitionId::new(it))) {

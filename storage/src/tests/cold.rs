@@ -1,4 +1,4 @@
-//! More data than the cache holds: what reads cost, counted in blocks and bytes.
+//! The cost of reads, in blocks and bytes, when the data does not fit in the cache.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! Space and speed after deletions, with and without blob files.
+//! Space usage and read cost after deletions, with and without blob files.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -15,10 +15,10 @@ use super::support::*;
 use crate::{Compactor, DiskGuard};
 
 const MIB: u64 = 1 << 20;
-/// Large values in a store, each of 64 KiB: 40 MiB.
+/// The number of large values, 64 KiB each: 40 MiB in total.
 const LARGE: u32 = 640;
 
-/// A store whose compactor is run by hand, on a clock of its own.
+/// A store whose compactor is stepped manually, on a fake clock.
 struct Tended {
     fixture: Fixture,
     compactor: Compactor,
@@ -46,7 +46,7 @@ impl Tended {
         self.idle();
     }
 
-    /// Lets the compactor see half a minute without writes. Returns the damage that it reports.
+    /// Runs the compactor through half a minute without writes. Returns the corruption that it reports.
     fn idle(&mut self) -> Vec<(PartitionId, String)> {
         let step = |_| {
             self.ahead += Duration::from_secs(6);
@@ -55,7 +55,7 @@ impl Tended {
         (0..5).flat_map(step).collect()
     }
 
-    /// Writes the large values, in turn to each of the generations.
+    /// Writes the large values round-robin to `generations`.
     fn fill(&mut self, generations: &[u64]) {
         for (number, generation) in (0..LARGE).zip(generations.iter().cycle()) {
             self.fixture.put(*generation, &number.to_be_bytes(), large(number));
@@ -151,7 +151,7 @@ fn a_replica_that_has_moved_away_leaves_nothing_in_the_blob_files_that_it_shared
         let database = store.fixture.database.clone();
         database.compact(crate::keys::Family::Data, &crate::keys::everything(), None);
         if has_damage {
-            // Its table files then go unread, and RocksDB never learns which blobs they referred to.
+            // The table files are then dropped unread, so RocksDB never records which blobs they referenced.
             database.note_damage("block checksum mismatch in /db/999999.sst offset 1");
         }
         sweep(&database, PARTITION, Generation(2)).unwrap();
@@ -174,7 +174,7 @@ fn garbage_collection_reports_a_damaged_blob_and_continues_when_the_replica_is_r
     assert_eq!(reported.first().map(|(partition, _)| *partition), Some(PARTITION));
     assert!(reported[0].1.contains("Corruption"), "{reported:?}");
 
-    // The store still takes writes.
+    // The store still accepts writes.
     store.fixture.put(2, &0_u32.to_be_bytes(), large(0));
     store.fixture.write(vec![WriteOp::Replica { group: group(), record: replica_record(2) }]);
     sweep(&store.fixture.database, PARTITION, Generation(1)).unwrap();
@@ -249,7 +249,7 @@ fn a_truncated_blob_file_goes_once_nothing_refers_to_it_and_not_before() {
     store.fill(&[1]);
     let truncated = store.blob_files()[0].clone();
     File::options().write(true).open(&truncated).unwrap().set_len(4 * MIB).unwrap();
-    // What a flush leaves when the disk is full.
+    // Simulates the output of a flush that hit a full disk.
     let abandoned = truncated.with_file_name("000001.blob");
     std::fs::write(&abandoned, [0; 1000]).unwrap();
     store.idle();

@@ -1,4 +1,4 @@
-//! Incoming snapshots that are interrupted, and resume.
+//! Incoming snapshots resume after an interruption.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ fn begin_in(database: &Database, manifest: &SnapshotManifest) -> SnapshotInstall
     SnapshotInstaller::begin(database, manifest.clone(), PARTITION, FRESH).unwrap()
 }
 
-/// What a process leaves that is killed after it took some chunks.
+/// Returns the data directory of a receiver that was killed after receiving `chunks`.
 fn killed_after(manifest: &SnapshotManifest, chunks: &[Bytes]) -> TempDir {
     let target = small();
     let mut installer = begin_in(&target.database, manifest);
@@ -37,7 +37,7 @@ fn incoming(directory: &Path) -> PathBuf {
     directory.join("incoming/7-2")
 }
 
-/// Adds the chunks that are due, until there are so many.
+/// Adds chunks from the resume point until the installer has `until` of them.
 fn add_until(installer: &mut SnapshotInstaller, chunks: &[Bytes], until: usize) {
     let first = installer.resume_point() as usize;
     for (number, chunk) in (0..).zip(chunks).take(until).skip(first) {
@@ -123,7 +123,7 @@ fn what_a_power_failure_damaged_is_fetched_again_and_nothing_else() {
     assert_eq!(resumed_at(&flip_tail), taken - in_tail);
     let no_tail = |path: &Path| fs::remove_file(path.join("TAIL")).unwrap();
     assert_eq!(resumed_at(&no_tail), taken - in_tail);
-    // A file that the note names and that is not whole: nothing can be told of the rest.
+    // A file listed in the journal is truncated, so none of the progress can be trusted.
     let short_file = |path: &Path| {
         let file = path.join("000000.sst");
         let bytes = fs::read(&file).unwrap();
@@ -176,7 +176,7 @@ fn another_manifest_starts_afresh_and_nothing_of_the_old_one_is_left() {
     assert_eq!(installer.resume_point(), 0);
     drop(installer);
 
-    // Into another generation, as the core does it.
+    // Install into another generation, as the core does.
     let manifest = second.manifest.clone();
     let next = SnapshotInstaller::begin(&database, manifest, PARTITION, Generation(3)).unwrap();
     assert!(!incoming(directory.path()).exists());
@@ -190,7 +190,7 @@ fn a_copy_that_begins_leaves_those_of_other_partitions_alone() {
     let source = source(20);
     let built = build(&source);
     let target = small();
-    // As another copy is that begins at the same time: its note is not written yet.
+    // Simulates a concurrent transfer that has not written its journal yet.
     let other = target.database.path().join("incoming/77-2");
     fs::create_dir_all(&other).unwrap();
     drop(begin_in(&target.database, &built.manifest));
@@ -219,7 +219,7 @@ fn the_node_forgets_copies_that_nobody_can_go_on_with() {
     let source = source(100);
     let built = build(&source);
     let some = &built.chunks()[..5];
-    // Of a replica that ended.
+    // The replica was destroyed.
     let directory = killed_after(&built.manifest, some);
     let (database, _) = open_small(directory.path());
     let mut store = StoreHandle::new(database.clone());
@@ -231,7 +231,7 @@ fn the_node_forgets_copies_that_nobody_can_go_on_with() {
     assert_eq!(boot.partial_copies, []);
     assert!(!incoming(directory.path()).exists());
 
-    // Into a generation that is current by now, or older.
+    // The target generation is not newer than the current one.
     let directory = killed_after(&built.manifest, some);
     let (database, _) = open_small(directory.path());
     let mut store = StoreHandle::new(database.clone());
@@ -243,7 +243,7 @@ fn the_node_forgets_copies_that_nobody_can_go_on_with() {
     assert_eq!(boot.partial_copies, []);
     assert!(!incoming(directory.path()).exists());
 
-    // What cannot be read.
+    // The journal is unreadable.
     let directory = killed_after(&built.manifest, some);
     fs::write(incoming(directory.path()).join("NOTE"), "nothing").unwrap();
     let (_, boot) = open_small(directory.path());

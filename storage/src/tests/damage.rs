@@ -1,7 +1,6 @@
-//! Damaged files: the tail that a crash tears off is forgiven, anything else refuses or is an error.
+//! Damaged files. A tail torn by a crash is tolerated; any other damage makes the open or the read fail.
 //!
-//! Each test works on copies of a store that was not closed, so that the write-ahead log has to be
-//! replayed.
+//! Each test works on copies of a store that was not closed, so the WAL has to be replayed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,7 +17,7 @@ use crate::{Damage, Database, OpenError, StoreHandle};
 
 const RECORDS: u32 = 40;
 
-/// A store whose log holds one batch for each of [`RECORDS`], below one block of 32 KiB.
+/// Creates a store whose WAL holds [`RECORDS`] batches, in less than one 32 KiB block.
 fn store_with_a_log() -> Fixture {
     let fixture = Fixture::with_replica(1);
     let (mut fixture, _) = fixture.reopen();
@@ -28,14 +27,14 @@ fn store_with_a_log() -> Fixture {
     fixture
 }
 
-/// The newest log file of a copy, with its bytes.
+/// Returns the path and contents of the newest WAL file in a copy.
 fn newest_log(copy: &TempDir) -> (std::path::PathBuf, Vec<u8>) {
     let path = files(copy.path(), "log").pop().unwrap();
     let bytes = fs::read(&path).unwrap();
     (path, bytes)
 }
 
-/// How many of the records are there, from the first on; panics on a hole.
+/// Counts the records that survived. Panics unless they form a prefix.
 fn records_in(path: &Path) -> u32 {
     let (database, _) = open(path);
     let present = |number: u32| {
@@ -122,7 +121,7 @@ fn a_flipped_bit_in_the_last_record_refuses_unless_it_looks_torn() {
         (last, 0, false),
         (last + 6, 2, false),
         (last + 20, 1, false),
-        // A length that reaches past the end is what a torn write looks like: nobody can tell.
+        // A length that reaches past the end is indistinguishable from a torn write.
         (last + 5, 6, true),
     ] {
         let copy = fixture.crash();
@@ -143,7 +142,7 @@ fn a_flipped_bit_in_the_last_record_refuses_unless_it_looks_torn() {
 #[test]
 fn zeros_among_synced_records_refuse_to_open() {
     let mut fixture = Fixture::with_replica(1);
-    // Enough for several blocks: a hole of whole blocks, as a file system may leave it.
+    // Enough data for several blocks, so that the hole can span whole blocks, as a file system may leave it.
     for number in 0..RECORDS {
         let value = varied_bytes(u64::from(number), 4000);
         fixture.put(1, &number.to_be_bytes(), record(1, &value));
@@ -197,7 +196,7 @@ fn the_marked_log_file_may_be_gone_only_once_it_is_flushed() {
     let lost = fixture.crash();
     let (log, _) = newest_log(&lost);
     fs::remove_file(&log).unwrap();
-    // As a start leaves it that is cut short.
+    // Simulates an interrupted start.
     fs::write(log.with_file_name("000999.log"), b"").unwrap();
     assert!(matches!(try_open(lost.path()), Err(OpenError::Damaged { .. })));
 
@@ -206,7 +205,7 @@ fn the_marked_log_file_may_be_gone_only_once_it_is_flushed() {
     fs::copy(lost.path().join("SYNCED"), started.path().join("SYNCED")).unwrap();
     fixture.flush();
     for copy in [started, fixture.crash()] {
-        // RocksDB deletes it in the background.
+        // RocksDB may have already deleted the file in the background.
         let _ = fs::remove_file(copy.path().join("db").join(log.file_name().unwrap()));
         assert_eq!(records_in(copy.path()), RECORDS);
     }
@@ -218,7 +217,7 @@ fn a_write_that_was_under_way_when_the_log_was_marked_may_be_lost() {
     let before = newest_log(&fixture.directory).1.len();
     fixture.put(1, b"long", record(1, &varied_bytes(1, 100_000)));
     for written in [before + 3, before + 512, 64 << 10, 70_000] {
-        // A power cut leaves zeros for the rest; without room, RocksDB takes the beginning back.
+        // A power failure leaves zeros for the rest of the write. On a full disk, RocksDB truncates the partial write.
         for left in [before + 100_000, before] {
             let copy = fixture.crash();
             let file = fs::File::options().write(true).open(newest_log(&copy).0).unwrap();
@@ -276,7 +275,7 @@ fn a_lost_or_shortened_log_file_refuses_to_open() {
     for number in 0..RECORDS {
         fixture.put(1, &number.to_be_bytes(), record(1, &[b'v'; 100]));
         if number % 10 == 9 {
-            // A flush begins a new log file; the other families keep the old ones alive.
+            // A flush starts a new WAL file; the other families keep the old files alive.
             fixture.database.inner.db.flush_cf(fixture.database.family(data)).unwrap();
         }
     }
@@ -330,7 +329,7 @@ fn a_log_file_that_only_speaks_of_a_write_without_room_is_dropped() {
     let copy = fixture.crash();
     let (store, logs) = (copy.path().join("db"), files(copy.path(), "log"));
     assert_eq!(logs.len(), 2, "{logs:?}");
-    // RocksDB counts the bytes of a write that has failed, and goes on to the next file. Then a sync succeeds.
+    // RocksDB counts the bytes of a failed write, and switches to the next file. Then a sync succeeds.
     let bytes = fs::read(&logs[0]).unwrap();
     fs::write(&logs[0], &bytes[..bytes.len() - 20]).unwrap();
     let synced = crate::wal::end(&store).unwrap();
@@ -375,8 +374,7 @@ fn a_get_at_a_read_point_notes_damage_while_the_point_is_held() {
 fn a_hole_between_two_log_files_refuses_to_open_once_they_were_synced() {
     let mut fixture = Fixture::with_replica(1);
     let elsewhere = kvcore::GroupId::from_raw(999);
-    // The first memtable of `log` that fills is kept for a second one: a new log file begins, and
-    // nothing syncs the old one.
+    // When the memtable of `log` fills, a new WAL file starts, and nothing syncs the old one.
     let mut written = 0;
     for number in 0..36_u32 {
         if files(fixture.directory.path(), "log").len() > 1 {
@@ -423,7 +421,7 @@ fn a_lost_table_file_refuses_to_open() {
 fn a_store_that_may_not_be_opened_now_is_not_called_damaged() {
     let fixture = store_with_a_log();
     let copy = fixture.crash();
-    // A directory where RocksDB wants to write a file: an error of the operating system.
+    // A directory in place of a file that RocksDB writes causes an OS error.
     fs::remove_file(copy.path().join("db/LOCK")).unwrap();
     fs::create_dir(copy.path().join("db/LOCK")).unwrap();
     let error = try_open(copy.path()).unwrap_err();
@@ -453,7 +451,7 @@ fn a_store_opens_though_the_first_record_of_a_partition_is_damaged_and_keeps_no_
     }
 }
 
-/// A store with a partition to copy, and one that took the copy.
+/// Returns a source store, and a target store that has installed its snapshot.
 fn source_and_copy(records: u32) -> (Fixture, Fixture) {
     let source = super::snapshots::source(records);
     let built = super::snapshots::build(&source);
@@ -473,17 +471,17 @@ fn source_and_copy(records: u32) -> (Fixture, Fixture) {
     (source, target)
 }
 
-/// The table files of a store, each with a copy of the store in which a record in it is damaged.
+/// Returns each large table file of a store, with a copy of the store in which that file has a corrupt record.
 fn rotten_copies(store: &Fixture) -> Vec<(PathBuf, TempDir)> {
     let mut copies = Vec::new();
-    // The store itself may compact its files away between two copies.
+    // Copy from a static image, because the live store may compact its files between two copies.
     let resting = store.crash();
     for table in files(resting.path(), "sst") {
         let copy = tempfile::tempdir().unwrap();
         copy_directory(resting.path(), copy.path());
         let path = copy.path().join("db").join(table.file_name().unwrap());
         let mut bytes = fs::read(&path).unwrap();
-        // Two blocks of records at least.
+        // At least two blocks of records.
         if bytes.len() >= 20_000 {
             bytes[17_000] ^= 4;
             fs::write(path, bytes).unwrap();
@@ -505,7 +503,7 @@ fn a_damaged_file_of_a_copy_is_noticed_by_the_scan_and_by_the_cores_own_reads() 
 
     let mut noticed = 0;
     for (table, copy) in rotten_copies(&target) {
-        // Opening reads the ends of files and the first record of each generation, no others.
+        // Opening reads only the ends of files and the first record of each generation.
         let (database, _) = open(copy.path());
         let versions = (0..400_u32)
             .map(|number| database.get(PARTITION, Generation(2), &number.to_be_bytes()));
@@ -537,13 +535,13 @@ fn a_copy_takes_the_place_of_damaged_data() {
 
 #[test]
 fn a_damaged_file_of_a_copy_that_ended_is_not_read_again_and_the_store_goes_on() {
-    // More than what is left to the next ordinary compaction.
+    // Enough data that it is not left to the next ordinary compaction.
     let (_, target) = source_and_copy(8000);
     let copies = rotten_copies(&target);
     assert!(copies.len() >= 3, "{} files with records", copies.len());
     for (table, copy) in copies {
         let (database, _) = open(copy.path());
-        // A verification reads while the replica ends.
+        // A verification is reading while the replica is destroyed.
         let point = database.read_point();
         database.delete_generation(PARTITION, Generation(2)).unwrap();
         database.reclaim_deleted(|| true);
@@ -553,7 +551,7 @@ fn a_damaged_file_of_a_copy_that_ended_is_not_read_again_and_the_store_goes_on()
         assert!(!database.has_deleted());
         let rotten = copy.path().join("db").join(table.file_name().unwrap());
         assert!(!rotten.exists(), "{table:?} is still there");
-        // Any write would do: none succeeds after a compaction that failed.
+        // Any write works as a check: all writes fail after a failed compaction.
         let written = sweep(&database, PARTITION, Generation(7));
         assert!(written.is_ok(), "{table:?}: {written:?}");
     }

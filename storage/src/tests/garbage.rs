@@ -1,4 +1,4 @@
-//! Garbage that no deletion announces: overwritten values, truncated logs, and what a restart leaves behind.
+//! Garbage that no deletion signals: overwritten values, truncated logs, and leftovers after a restart.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,10 +14,10 @@ use crate::keys::{self, Family};
 use crate::{Compactor, Database, DiskGuard, LogCompactor, StorageSettings, StoreHandle};
 
 const MIB: u64 = 1 << 20;
-/// Large values or entries in a store, each of 64 KiB: 24 MiB.
+/// The number of large values or entries, 64 KiB each: 24 MiB in total.
 const LARGE: u32 = 384;
 
-/// Both compactors of a store, on a clock of their own.
+/// Both compactors of a store, on a fake clock.
 struct Compactors {
     data: Compactor,
     logs: LogCompactor,
@@ -32,7 +32,7 @@ impl Compactors {
         Self { data, logs, ahead: Duration::ZERO }
     }
 
-    /// Lets a minute pass without writes.
+    /// Runs the compactors through a minute without writes.
     fn idle(&mut self) {
         for _ in 0..10 {
             self.ahead += Duration::from_secs(6);

@@ -1,4 +1,4 @@
-//! Who may use a directory, and what it says of itself.
+//! Data directory ownership: the lock, the `FORMAT` file and the identity.
 
 use std::fs;
 use std::sync::Arc;
@@ -36,12 +36,12 @@ fn a_cluster_is_accepted_once_for_ever() {
     let accepted = fixture.database.accept_cluster(ClusterId(5), &view(5)).unwrap();
     assert_eq!(accepted.cluster, Some(ClusterId(5)));
 
-    // Durable on return: a crash right now keeps it.
+    // Durable on return, so it survives an immediate crash.
     let copy = fixture.crash();
     let (database, boot, identity) = try_open(copy.path()).unwrap();
     assert_eq!(identity, accepted);
     assert_eq!(database.accepted_view().unwrap(), Some(view(5)));
-    assert_eq!(boot.view, None, "the core has not taken the view yet");
+    assert_eq!(boot.view, None, "the core has not stored the view yet");
 
     assert_eq!(database.accept_cluster(ClusterId(5), &view(5)).unwrap(), accepted);
     assert!(matches!(
@@ -119,7 +119,7 @@ fn a_newer_value_is_refused_by_name() {
 #[test]
 fn a_cluster_of_another_hash_is_refused_by_name() {
     const RING: &[u8] = include_bytes!("../../../placement/testdata/hash-version-1.ring");
-    // As a state begins: the cluster, its revision, the ring.
+    // The leading fields of a cluster state: cluster ID, revision and ring.
     let state = codec::encode(&(ClusterId(5), Revision(1), RING.to_vec()));
     for key in [keys::VIEW, keys::CLUSTER, keys::ACCEPTED_VIEW] {
         let fixture = Fixture::new();
@@ -141,7 +141,7 @@ fn a_marked_directory_without_a_store_or_an_identity_is_refused() {
     fs::remove_dir_all(without_store.path().join("db")).unwrap();
     let error = try_open(without_store.path()).unwrap_err();
     assert!(matches!(error, OpenError::Unfinished { .. }), "{error}");
-    assert!(!without_store.path().join("db").exists(), "nothing was made");
+    assert!(!without_store.path().join("db").exists(), "no store was created");
 
     let meta = fixture.database.family(Family::Meta);
     fixture.database.inner.db.delete_cf(meta, keys::IDENTITY).unwrap();

@@ -1,4 +1,4 @@
-//! The end of RocksDB's manifest: what nothing rests on may be dropped, and nothing else.
+//! The tail of RocksDB's manifest: only records that nothing depends on may be dropped.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use super::support::*;
 use crate::OpenError;
 use crate::snapshot::SnapshotInstaller;
 
-/// So long that what the manifest says of its file takes several sectors.
+/// Long enough that the manifest record of its table file spans several sectors.
 const KEY: &[u8] = &[b'k'; 1000];
 
 fn manifest(directory: &Path) -> PathBuf {
@@ -21,7 +21,7 @@ fn manifest(directory: &Path) -> PathBuf {
     directory.join("db").join(name.trim_end())
 }
 
-/// A store that has ingested a copy, and its files as they were just before.
+/// Returns a store that has ingested a snapshot, and a copy of its files from just before the ingestion.
 fn ingested() -> (Fixture, TempDir) {
     let mut fixture = Fixture::with_replica(1);
     fixture.put(1, KEY, record(1, b"v"));
@@ -35,7 +35,7 @@ fn ingested_into(fixture: Fixture) -> (Fixture, TempDir) {
     let mut installer =
         SnapshotInstaller::begin(&fixture.database, manifest, PARTITION, FRESH).unwrap();
     (0..).zip(&chunks).for_each(|(number, chunk)| installer.add_chunk(number, chunk).unwrap());
-    // Dropping the snapshot starts a compaction. The later manifest must not name a file that was copied half written.
+    // Dropping the snapshot starts a compaction. Wait for it, so that the later manifest lists no file that was copied half-written.
     fixture.database.inner.db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
     let before = fixture.crash();
     installer.finish().unwrap();
@@ -93,7 +93,7 @@ fn it_is_taken_back_although_rocksdb_opens_without_a_look_at_its_files() {
     }
     let (fixture, before) = ingested_into(fixture);
     fs::copy(manifest(fixture.directory.path()), manifest(before.path())).unwrap();
-    // With so few it looks at two.
+    // With this limit, RocksDB checks only two files when it opens.
     let settings = crate::StorageSettings { open_files_max: 20, ..Default::default() };
     let (database, ..) = crate::Database::open(before.path(), settings).unwrap();
     assert!(database.get(PARTITION, Generation(1), KEY).unwrap().is_some());
@@ -109,7 +109,7 @@ fn a_flush_whose_file_is_lost_during_a_copy_is_not_taken_back() {
     let log = files(fixture.directory.path(), "log").remove(0);
     fixture.flush();
     let copy = fixture.crash();
-    // RocksDB deletes it in the background.
+    // RocksDB may have already deleted the file in the background.
     let _ = fs::remove_file(copy.path().join("db").join(log.file_name().unwrap()));
     fs::remove_file(&files(copy.path(), "sst")[0]).unwrap();
     let bytes = fs::read(manifest(copy.path())).unwrap();
@@ -123,7 +123,7 @@ fn a_new_manifest_that_loses_its_end_before_it_is_marked_never_opens_without_the
     fixture.put(1, KEY, record(1, b"v"));
     fixture.database.sync_and_mark();
     let (killed, started) = (fixture.crash(), fixture.crash());
-    // The next start flushes the write-ahead log and begins a manifest. It is killed before it moves the marks.
+    // The next start flushes the WAL and creates a new manifest. It is killed before it advances the marks.
     drop(open(started.path()));
     for mark in ["SYNCED", "SYNCED-MANIFEST"] {
         fs::copy(killed.path().join(mark), started.path().join(mark)).unwrap();

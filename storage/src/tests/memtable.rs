@@ -11,7 +11,7 @@ use crate::memtable::{self, BATCH_ENTRIES};
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A store that flushes only on request, with so few buckets that keys share them.
+/// Opens a store that flushes only on request, with so few buckets that keys collide.
 fn open(directory: &TempDir, has_index: bool) -> DB {
     let mut options = Options::default();
     options.create_if_missing(true);

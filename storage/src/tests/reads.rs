@@ -27,7 +27,7 @@ fn a_cached_read_never_touches_the_disk() {
     let get = fixture.database.get(PARTITION, Generation(1), b"k").unwrap();
     assert_eq!(get, Some(record(1, b"value")));
     assert_eq!(cached(&fixture, b"k"), hit, "the blocking read filled the cache");
-    assert_eq!(cached(&fixture, b"absent"), CacheAnswer::Hit(None), "the filter tells");
+    assert_eq!(cached(&fixture, b"absent"), CacheAnswer::Hit(None), "the filter rules it out");
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn entries_are_fetched_by_bytes_but_at_least_one() {
     assert_eq!(fetch(12, 31, 0), vec![12]);
     assert_eq!(fetch(12, 31, 230), vec![12, 13]);
     assert_eq!(fetch(29, 100, 1 << 20), vec![29, 30]);
-    assert_eq!(fetch(5, 20, 1 << 20), Vec::<u64>::new(), "the log does not reach back");
+    assert_eq!(fetch(5, 20, 1 << 20), Vec::<u64>::new(), "the log starts after this index");
     assert_eq!(fetch(20, 20, 1 << 20), Vec::<u64>::new());
 }
 
@@ -157,11 +157,11 @@ fn the_disk_guard_refuses_below_its_reserve() {
     let directory = tempfile::tempdir().unwrap();
     let roomy = DiskGuard::new(directory.path(), 2);
     assert_eq!(roomy.check(0).unwrap(), DiskRoom::Enough);
-    assert_eq!(roomy.check(u64::MAX).unwrap(), DiskRoom::Full, "memory is to be written yet");
+    assert_eq!(roomy.check(u64::MAX).unwrap(), DiskRoom::Full, "unflushed bytes count as used");
     let space = roomy.space().unwrap();
     assert!(space.available > 0 && space.available <= space.total);
     let tight = DiskGuard::new(directory.path(), u64::MAX);
-    assert_eq!(tight.room(), DiskRoom::Enough, "not looked yet");
+    assert_eq!(tight.room(), DiskRoom::Enough, "not checked yet");
     assert_eq!(tight.check(0).unwrap(), DiskRoom::Full);
     assert_eq!(tight.room(), DiskRoom::Full);
     let missing = DiskGuard::new(&directory.path().join("missing"), 1);

@@ -1,4 +1,4 @@
-//! What was written is there after a restart, and what was not made current is not.
+//! Written data survives a restart, and generations that never became current do not.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Snapshots from one store to another.
+//! Snapshot transfers between two stores.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -51,7 +51,7 @@ pub fn source(count: u32) -> Fixture {
     fixture
 }
 
-/// A snapshot on offer.
+/// An offered snapshot.
 pub struct Built {
     pub manifest: SnapshotManifest,
     snapshots: Snapshots,
@@ -72,13 +72,13 @@ impl Built {
     }
 }
 
-/// A streamed snapshot.
+/// Offers a streamed snapshot.
 pub fn build(fixture: &Fixture) -> Built {
     let snapshots = Snapshots::new(fixture.database.clone());
     Built { manifest: snapshots.open(group(), node_id(1)).unwrap().manifest, snapshots }
 }
 
-/// A snapshot as nodes below feature level 10 need it.
+/// Offers a measured snapshot, which nodes below feature level 10 need.
 pub fn measure(fixture: &Fixture) -> Built {
     let snapshots = Snapshots::new(fixture.database.clone());
     let built = snapshots.measure(group(), node_id(1), &mut |_| ControlFlow::Continue(()));
@@ -127,7 +127,7 @@ fn only_idle_snapshots_are_dropped_once_they_pin_too_much() {
     assert_eq!(snapshots.discard_abandoned(later), 1);
 }
 
-/// A source with rows that no client sees beside its records: three things that end.
+/// Creates a source that also has system rows: 100 entries in the expiry index.
 fn source_with_endings(records: u32) -> Fixture {
     let mut source = source(records);
     let system = Generation(1).system().get();
@@ -146,7 +146,7 @@ fn rows_that_no_client_sees_travel_with_a_copy_and_go_with_its_generation() {
         let built = if is_streamed { build(&source) } else { measure(&source) };
         let target = small();
         let chunks = built.chunks();
-        // Each chunk by another installer, as after a restart.
+        // Use a new installer for each chunk, as after a restart.
         for (number, chunk) in (0..).zip(&chunks) {
             begin(&target, &built.manifest).add_chunk(number, chunk).unwrap();
         }
@@ -225,7 +225,7 @@ fn chunks_are_the_same_in_any_order_of_requests() {
     let early = [2, 0, 1, 1, 5, 3, 4].map(|number| (number, chunk(number).unwrap()));
     let all = built.chunks();
     assert!(early.iter().all(|(number, chunk)| all[*number as usize] == chunk));
-    // Receivers request a few more than there are.
+    // Receivers request a few chunks past the end.
     assert!(
         built
             .snapshots
@@ -294,7 +294,7 @@ fn an_installed_generation_is_durable_and_becomes_current_by_one_batch() {
     let target = Fixture::with_replica(1);
     install(&target, &built.manifest, &built.chunks());
 
-    // Not made current: a crash sweeps it and keeps its number used.
+    // The generation is not current, so it is swept after a crash, and its number stays used.
     let (swept, boot) = open(target.crash().path());
     assert_eq!(boot.replicas[0].generation_max, FRESH);
     assert!(swept.read_point().page(PARTITION, FRESH, page_of(b"")).unwrap().records.is_empty());

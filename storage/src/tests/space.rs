@@ -1,4 +1,4 @@
-//! Space that is given back: measured as an operator would, on the file system.
+//! Space reclamation, measured on the file system as an operator would.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use crate::keys::Family;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 const MEBIBYTE: u64 = 1 << 20;
-/// What a store without data may take: the write-ahead log and files of RocksDB's own.
+/// The maximum size of an empty store: the WAL and RocksDB's own files.
 const EMPTY_MAX: u64 = 4 * MEBIBYTE;
 
 pub fn wait_until_small(directory: &Path, bytes_max: u64) {
@@ -27,7 +27,7 @@ pub fn wait_until_small(directory: &Path, bytes_max: u64) {
     }
 }
 
-/// A store with 24 MiB that do not compress in a generation.
+/// Writes 24 MiB of incompressible data to a generation.
 fn filled(fixture: &mut Fixture, generation: u64) {
     for number in 0..384_u32 {
         let seed = u64::from(number) + (generation << 32);
@@ -85,9 +85,9 @@ fn data_that_is_still_in_memory_or_under_a_read_point_is_given_back_too() {
     let state = progress(10).state;
     let seen = digest_at(&point, Generation(1), &state);
     let empty = digest_at(&fixture.database.read_point(), Generation(1), &state);
-    assert_ne!(seen, empty, "what a read point sees is not taken from it");
+    assert_ne!(seen, empty, "the read point still sees the swept data");
     drop(point);
-    // With the read point gone, the next sweep or the next start does it.
+    // With the read point released, the next sweep or the next start reclaims the space.
     sweep(&fixture.database, PARTITION, Generation(1)).unwrap();
     wait_until_small(fixture.directory.path(), EMPTY_MAX);
 }
@@ -134,7 +134,7 @@ fn what_lies_between_swept_generations_stays_also_when_space_is_given_back_later
     for has_time in [false, true] {
         fixture.database.reclaim_deleted(|| has_time);
         let stays = fixture.database.get(PARTITION, Generation(2), b"stays").unwrap();
-        assert!(stays.is_some(), "time to give space back: {has_time}");
+        assert!(stays.is_some(), "has time to reclaim: {has_time}");
     }
     wait_until_small(fixture.directory.path(), EMPTY_MAX);
 }
@@ -142,7 +142,7 @@ fn what_lies_between_swept_generations_stays_also_when_space_is_given_back_later
 #[test]
 fn a_flush_ends_that_is_requested_while_another_is_starting() {
     let (done, ended) = std::sync::mpsc::channel();
-    // Not joined, since it may never end.
+    // Not joined, since it may hang.
     std::thread::spawn(move || {
         let mut fixture = Fixture::with_replica(1);
         let (mut indexes, value) = (11.., varied_bytes(1, 64 << 10));
@@ -178,7 +178,7 @@ fn an_ended_replicas_log_gives_its_space_back() {
     fixture.database.reclaim_deleted(|| true);
     wait_until_small(fixture.directory.path(), EMPTY_MAX);
 
-    // The same if the process ended in between.
+    // The same holds if the process exited in between.
     let (database, _) = open(directory.path());
     database.reclaim_deleted(|| true);
     wait_until_small(directory.path(), EMPTY_MAX);

@@ -1,4 +1,4 @@
-//! What the tests share: a store with small buffers, and the batches of an imaginary core.
+//! Shared test helpers: a store with small buffers, and batches like those that the core writes.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -53,7 +53,7 @@ pub fn open(path: &Path) -> (Database, Boot) {
     }
 }
 
-/// A store in a directory of its own.
+/// A store in its own temporary directory.
 pub struct Fixture {
     pub store: StoreHandle,
     pub database: Database,
@@ -67,7 +67,7 @@ impl Fixture {
         Self { store: StoreHandle::new(database.clone()), database, directory }
     }
 
-    /// A store in which the test partition's replica exists with this generation.
+    /// Creates a store with a replica of the test partition at `generation`.
     pub fn with_replica(generation: u64) -> Self {
         let mut fixture = Self::new();
         fixture.write(vec![
@@ -100,7 +100,7 @@ impl Fixture {
         (Self { store: StoreHandle::new(database.clone()), database, directory }, boot)
     }
 
-    /// What a killed process would leave: the files as they are now, without a clean close.
+    /// Simulates a killed process: copies the files as they are, without a clean close.
     pub fn crash(&self) -> TempDir {
         let copy = tempfile::tempdir().unwrap();
         self.database.inner.db.disable_file_deletions().unwrap();
@@ -115,7 +115,7 @@ pub fn copy_directory(from: &Path, to: &Path) {
     let entries = || fs::read_dir(from).unwrap().map(Result::unwrap);
     let is_manifest =
         |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("MANIFEST-");
-    // The manifest first: a compaction may add files to it that were not there when the folder was listed.
+    // Copy the manifest first: a compaction may add files to it that did not exist when the directory was listed.
     for manifest in entries().filter(is_manifest) {
         fs::copy(manifest.path(), to.join(manifest.file_name())).unwrap();
     }
@@ -124,7 +124,7 @@ pub fn copy_directory(from: &Path, to: &Path) {
         if entry.file_type().unwrap().is_dir() {
             copy_directory(&entry.path(), &target);
         } else {
-            // A file whose deletion was under way already is not part of the store any more.
+            // A file whose deletion was already in progress is not part of the store.
             match fs::copy(entry.path(), target) {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 copied => drop(copied.unwrap()),
@@ -198,7 +198,7 @@ pub fn append(entries: Vec<Entry>) -> WriteOp {
     WriteOp::Append { group: group(), entries }
 }
 
-/// A founding view of one node.
+/// The bootstrap view of a one-node cluster.
 pub fn view(cluster: u128) -> Arc<ClusterState> {
     let founder = Registration {
         id: node_id(1),
@@ -221,7 +221,7 @@ pub fn view(cluster: u128) -> Arc<ClusterState> {
     Arc::new(found(&founding).unwrap())
 }
 
-/// The files of a store with this extension, in order of their names.
+/// Lists a store's files with this extension, sorted by name.
 pub fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
     let mut files: Vec<_> = fs::read_dir(directory.join("db"))
         .unwrap()
@@ -232,7 +232,7 @@ pub fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
     files
 }
 
-/// A generator that is the same each time; the tests need variety, not chance.
+/// Generates deterministic pseudorandom bytes.
 pub fn varied_bytes(seed: u64, length: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     (0..length)
@@ -245,7 +245,7 @@ pub fn varied_bytes(seed: u64, length: usize) -> Vec<u8> {
         .collect()
 }
 
-/// Removes an installation of a partition and gives its space back, as a node does in two steps.
+/// Deletes a generation and reclaims its space, which a node does in two steps.
 pub fn sweep(
     database: &Database,
     partition: PartitionId,
@@ -256,12 +256,12 @@ pub fn sweep(
     Ok(())
 }
 
-/// The digest of an installation, with the state beside its records.
+/// Computes the digest of a generation and its partition state.
 pub fn digest_at(point: &ReadPoint, generation: Generation, state: &PartitionState) -> Digest {
     partition_digest(point, generation, state).unwrap().whole
 }
 
-/// The same with its parts, if everything can be read.
+/// Like `digest_at`, but includes the subrange sums and returns read errors.
 pub fn partition_digest(
     point: &ReadPoint,
     generation: Generation,
@@ -270,7 +270,7 @@ pub fn partition_digest(
     let bits = PartitionBits::new(4).unwrap();
     let digest =
         point.partition_digest(PARTITION, generation, state, bits, |_| ControlFlow::Continue(()));
-    digest.map(|digest| digest.expect("nobody breaks it off"))
+    digest.map(|digest| digest.expect("the pace callback never breaks"))
 }
 
 /// A request for the first thousand records with a prefix.
@@ -293,7 +293,7 @@ pub fn delete(generation: u64, key: &[u8]) -> WriteOp {
     WriteOp::DeleteRecord { partition: PARTITION, generation, key }
 }
 
-/// By how much a counter of RocksDB's grows while this thread does some work.
+/// Returns the increase of a RocksDB perf counter while this thread runs `work`.
 pub fn counted(metric: PerfMetric, work: impl FnOnce()) -> u64 {
     set_perf_stats(PerfStatsLevel::EnableCount);
     let mut context = PerfContext::default();
@@ -302,7 +302,7 @@ pub fn counted(metric: PerfMetric, work: impl FnOnce()) -> u64 {
     context.metric(metric)
 }
 
-/// Bytes of the files below a directory but for the write-ahead log, which is bounded otherwise.
+/// Returns the size of the files under a directory, excluding the WAL, which has its own limit.
 pub fn disk_bytes(directory: &Path) -> u64 {
     let mut sum = 0;
     for entry in fs::read_dir(directory).unwrap() {
@@ -311,7 +311,7 @@ pub fn disk_bytes(directory: &Path) -> u64 {
             Ok(found) if found.is_dir() => sum += disk_bytes(&entry.path()),
             Ok(_) if entry.path().extension().is_some_and(|it| it == "log") => {}
             Ok(found) => sum += found.len(),
-            // RocksDB deleted it meanwhile.
+            // RocksDB deleted the file concurrently.
             Err(_) => {}
         }
     }

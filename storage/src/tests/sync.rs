@@ -48,7 +48,7 @@ fn waiting_requests_share_one_sync_and_writes_do_not_wait_for_it() {
         Shards::ONE,
         move || {
             begun.send(()).unwrap();
-            // With a deadline, or a test that fails would wait for this thread for ever.
+            // The timeout keeps a failing test from waiting for this thread forever.
             released.recv_timeout(DEADLINE).unwrap();
             Ok(())
         },
@@ -88,7 +88,7 @@ fn shards_share_a_sync_and_each_hears_of_its_own_requests() {
     let thread = SyncThread::spawn_with(Shards::try_from(3).unwrap(), sync, report).unwrap();
     thread.request(SyncId(300));
     begins.recv_timeout(DEADLINE).unwrap();
-    // Two of the second shard and one of the third, after the sync has begun.
+    // Two requests from the second shard and one from the third, after the sync has started.
     [4, 5, 7].into_iter().for_each(|sync| thread.request(SyncId(sync)));
     release.send(()).unwrap();
     begins.recv_timeout(DEADLINE).unwrap();
@@ -111,7 +111,7 @@ fn dropping_the_thread_finishes_what_was_asked_for() {
     assert_eq!(reported.iter().last(), Some(SyncId(7)));
 }
 
-/// Set in the process that is to fail.
+/// Set in the child process, whose sync fails.
 const CHILD: &str = "RINGKV_TEST_FAILING_SYNC";
 
 #[test]
@@ -120,7 +120,7 @@ fn a_failed_sync_ends_the_process_with_a_reason() {
         let thread = SyncThread::spawn_with(
             Shards::ONE,
             || {
-                // A real error of RocksDB's: opening what is not there.
+                // Obtain a real RocksDB error by opening a missing path.
                 let missing = std::path::Path::new("/nonexistent/ringkv");
                 let error = rocksdb::DB::open(&rocksdb::Options::default(), missing).unwrap_err();
                 Err(StorageError::engine("syncing the write-ahead log")(error))

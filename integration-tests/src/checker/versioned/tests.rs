@@ -1,4 +1,4 @@
-//! The checker against small histories by hand, and against a checker that searches.
+//! Tests the checker on handwritten histories, and against a search-based checker.
 
 use kvcore::Version;
 use porcupine_rs::Model;
@@ -48,14 +48,14 @@ fn an_unknown_write_may_take_effect_late() {
 fn absence_needs_a_deletion() {
     assert!(check(&[put(1, 0, 10), delete(2, 20, 30), read(None, 40, 50)]).is_ok());
     assert!(check(&[put(1, 0, 10), read(None, 12, 18), delete(2, 20, 30)]).is_err());
-    // Two absences around a value: the second needs the second deletion.
+    // The key is absent before and after a value, but there is no second deletion.
     let history = [delete(1, 0, 5), put(2, 10, 20), read(Some(2), 30, 40), read(None, 50, 60)];
     assert!(check(&history).is_err());
 }
 
 #[test]
 fn absent_reads_keep_their_own_order() {
-    // The first absence can only be the second deletion, so the later read may not see version 2.
+    // Only the second deletion explains the absent read, so the later read must not see version 2.
     let history = [
         delete(1, 0, 5),
         put(2, 10, 20),
@@ -78,8 +78,7 @@ fn a_condition_that_held_shows_its_predecessor() {
     assert!(check(&between).is_err());
 }
 
-/// A register that counts its writes, for the checker that searches: versions of one key here grow
-/// by one with each write, as they do in a partition with a single key.
+/// The model for the search-based checker: a register whose version increases with each write.
 #[derive(Clone, Debug)]
 struct Register;
 
@@ -113,7 +112,7 @@ impl Model for Register {
     }
 }
 
-/// Whether a checker that searches finds a linearization.
+/// Returns whether the search-based checker finds a linearization.
 fn search(history: &[Operation]) -> bool {
     let time = |at: Instant| i64::try_from(at).unwrap_or(i64::MAX);
     let operations: Vec<porcupine_rs::Operation<Register>> = history
@@ -129,7 +128,7 @@ fn search(history: &[Operation]) -> bool {
     porcupine_rs::check_operations(&operations)
 }
 
-/// Histories of few operations, legal or not, with distinct times and distinct versions.
+/// Generates short histories, legal or not, with distinct times and distinct versions.
 fn histories() -> impl Strategy<Value = Vec<Operation>> {
     let operation = (0_u8..5, 0_u64..40, 1_u64..12, 0_u64..5, 0_u8..6);
     proptest::collection::vec(operation, 1..9).prop_map(|drawn| {

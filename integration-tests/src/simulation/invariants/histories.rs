@@ -1,5 +1,4 @@
-//! What must hold while disks are copied. Every write has a key of its own and none is deleted, so the keys of a
-//! replica are the committed entries that it has applied.
+//! Invariants for runs with copied disks. Every write uses a unique key and no key is deleted, so a replica's keys identify the committed entries that it has applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +13,7 @@ use crate::simulation::world::World;
 
 type Keys = BTreeSet<Bytes>;
 
-/// What was last seen of a replica.
+/// The last observed contents of a replica.
 #[derive(Debug)]
 struct Holding {
     replica: ReplicaId,
@@ -23,20 +22,20 @@ struct Holding {
     keys: Keys,
 }
 
-/// What the replicas of all histories have held.
+/// The observed contents of the replicas in all histories.
 #[derive(Debug, Default)]
 pub struct Histories {
     held: BTreeMap<(usize, PartitionId), Holding>,
-    /// All that a replica has ever had, by its machine.
+    /// All keys that a replica has ever held, per machine.
     ever: BTreeMap<(PartitionId, ReplicaId, usize), Keys>,
-    /// The keys at each position of a log, by the mark of the leader that wrote it.
+    /// The keys at each log position, per mark of the leader that wrote the entry.
     states: BTreeMap<(PartitionId, LogPosition, u64), Keys>,
-    /// Replicas that an operator's command has named.
+    /// The replicas whose data an operator's command has allowed to be discarded.
     pub given_up: BTreeSet<(usize, ReplicaId, Generation)>,
 }
 
 impl World {
-    /// Takes what a starting node has as given: a disk may have gone back.
+    /// Records the contents of a starting node without checking them, because its disk may have been restored.
     pub fn note_holdings(&mut self, number: usize) {
         let partitions: Vec<_> = self.founding.ring.partition_bits().partitions().collect();
         for partition in partitions {
@@ -55,7 +54,7 @@ impl World {
         Some(Holding { replica, generation, applied, keys: rows.records.into_keys().collect() })
     }
 
-    /// Looks at what a turn has done to the replicas of a node.
+    /// Checks the changes that a turn made to a node's replicas.
     pub fn audit_histories(&mut self, number: usize) -> Result<(), Violation> {
         let Some(mut histories) = self.histories.take() else { return Ok(()) };
         let mut partitions = self.founding.ring.partition_bits().partitions();
@@ -67,7 +66,7 @@ impl World {
         audited
     }
 
-    /// I2: a follower that knows a leader serves linearizable reads once it has come as far as that leader.
+    /// I2: a follower has no keys that its leader lacks, because it serves linearizable reads once it has reached the leader's index.
     fn a_follower_has_only_what_its_leader_has(
         &self,
         histories: &Histories,
@@ -121,7 +120,7 @@ impl World {
             )?;
         }
         let Some((table, now)) = table.zip(now) else { return Ok(()) };
-        // I5: one position of one leader's log is one state.
+        // I5: a position in one leader's log determines the state.
         if let Some(tenure) = table.record.tenures.last().filter(|it| it.term == now.applied.term) {
             let known = histories
                 .states
@@ -143,7 +142,7 @@ impl World {
         Ok(())
     }
 
-    /// I14: a replica loses keys only by an operator's command, or if a replica of its own history has had them all.
+    /// I14: a replica loses keys only by an operator's command, or if a replica in its own history has held all of them.
     fn i14_only_what_survives_elsewhere_is_destroyed(
         &self,
         histories: &Histories,
@@ -172,7 +171,7 @@ impl World {
         Err(Violation::new("I14", seen))
     }
 
-    /// I15: after all processes have met, no two of one identity run beside a common peer, and no two rivals.
+    /// I15: after all handshakes, no two processes with one identity run beside a common peer, and no two rival recoveries run.
     pub fn i15_one_process_and_one_history(&self) -> Result<(), Violation> {
         let running: Vec<usize> =
             (0..self.nodes.len()).filter(|it| self.nodes[*it].is_running()).collect();

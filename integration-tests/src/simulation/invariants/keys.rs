@@ -1,4 +1,4 @@
-//! The verdict on what clients saw: is every key linearizable, and was every refusal true.
+//! Checks the clients' history: every key is linearizable, and no rejected write took effect.
 
 use bytes::Bytes;
 use kvcore::Version;
@@ -12,15 +12,14 @@ use crate::simulation::profile::MILLIS;
 use crate::simulation::report::Violation;
 use crate::simulation::world::World;
 
-/// By how many milliseconds a value may live shorter or longer than was asked for: clocks drift by 6 % here, and the last
-/// word of a node counts that has been silent for ten seconds.
+/// The tolerance for expiry times, in either direction. Simulated clocks drift by up to 6%, and a node's last clock reading still counts after ten seconds of silence.
 const CLOCK_ERROR_MS: u64 = 1200;
 
 impl World {
-    /// I2: per key, reads and writes are linearizable. Looked at once, at the end.
+    /// I2: reads and writes are linearizable per key. Checked once, at the end of a run.
     ///
     /// # Errors
-    /// The first contradiction, or a value that was refused and yet stored.
+    /// The first contradiction, or a rejected value that was stored.
     pub fn i2_every_key_is_linearizable(&self) -> Result<(), Violation> {
         for request in &self.requests {
             not_applied_is_true(self, request)?;
@@ -39,10 +38,10 @@ impl World {
         Ok(())
     }
 
-    /// The history of a key: what clients saw, and which unknown writes took effect.
+    /// Returns the history of a key: the operations that clients observed, and the writes with an unknown outcome that took effect.
     ///
     /// # Errors
-    /// A read that saw another value than was stored under its version.
+    /// If a read returned a value other than the one stored under its version, or a value has the wrong expiry time.
     pub fn history_of(&self, key: usize) -> Result<Vec<Operation>, Violation> {
         let effected = self.oracle.effected(&self.keys[key].bytes);
         let mut history = Vec::new();
@@ -82,7 +81,7 @@ impl World {
         }
         for effect in effected.iter().filter(|effect| effect.value.is_none()) {
             if !deletions.contains(&effect.version) {
-                // Nobody heard of this deletion; whose it was cannot be told.
+                // No client saw this deletion acknowledged, so it cannot be attributed to a request.
                 let did = Did::Delete(slot(effect.version), Expected::Anything);
                 history.push(Operation { invoked: 0, returned: NEVER, did });
             }
@@ -92,13 +91,12 @@ impl World {
     }
 }
 
-/// The place of a version in the history: behind each is room for the expiry of its value.
+/// Maps a version to its slot in the history. The odd slot after it is reserved for the value's expiry.
 fn slot(version: Version) -> Version {
     Version(2 * version.get())
 }
 
-/// Values that nobody overwrote or deleted before the partition's clock had passed their time are gone from then on, as
-/// if they had been deleted at that time. Some were proposed so long before they took effect that it was over by then.
+/// Models expiry as a deletion at the expiry time, for each value that was not overwritten or deleted before the partition's clock reached that time. A write can be applied so late that its value has already expired.
 fn expiries(effected: &[Effected]) -> impl Iterator<Item = Operation> {
     effected.iter().enumerate().filter_map(|(place, effect)| {
         let ends_ms = effect.ends_ms?;
@@ -114,7 +112,7 @@ fn expiries(effected: &[Effected]) -> impl Iterator<Item = Operation> {
     })
 }
 
-/// A value expires as long after it was written as its writer asked for.
+/// Checks that a value's expiry time is its write time plus the requested TTL.
 fn it_lives_as_long_as_asked_for(
     request: &Request,
     effected: &[Effected],
@@ -142,11 +140,11 @@ fn expected(condition: Condition) -> Expected {
     }
 }
 
-/// What was refused as not applied never takes effect.
+/// Checks that an attempt that was rejected as not applied never takes effect.
 fn not_applied_is_true(world: &World, request: &Request) -> Result<(), Violation> {
     for value in &request.refused {
         if let Some(version) = world.oracle.version_of(value) {
-            let seen = format!("refused as not applied, yet stored as {version}: {request:?}");
+            let seen = format!("rejected as not applied, but stored as {version}: {request:?}");
             return Err(Violation::new("not_applied", seen));
         }
     }

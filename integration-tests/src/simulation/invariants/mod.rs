@@ -1,4 +1,4 @@
-//! The invariants, each a function with its name in ARCHITECTURE.md.
+//! The invariant checks. Function names start with the invariant's number in ARCHITECTURE.md.
 
 pub mod histories;
 pub mod keys;

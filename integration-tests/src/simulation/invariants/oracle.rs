@@ -1,8 +1,6 @@
-//! What the groups have committed, learnt by watching: the reference that replicas are held to.
+//! The oracle: a reference copy of what each group has committed, built by observing the replicas.
 //!
-//! The first replica that applies an entry defines it; every other must apply the same (I4) and,
-//! having applied it, must have the same state (I5). The oracle applies the entries itself as well,
-//! so that a snapshot or a restart that changed the state is found at the next look.
+//! The first replica to apply an entry defines it. Every other replica must apply the same entry (I4) and reach the same state (I5). The oracle also applies the entries itself, so the next audit detects a snapshot or restart that changed the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,64 +22,62 @@ use crate::simulation::report::Violation;
 /// A write that took effect.
 #[derive(Clone, Debug)]
 pub struct Effected {
-    /// The version it was given.
     pub version: Version,
-    /// What it stored; `None` if it made the key absent.
+    /// The stored value, or `None` for a deletion.
     pub value: Option<Bytes>,
-    /// When that was.
+    /// The simulated time at which the write was first applied.
     pub at: u64,
-    /// What time it was for the partition, in unix milliseconds.
+    /// The partition's clock at the write, in Unix milliseconds.
     pub clock_ms: u64,
-    /// When the value was first to expire, in unix milliseconds.
+    /// The expiry time that the write set, in Unix milliseconds.
     pub ends_first_ms: Option<u64>,
-    /// When it expires, after all that changed that.
+    /// The expiry time after all later touches.
     pub ends_ms: Option<u64>,
-    /// When that was changed last.
+    /// The simulated time at which the expiry time last changed.
     pub ends_since: u64,
 }
 
-/// A key that a command changed.
+/// A change that a command made to a key.
 #[derive(Clone, Debug)]
 pub struct Changed {
-    /// The key.
     pub key: Bytes,
-    /// The version that its value was given; none if it is absent now.
+    /// The version of the new value, or `None` if the key was removed.
     pub stored: Option<Version>,
     /// The partition's version before the command.
     pub after: Version,
-    /// The partition's version after it.
+    /// The partition's version after the command.
     pub through: Version,
 }
 
 #[derive(Default)]
 struct Group {
-    /// The index that the group was born at: what came before is not held to anything.
+    /// The index at which the group was bootstrapped or recovered. Entries up to this index are not checked.
     born: u64,
-    /// Fingerprints of the entries after it.
+    /// The fingerprints of the entries after `initial_index`.
     entries: Vec<u64>,
-    /// When each was applied for the first time, and clients could know of it.
+    /// The time at which each entry was first applied, and so became visible to clients.
     known_at: Vec<u64>,
-    /// Digests of the state after them.
+    /// The digest of the state after each entry.
     digests: Vec<Digest>,
-    /// Configurations at them, as far as they are known.
+    /// The observed configurations, by applied index.
     configurations: BTreeMap<u64, Configuration>,
     state: PartitionState,
     rows: RecordMap,
-    /// What its commands changed, in order.
+    /// The key changes, in order.
     changes: Vec<Changed>,
     cluster: Option<Arc<ClusterState>>,
-    /// The states between the commands of the last entry, the one before it first.
+    /// The state before the last entry, followed by the state after each of its commands.
     steps: Vec<Arc<ClusterState>>,
     /// The IDs of the commands that were applied.
     commands: BTreeSet<CommandId>,
 }
 
-/// The reference.
+/// The reference state of all groups.
 #[derive(Default)]
 pub struct Oracle {
     groups: BTreeMap<GroupId, Group>,
     effected: BTreeMap<Bytes, Vec<Effected>>,
-    /// The key, version and place of each stored value.
+    /// The key and version of each stored value.
     values: BTreeMap<Bytes, (Bytes, Version)>,
 }
 
@@ -90,7 +86,7 @@ impl Group {
         Self { born, ..Self::default() }
     }
 
-    /// The place of an entry among those that are known; none before the group's birth.
+    /// Returns the position of a log index in `entries`, or `None` if it is not after `initial_index`.
     fn place(&self, index: u64) -> Option<usize> {
         let place = index.checked_sub(self.born + 1)?;
         Some(usize::try_from(place).expect("logs fit memory"))
@@ -122,7 +118,7 @@ impl Group {
 }
 
 impl Oracle {
-    /// A reference for a cluster founded like this.
+    /// Creates an oracle for a cluster that bootstraps with this state.
     #[must_use]
     pub fn new(founding: &Arc<ClusterState>) -> Self {
         let mut oracle = Self::default();
@@ -136,32 +132,32 @@ impl Oracle {
         oracle
     }
 
-    /// Group 0 goes on from one node, with this state.
+    /// Resets group 0 to `state` after it was recovered from a single node.
     pub fn refounded(&mut self, state: &Arc<ClusterState>) {
         let cluster = Some(Arc::clone(state));
         let known = Group { cluster, ..Group::born_at(state.revision.get()) };
         self.groups.insert(GroupId::CLUSTER, known);
     }
 
-    /// The index that a group was born at.
+    /// Returns the index at which a group was bootstrapped or recovered.
     #[must_use]
     pub fn born(&self, group: GroupId) -> LogIndex {
         LogIndex(self.groups.get(&group).map_or(0, |known| known.born))
     }
 
-    /// The last index known to be committed in a group.
+    /// Returns the last index of a group that is known to be committed.
     #[must_use]
     pub fn last(&self, group: GroupId) -> u64 {
         self.groups.get(&group).map_or(0, Group::last)
     }
 
-    /// The writes of a key that took effect, by version.
+    /// Returns the writes to a key that took effect, in version order.
     #[must_use]
     pub fn effected(&self, key: &[u8]) -> &[Effected] {
         self.effected.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// What changed in a group after one version and up to another.
+    /// Returns a group's key changes after version `after`, up to and including `through`.
     #[must_use]
     pub fn changes(&self, group: GroupId, after: Version, through: Version) -> Vec<&Changed> {
         let changes = self.groups.get(&group).map_or(&[][..], |known| &known.changes);
@@ -169,13 +165,13 @@ impl Oracle {
         changes[first..].iter().take_while(|change| change.through <= through).collect()
     }
 
-    /// The version under which a value was stored.
+    /// Returns the version under which a value was stored.
     #[must_use]
     pub fn version_of(&self, value: &[u8]) -> Option<Version> {
         self.values.get(value).map(|(_, version)| *version)
     }
 
-    /// The last index that clients could know of before a moment.
+    /// Returns the last index that was visible to clients before `time`.
     #[must_use]
     pub fn last_before(&self, group: GroupId, moment: u64) -> u64 {
         let Some(known) = self.groups.get(&group) else { return 0 };
@@ -185,8 +181,7 @@ impl Oracle {
         }
     }
 
-    /// How often a group had gone on from one replica when this one got its place. What went on before does not hear of
-    /// the terms since.
+    /// Returns the number of recoveries of the group before this replica was allocated. Terms are comparable only between replicas with the same count, because a recovery cuts off the earlier replicas.
     #[must_use]
     pub fn recoveries(&self, group: GroupId, replica: ReplicaId) -> usize {
         let Some(state) = self.cluster() else { return 0 };
@@ -200,7 +195,7 @@ impl Oracle {
         state.recoveries.iter().filter(came_before).count()
     }
 
-    /// Whether this is the entry that was committed at its place.
+    /// Returns whether this entry is the one committed at its index.
     #[must_use]
     pub fn is_committed(&self, group: GroupId, entry: &Entry) -> bool {
         let known = self.groups.get(&group);
@@ -208,12 +203,12 @@ impl Oracle {
         place.is_some_and(|(known, place)| known.entries.get(place) == Some(&fingerprint(entry)))
     }
 
-    /// Takes note of an entry that a replica applied.
+    /// Records an entry that a replica applied.
     ///
     /// # Errors
     /// A violation of I3 or I4.
     pub fn applied(&mut self, group: GroupId, entry: &Entry, now: u64) -> Result<(), Violation> {
-        let known = self.groups.get_mut(&group).expect("groups are founded");
+        let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
         let fingerprint = fingerprint(entry);
         let last = known.last();
         if entry.index <= last {
@@ -235,7 +230,7 @@ impl Oracle {
     fn advance(&mut self, group: GroupId, entry: &Entry) -> Result<(), Violation> {
         let normal = entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty();
         let malformed = |error: codec::DecodeError| Violation::new("codec", error.to_string());
-        let known = self.groups.get_mut(&group).expect("groups are founded");
+        let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
         if let Some(state) = &mut known.cluster {
             known.steps.clear();
             if normal {
@@ -258,18 +253,18 @@ impl Oracle {
         }
         if normal {
             let payload = EntryPayload::decode(&entry.data).map_err(malformed)?;
-            let known = self.groups.get_mut(&group).expect("groups are founded");
+            let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
             known.state.take_stamp(payload.stamp());
             for command in payload.commands.into_iter().flat_map(one_by_one) {
                 let key = command.key().cloned();
-                let known = self.groups.get_mut(&group).expect("groups are founded");
+                let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
                 let outcome = known.apply(command);
                 if let Some(key) = key {
                     self.note(key, group, outcome)?;
                 }
             }
         }
-        let known = self.groups.get_mut(&group).expect("groups are founded");
+        let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
         known.digests.push(known.rows.digest(&known.state));
         Ok(())
     }
@@ -287,7 +282,7 @@ impl Oracle {
             WriteOutcome::Settled { settled: Settled::One(WriteResult::Touched(_)), .. } => {
                 let ends_ms = self.current(group, &key).and_then(|record| record.expires_at_ms);
                 let effected = self.effected.get_mut(&key).and_then(|all| all.last_mut());
-                let effected = effected.expect("what is touched was written");
+                let effected = effected.expect("a touched key was written before");
                 if effected.ends_ms != ends_ms {
                     (effected.ends_ms, effected.ends_since) = (ends_ms, at);
                 }
@@ -338,10 +333,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Holds a replica's state at an applied index to the reference.
-    ///
-    /// # Errors
-    /// A violation of I5.
+    /// I5: compares a replica's digest at an applied index with the reference.
     pub fn check_digest(
         &self,
         group: GroupId,
@@ -355,11 +347,7 @@ impl Oracle {
         i5_one_digest_per_index(group, applied, digest, expected, who)
     }
 
-    /// Holds a replica's configuration at an applied index to that of the others. Returns whether
-    /// it is the first one there, beyond all others that are known.
-    ///
-    /// # Errors
-    /// A violation of I5.
+    /// I5: compares a replica's configuration at an applied index with that of the other replicas. Returns whether it is newer than every configuration observed so far.
     pub fn check_configuration(
         &mut self,
         group: GroupId,
@@ -367,7 +355,7 @@ impl Oracle {
         configuration: &Configuration,
         who: &str,
     ) -> Result<bool, Violation> {
-        let known = self.groups.get_mut(&group).expect("groups are founded");
+        let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
         let newest = known.configurations.last_key_value();
         let is_news = newest.is_none_or(|(index, newest)| {
             *index < applied && newest.changed_at < configuration.changed_at
@@ -386,7 +374,7 @@ impl Oracle {
             return Ok(is_news);
         }
         if sorted.revision > first.revision && sorted.voters.len() == 1 {
-            // It is left alone, and was told so between two entries.
+            // A recovery made this replica the sole voter, between two entries.
             return Ok(false);
         }
         Err(Violation::new(
@@ -397,26 +385,26 @@ impl Oracle {
         ))
     }
 
-    /// The last committed configuration of a group that any replica has applied.
+    /// Returns the latest configuration of a group that any replica has applied.
     #[must_use]
     pub fn configuration(&self, group: GroupId) -> Option<&Configuration> {
         let known = self.groups.get(&group)?;
         known.configurations.last_key_value().map(|(_, last)| last)
     }
 
-    /// The cluster states that the last entry of group 0 led through, the one before it first.
+    /// Returns the cluster state before group 0's last entry, followed by the state after each of its commands.
     #[must_use]
     pub fn cluster_steps(&self) -> Vec<Arc<ClusterState>> {
         self.groups.get(&GroupId::CLUSTER).map_or(Vec::new(), |known| known.steps.clone())
     }
 
-    /// The cluster state after everything committed.
+    /// Returns the cluster state after all committed entries.
     #[must_use]
     pub fn cluster(&self) -> Option<&Arc<ClusterState>> {
         self.groups.get(&GroupId::CLUSTER)?.cluster.as_ref()
     }
 
-    /// The value and version that a key has after everything committed.
+    /// Returns a key's record after all committed entries.
     #[must_use]
     pub fn current(&self, group: GroupId, key: &[u8]) -> Option<Record> {
         let record = self.groups.get(&group)?.rows.records.get(key)?;
@@ -474,13 +462,13 @@ fn i5_one_digest_per_index(
     }
 }
 
-/// Digest of group 0's state.
+/// Returns the digest of group 0's state.
 #[must_use]
 pub fn digest_of_cluster(state: &ClusterState) -> Digest {
     Digest(xxhash_rust::xxh3::xxh3_128(&codec::encode(state)))
 }
 
-/// A series does what its writes would do one by one.
+/// Splits a series into its writes, which must have the same effect when applied one by one.
 fn one_by_one(command: Command) -> Vec<Command> {
     match command {
         Command::Series(writes) => writes.into_iter().map(Command::Write).collect(),

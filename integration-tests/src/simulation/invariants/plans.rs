@@ -1,5 +1,4 @@
-//! The invariants of plans: looked at whenever group 0 has committed something, a group has changed
-//! its configuration, or a replica has come or gone.
+//! Invariants of plans. They are checked whenever group 0 commits an entry, a group changes its configuration, or a replica is created or destroyed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +17,7 @@ use crate::simulation::report::{Counters, Violation};
 use crate::simulation::world::World;
 
 impl World {
-    /// Group 0 went from one committed state to the next.
+    /// Checks the transition between two consecutive committed states of group 0.
     pub fn audit_plans(
         &mut self,
         before: &ClusterState,
@@ -60,7 +59,7 @@ impl World {
         Ok(())
     }
 
-    /// A group has a configuration that it never had before.
+    /// Checks a group's configuration when it is first observed.
     pub fn audit_configuration(
         &self,
         summary: &GroupSummary,
@@ -78,14 +77,13 @@ impl World {
         Ok(())
     }
 
-    /// The number of the node with an identity.
+    /// Returns the index of the node with this identity.
     #[must_use]
     pub fn number_of(&self, id: NodeId) -> Option<usize> {
         self.nodes.iter().position(|node| node.id == id)
     }
 
-    /// Whether a replica has durably applied, or at least durably has, the entry at an index; a
-    /// disk that is lost says nothing against it.
+    /// Returns whether a replica has durably applied or stored the entry at `index`. A lost or wiped disk cannot be checked and passes.
     fn has_durably(&self, group: GroupId, member: Member, index: LogIndex) -> bool {
         let Some(number) = self.number_of(member.node) else { return true };
         let node = &self.nodes[number];
@@ -99,8 +97,7 @@ impl World {
             })
     }
 
-    /// I8: a half copied replica is never counted: an epoch is published only when every copy was
-    /// compared with the voters that stay, and is still there.
+    /// I8: a partially transferred replica never counts. An epoch is published only if every new replica was compared with the remaining voters and still has the compared data.
     fn i8_an_epoch_is_published_on_verified_copies(
         &self,
         before: &ClusterState,
@@ -126,7 +123,7 @@ impl World {
         Ok(())
     }
 
-    /// I8: a replica votes only once it has all that was compared before its promotion.
+    /// I8: a replica becomes a voter only if it durably has the entries up to its checksum gate.
     fn i8_only_whole_replicas_are_promoted(
         &self,
         state: &ClusterState,
@@ -138,7 +135,7 @@ impl World {
         let gates = moves.filter(|moved| moved.gain.is_some_and(|gain| gain.replica == voter));
         let gate = gates.filter_map(|it| it.gate).map(|gate| gate.index).max();
         let Some(node) = now.node_of(voter) else {
-            let seen = format!("group {group}: nobody knows where voter {voter} is");
+            let seen = format!("group {group}: voter {voter} has no node");
             return Err(Violation::new("I8", seen));
         };
         let member = Member { replica: voter, node };
@@ -152,7 +149,7 @@ impl World {
         Err(Violation::new("I8", seen))
     }
 
-    /// I9: an old copy goes only once all owners vote, and agreed after the change of voters.
+    /// I9: an old replica is retired only when all owners are voters and were verified after the swap.
     fn i9_owners_are_verified_before_a_copy_retires(
         &self,
         state: &ClusterState,
@@ -178,8 +175,7 @@ impl World {
         Err(Violation::new("I9", seen))
     }
 
-    /// I9: a replica is destroyed only when it is in no committed configuration, is no owner, and
-    /// no move needs it.
+    /// I9: a replica is destroyed only if it is in no committed configuration, is not an owner, and is not needed by a move.
     pub fn i9_only_what_has_no_place_is_destroyed(
         &self,
         number: usize,
@@ -189,7 +185,7 @@ impl World {
         let Some(state) = self.oracle.cluster() else { return Ok(()) };
         let survivor = group.partition().and_then(|partition| state.survivor(partition));
         if survivor.is_some_and(|(survivor, _)| survivor.was == replica) {
-            // It goes on under another id.
+            // The survivor of a recovery continues under a new replica ID.
             return Ok(());
         }
         let last = self.oracle.configuration(group);
@@ -215,8 +211,7 @@ impl World {
         Err(Violation::new("I9", seen))
     }
 
-    /// Whether a replica's removal is committed, though nobody who is left has applied it: a leader
-    /// may tell of it before its own log is durable.
+    /// Returns whether a replica's removal is committed, even if no remaining replica has applied it. A leader may announce the removal before its own log is durable.
     fn removal_is_committed(&self, group: GroupId, replica: ReplicaId) -> bool {
         self.nodes.iter().any(|node| {
             let tables = node.disk.visible();
@@ -227,7 +222,7 @@ impl World {
         })
     }
 
-    /// I10: a replica comes into being only where group 0 has given it out.
+    /// I10: a replica is created only on the node to which group 0 allocated it.
     pub fn i10_replicas_come_by_moves_alone(
         &self,
         number: usize,
@@ -237,11 +232,13 @@ impl World {
         if self.given_out.contains(&(group, replica, self.nodes[number].id)) {
             return Ok(());
         }
-        let seen = format!("n{number} holds replica {replica} of group {group}, which nobody gave");
+        let seen = format!(
+            "n{number} holds replica {replica} of group {group}, which group 0 never allocated"
+        );
         Err(Violation::new("I10", seen))
     }
 
-    /// Takes note of an answer to the operator.
+    /// Handles group 0's reply to an operator command.
     pub fn errand_done(&mut self, errand: Errand, reply: &Reply) -> Result<(), Violation> {
         let Reply::Cluster(outcome) = reply else { return Ok(()) };
         if let ClusterOutcome::Refused(_) = outcome {
@@ -281,7 +278,7 @@ fn is_published(plan: &Plan) -> bool {
     matches!(plan.phase, Phase::Published { .. } | Phase::Finished { .. })
 }
 
-/// I6: epochs go up by one, with one checksum each.
+/// I6: epochs increase by one, with one checksum per epoch.
 fn i6_epochs_go_up_by_one(before: &ClusterState, after: &ClusterState) -> Result<(), Violation> {
     let gone_up = after.epoch().get() - before.epoch().get();
     let known = after.history.starts_with(&before.history);
@@ -294,8 +291,7 @@ fn i6_epochs_go_up_by_one(before: &ClusterState, after: &ClusterState) -> Result
     Err(Violation::new("I6", seen))
 }
 
-/// I7: the voters of a group are owners of the published epoch or sources of unfinished moves. A
-/// source that is to be an owner again stays what it is.
+/// I7: a group's voters are owners in the published epoch or sources of unfinished moves. A former owner that a move brings back may remain a voter.
 fn i7_voters_are_owners_or_sources(
     state: &ClusterState,
     ever_owned: &BTreeSet<ReplicaId>,
@@ -304,7 +300,7 @@ fn i7_voters_are_owners_or_sources(
 ) -> Result<(), Violation> {
     let Some(partition) = group.partition() else { return Ok(()) };
     if state.survivor(partition).is_some_and(|(_, since)| now.revision < since) {
-        // The replica that is left has yet to hear that it is alone.
+        // The surviving replica has not applied the recovery yet.
         return Ok(());
     }
     let owners = state.members(group).iter().copied();
@@ -332,7 +328,7 @@ fn i7_voters_are_owners_or_sources(
     }
 }
 
-/// I10: partitions outside the ring's difference keep their replicas.
+/// I10: partitions outside the ring diff keep their replicas.
 fn i10_what_is_outside_the_difference_stays(
     before: &ClusterState,
     after: &ClusterState,
@@ -354,8 +350,7 @@ fn i10_what_is_outside_the_difference_stays(
     Ok(())
 }
 
-/// I11: replicas of a partition sit on distinct nodes, and in distinct zones where the topology
-/// allows.
+/// I11: a partition's replicas are on distinct nodes, and in distinct zones where the topology allows.
 fn i11_replicas_are_spread(state: &ClusterState) -> Result<(), Violation> {
     let zones: BTreeMap<NodeId, &Zone> =
         state.ring.nodes().iter().map(|node| (node.id, &node.zone)).collect();
@@ -374,7 +369,7 @@ fn i11_replicas_are_spread(state: &ClusterState) -> Result<(), Violation> {
     Ok(())
 }
 
-/// I11: no two voters of a group sit on one node.
+/// I11: no two voters of a group are on the same node.
 fn i11_voters_are_on_distinct_nodes(group: GroupId, now: &Configuration) -> Result<(), Violation> {
     for half in [&now.voters, &now.voters_outgoing] {
         let nodes: BTreeSet<_> = half.iter().map(|voter| now.node_of(*voter)).collect();
@@ -386,7 +381,7 @@ fn i11_voters_are_on_distinct_nodes(group: GroupId, now: &Configuration) -> Resu
     Ok(())
 }
 
-/// What of interest happened to plans between two states.
+/// Updates the plan and move counters for the transition between two states.
 fn count(before: &ClusterState, after: &ClusterState, counters: &mut Counters) {
     if before.group0 != after.group0 {
         counters.group0_replacements += 1;

@@ -1,4 +1,4 @@
-//! The invariants, looked at after every turn of a core and after every start.
+//! Invariants of replicas. They are checked after every turn and every start.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::simulation::report::Violation;
 use crate::simulation::world::World;
 
 impl World {
-    /// What a node finds on its disk must be a state that its groups have been in.
+    /// Checks that each replica on a starting node is in a state that its group has been in.
     pub fn audit_start(&mut self, number: usize) -> Result<(), Violation> {
         let Some(process) = &self.nodes[number].process else { return Ok(()) };
         for summary in process.core.summaries() {
@@ -23,7 +23,7 @@ impl World {
         Ok(())
     }
 
-    /// Looks at everything that a turn may have changed on a node.
+    /// Checks everything that a turn may have changed on a node.
     pub fn audit(&mut self, number: usize, installing: &[GroupId]) -> Result<(), Violation> {
         let Some(process) = &self.nodes[number].process else { return Ok(()) };
         let summaries = process.core.summaries();
@@ -59,7 +59,7 @@ impl World {
         i6_epochs_only_go_up(self, number)
     }
 
-    /// Whatever clients knew of before the moment that a replica calls itself complete at is applied there.
+    /// Checks that a replica has applied every entry that was visible to clients before its `complete_at` time.
     fn stale_reads_never_understate_their_age(
         &self,
         number: usize,
@@ -70,7 +70,7 @@ impl World {
         let Some((gate, at)) = gate.and_then(|gate| Some((gate, gate.complete_at()?))) else {
             return Ok(());
         };
-        // A microsecond for the rounding of the clocks.
+        // Allow one microsecond for clock rounding.
         let moment = node.clock.moment(at, 0).saturating_sub(1000);
         let (known, applied) = (self.oracle.last_before(group, moment), gate.applied());
         if applied.get() >= known {
@@ -91,7 +91,7 @@ impl World {
         let group = summary.group;
         let truncated = LogIndex(summary.first.get() - 1);
         let applied_before = before.map_or(truncated, |before| before.applied);
-        // A replica that could not read its data may take a copy of the state that it was in.
+        // A damaged replica may install a snapshot at the index that it has already applied.
         let disk = &self.nodes[number].disk;
         let was_damaged = group.partition().is_some_and(|partition| disk.was_damaged(partition));
         let is_ahead = truncated > applied_before || was_damaged && truncated == applied_before;
@@ -128,7 +128,7 @@ impl World {
         Ok(())
     }
 
-    /// Holds the state of a replica to the reference.
+    /// Compares a replica's state with the oracle.
     fn audit_state(&mut self, number: usize, summary: &GroupSummary) -> Result<(), Violation> {
         let who = format!("n{number}");
         let group = summary.group;
@@ -189,8 +189,7 @@ impl World {
         Ok(())
     }
 
-    /// I8: what a leader commits is durable on a quorum of its voters; learners, and replicas that
-    /// are not what they were, do not count.
+    /// I8: an entry that a leader commits is durable on a quorum of voters. Learners and wiped or replaced replicas do not count.
     fn i8_a_quorum_of_voters_has_it_durably(
         &self,
         number: usize,
@@ -199,7 +198,7 @@ impl World {
         let (group, index) = (summary.group, summary.commit.get());
         let Some(entry) = self.nodes[number].disk.entry(group, index) else { return Ok(()) };
         if entry.get_entry_type() != raft::eraftpb::EntryType::EntryNormal {
-            // It may have been counted by the configuration that it ends.
+            // A configuration change may have been committed by the quorum of the previous configuration.
             return Ok(());
         }
         let term = entry.term;
@@ -214,7 +213,7 @@ impl World {
         if quorum(voters) && quorum(voters_outgoing) {
             return Ok(());
         }
-        // A change applied in this very turn: what came before it was counted without it.
+        // If this turn applied a configuration change, earlier entries were committed under the previous configuration.
         if summary.applied.get() > 0 && self.changed_within(number, summary) {
             return Ok(());
         }
@@ -249,7 +248,7 @@ impl World {
         Err(Violation::new("I8", seen))
     }
 
-    /// Whether a node leads a group whose applied configuration it is not a voter of.
+    /// Returns whether a node leads a group without being a voter in its applied configuration.
     pub fn leads_from_outside(&self, number: usize, group: GroupId) -> bool {
         let process = self.nodes[number].process.as_ref();
         process.and_then(|process| process.seen.get(&group)).is_some_and(|seen| seen.outside)
@@ -269,16 +268,16 @@ fn seen(summary: &GroupSummary) -> Seen {
     }
 }
 
-/// I8: a replica that was removed goes on in nothing.
+/// I8: a replica stops once it has applied its own removal.
 fn i8_a_removed_replica_ends(number: usize, summary: &GroupSummary) -> Result<(), Violation> {
     if summary.applied.get() == 0 || summary.configuration.contains(summary.replica) {
         return Ok(());
     }
-    let seen = format!("n{number} goes on after its removal: {summary:?}");
+    let seen = format!("n{number} keeps running after its removal: {summary:?}");
     Err(Violation::new("I8", seen))
 }
 
-/// I10: the data of a replica that stays is the installation that it was, but for snapshots.
+/// I10: a replica's generation changes only when it installs a snapshot.
 fn i10_data_moves_by_snapshots_alone(
     number: usize,
     summary: &GroupSummary,
@@ -308,7 +307,7 @@ fn i8_one_leader_per_term(summary: &GroupSummary, holder: ReplicaId) -> Result<(
     Err(Violation::new("I8", seen))
 }
 
-/// I6: a node's epochs only go up, and each is the one that group 0 committed.
+/// I6: a node's epoch never decreases, and matches an epoch that group 0 committed.
 fn i6_epochs_only_go_up(world: &mut World, number: usize) -> Result<(), Violation> {
     let Some(process) = &mut world.nodes[number].process else { return Ok(()) };
     let Some(view) = process.core.view() else { return Ok(()) };

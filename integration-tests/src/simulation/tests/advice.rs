@@ -1,5 +1,4 @@
-//! Advice as a whole: in the states that seeds reach, every command that `status`, `migrate why` or the hint of an
-//! error names is accepted, and following the next step leads to a cluster with nothing left to do.
+//! Tests operator advice in the states that random runs reach. Every command that `status`, `migrate why` or an error hint recommends must be accepted, and following the next step repeatedly must leave nothing to do.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,18 +20,18 @@ use super::seeds::{run_all, seeds};
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::{Outcome, Setup, Violation, World};
 
-/// A copy of the cluster state, on which commands are tried as `kvctl` and a node would carry them out.
+/// A copy of the cluster state, on which commands are executed as `kvctl` and a node would execute them.
 #[derive(Clone)]
 struct Trial {
     state: ClusterState,
     reports: Reports,
     now_ms: u64,
-    /// What group 0 was asked for.
+    /// The commands sent to group 0.
     orders: Vec<ClusterCommand>,
 }
 
 impl Trial {
-    /// The state a few seconds later, when group 0 has noticed which nodes run and no partition is read-only.
+    /// Returns the state as it would be a few seconds later: group 0 has detected which nodes are running, and no partition is read-only.
     fn of(world: &World) -> Option<Self> {
         let state = ClusterState::clone(world.oracle.cluster()?);
         let mut reports = world.reports();
@@ -64,7 +63,7 @@ impl Trial {
         status.hint
     }
 
-    /// Everything that an operator may be told in this state.
+    /// Returns all advice that an operator can get in this state.
     fn advice(&self) -> Vec<String> {
         let view = self.view();
         let mut told: Vec<String> = self.next_step().into_iter().collect();
@@ -94,7 +93,7 @@ impl Trial {
         }
     }
 
-    /// Carries out the arguments of a `kvctl` command.
+    /// Executes a `kvctl` command, given its arguments.
     fn run(&mut self, command: &str) -> Result<(), CommandError> {
         let words: Vec<&str> = command.split(' ').collect();
         let name = |text: &str| NodeName::parse(text).expect("advice names nodes");
@@ -180,10 +179,13 @@ impl Trial {
         self.state.node_named(name).expect("it was just found").registration.id
     }
 
-    /// Runs the commands of some advice in order. Of alternatives, each is tried and the first is kept.
+    /// Runs the commands in a piece of advice in order. Alternatives are all tried, but only the first takes effect.
     fn follow(&mut self, advice: &str) -> Result<(), Violation> {
         let refused = |command: &str, error: CommandError| {
-            Violation::new("advice", format!("\"{advice}\": `kvctl {command}` is refused: {error}"))
+            Violation::new(
+                "advice",
+                format!("\"{advice}\": `kvctl {command}` is rejected: {error}"),
+            )
         };
         if let Some((_, rest)) = advice.split_once("empty data directory") {
             let name = rest.split("kvctl replace ").nth(1).and_then(|it| it.split(' ').next());
@@ -207,7 +209,7 @@ fn check_advice(world: &World) -> Result<(), Violation> {
     trial.advice().iter().try_for_each(|advice| trial.clone().follow(advice))
 }
 
-/// An operator who does nothing but take the next step gets to the end.
+/// Checks that an operator who only ever follows the next step ends with nothing left to do.
 fn take_next_steps(world: &mut World) -> Result<(), Violation> {
     let mut steps = Vec::new();
     for _ in 0..240 {
@@ -219,7 +221,7 @@ fn take_next_steps(world: &mut World) -> Result<(), Violation> {
             return Ok(());
         }
         if world.nodes.iter().any(|it| it.lost && trial.state.nodes.contains_key(&it.id)) {
-            // The simulator cannot start a node under a name of its choice, so its own operator replaces lost ones.
+            // The simulator cannot start a node under a chosen name, so the simulated operator replaces lost nodes.
             world.finish_plans();
         } else if let Some(leader) = world.leader(GroupId::CLUSTER) {
             trial.follow(&step)?;

@@ -1,4 +1,4 @@
-//! Copies that are slow, that are interrupted, and that the writes outrun.
+//! Snapshot transfers that are slow, interrupted, or outpaced by writes.
 
 use kvcore::group::CopyState;
 use kvcore::message::CopyFailure;
@@ -9,11 +9,10 @@ use super::stage::*;
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::{Profile, Setup, World};
 
-/// The log that is kept for a copy at first, and at most: see `small_limits`.
+/// The initial and the maximum log retention for a transfer, in bytes. See `small_limits`.
 const LOG_KEPT: [u64; 2] = [40 << 10, 80 << 10];
 
-/// A group with a follower that is down, whose place in the log is gone, and chunks that take so
-/// long each.
+/// Sets up a follower that restarts after the entries it needs were truncated. `chunk` is the time per snapshot chunk.
 fn with_an_absent_follower(chunk: std::ops::Range<u64>) -> (Stage, usize, ReplicaId) {
     let profile = Profile { clients: 0, chunk, ..Profile::calm() };
     let mut stage = Stage::with(Setup { profile, spares: 0, ..Setup::scripted(3) });
@@ -25,7 +24,7 @@ fn with_an_absent_follower(chunk: std::ops::Range<u64>) -> (Stage, usize, Replic
     for number in 0..60 {
         stage.write(leader, &format!("k{}", number % 4), &"v".repeat(1000));
     }
-    stage.until("its place in the log is gone", |world| {
+    stage.until("truncation past the follower's log", |world| {
         world.summary(leader, group()).is_some_and(|it| it.first > last.next())
     });
     stage.within(10 * SECONDS, "it to be back", |world| {
@@ -47,10 +46,10 @@ fn is_caught_up(world: &World, node: usize) -> bool {
 
 #[test]
 fn a_slow_copy_is_not_taken_for_a_stalled_one() {
-    // Each chunk takes several times as long as silence may last.
+    // Each chunk takes several times as long as the stall timeout.
     let (mut stage, absent, replica) = with_an_absent_follower(3 * SECONDS..4 * SECONDS);
     let mut seen = Vec::new();
-    stage.within(60 * SECONDS, "the copy to be complete", |world| {
+    stage.within(60 * SECONDS, "the transfer to complete", |world| {
         seen.extend(copy_of(world, replica));
         is_caught_up(world, absent)
     });
@@ -60,7 +59,7 @@ fn a_slow_copy_is_not_taken_for_a_stalled_one() {
     assert!(seen.iter().any(|copy| 0 < copy.bytes_done && copy.bytes_done < copy.bytes_total));
     assert!(seen.is_sorted_by_key(|copy| copy.bytes_done), "{seen:?}");
     assert_eq!(stage.world.counters.snapshots_broken_off, 0);
-    stage.until("success clears the book", |world| copy_of(world, replica).is_none());
+    stage.until("the transfer state to be cleared", |world| copy_of(world, replica).is_none());
     stage.ends_well();
 }
 
@@ -73,17 +72,17 @@ fn a_copy_goes_on_under_another_leader() {
     });
     let built = stage.world.snapshots;
     let next = stage.followers().into_iter().find(|node| *node != absent).expect("three nodes");
-    // Right after a check of its quorum, a leader has heard nobody.
+    // Retry, because right after a quorum check the leader considers no follower recently active.
     let is_transferred = (0..5).any(|_| {
         stage.run(50 * MILLIS);
         let request = stage.transfer(leader, next);
         stage.await_answer(request) == Reply::Done
     });
     assert!(is_transferred);
-    stage.until("the next leader hears of the copy", |world| {
+    stage.until("the next leader to track the transfer", |world| {
         world.leader(group()) == Some(next) && copy_of(world, replica).is_some()
     });
-    stage.within(20 * SECONDS, "the copy to be complete", |world| is_caught_up(world, absent));
+    stage.within(20 * SECONDS, "the transfer to complete", |world| is_caught_up(world, absent));
     assert_eq!(stage.world.snapshots, built, "no snapshot was built for nothing");
     assert_eq!(stage.world.counters.snapshots_broken_off, 0);
     stage.ends_well();
@@ -98,7 +97,7 @@ fn a_transfer_resumes_after_a_restart_of_its_target_and_starts_over_after_one_of
         });
         let built = stage.world.snapshots;
         stage.world.kill(if is_source { stage.leader() } else { absent }, 500 * MILLIS);
-        stage.within(60 * SECONDS, "the copy to be complete", |world| is_caught_up(world, absent));
+        stage.within(60 * SECONDS, "the transfer to complete", |world| is_caught_up(world, absent));
         assert_eq!(stage.world.counters.snapshots_resumed > 0, !is_source);
         assert_eq!(stage.world.snapshots, built + u64::from(is_source));
         stage.ends_well();
@@ -128,9 +127,9 @@ fn a_copy_that_the_writes_outrun_gets_more_log_and_then_waits() {
     assert_eq!(kept, LOG_KEPT, "the bound doubles up to its limit");
     assert!(blocked, "after the limit it waits");
     assert!((3..12).contains(&attempts), "{attempts} attempts");
-    // The writes end, and the copy comes through.
-    stage.within(90 * SECONDS, "the copy to be complete", |world| is_caught_up(world, absent));
-    stage.until("success clears the book", |world| copy_of(world, replica).is_none());
+    // The transfer completes once the writes stop.
+    stage.within(90 * SECONDS, "the transfer to complete", |world| is_caught_up(world, absent));
+    stage.until("the transfer state to be cleared", |world| copy_of(world, replica).is_none());
     stage.ends_well();
 }
 
@@ -138,8 +137,7 @@ fn a_copy_that_the_writes_outrun_gets_more_log_and_then_waits() {
 fn failures_are_followed_by_pauses_that_double() {
     let (mut stage, absent, replica) = with_an_absent_follower(100 * MILLIS..110 * MILLIS);
     let leader = stage.leader();
-    // The receiver takes offers and gets no chunk: it hears the leader, and the way back is cut for
-    // a moment whenever it asks.
+    // Keep deleting the leader's snapshot files, so that the follower accepts each offer but gets no chunk.
     let mut pauses = Vec::new();
     for _ in 0..400 {
         stage.run(20 * MILLIS);
@@ -153,11 +151,11 @@ fn failures_are_followed_by_pauses_that_double() {
     pauses.dedup_by_key(|(at, _)| *at);
     let pauses: Vec<u128> = pauses.into_iter().map(|(_, pause)| pause).collect();
     assert!(pauses.len() >= 4, "{pauses:?}");
-    // 200, 400, 800, 1600 and then 2000 ms at most, seen within a few steps.
+    // The backoff is 200, 400, 800, 1600 and then 2000 ms. It is observed up to 60 ms after it starts.
     for (pause, expected) in pauses.iter().zip([200, 400, 800, 1600, 2000, 2000, 2000]) {
         assert!((expected - 60..=expected).contains(pause), "{pauses:?}");
     }
-    stage.within(20 * SECONDS, "the copy to be complete", |world| is_caught_up(world, absent));
+    stage.within(20 * SECONDS, "the transfer to complete", |world| is_caught_up(world, absent));
     stage.ends_well();
 }
 
@@ -167,9 +165,12 @@ fn small_copies_do_not_wait_for_round_trips() {
     let setup = Setup { partition_bits: 6, spares: 1, settings, ..Setup::scripted(3) };
     let mut stage = Stage::with(setup);
     for partition in (0..64).map(PartitionId::new) {
-        // More than a log keeps: only a snapshot brings a new replica there.
+        // Write more than the log retains, so that a new replica needs a snapshot.
         for _ in 0..8 {
-            let leader = stage.world.leader(GroupId::of_partition(partition)).expect("all is well");
+            let leader = stage
+                .world
+                .leader(GroupId::of_partition(partition))
+                .expect("the group has a leader");
             let key = format!("k{partition}");
             let request = stage.world.put(leader, partition, &key, &"v".repeat(500));
             stage.await_answer(request);
@@ -182,7 +183,7 @@ fn small_copies_do_not_wait_for_round_trips() {
         world.oracle.cluster().is_some_and(|state| state.epoch().get() == 2)
     });
     assert_eq!(stage.world.snapshots, 48);
-    // Eight at a time; each has to wait for a few ticks of its leader and of group 0's.
+    // Eight transfers run at a time. Each waits for a few ticks of its leader and of group 0's leader.
     let rounds = 48 / 8;
     let taken = stage.world.now - began;
     assert!(taken < (rounds + 2) * 500 * MILLIS, "{} ms", taken / MILLIS);

@@ -1,4 +1,4 @@
-//! Stories of disks: syncs that hang, logs that are gone, snapshots that break off, disks lost.
+//! Disk scenarios: stalled syncs, truncated logs, interrupted snapshots, and damaged or wiped disks.
 
 use kvcore::faults::Hold;
 use kvcore::group::Role;
@@ -11,7 +11,7 @@ use super::stage::{FOR_EVER, MOMENT, PARTITION, Stage, TAKE_OVER, group, serving
 use crate::simulation::fixtures::node_id;
 use crate::simulation::profile::{MILLIS, Profile, SECONDS, Setup};
 
-/// Writes so much that the logs are truncated beyond what a follower that is away has.
+/// Writes enough to truncate the entries that an absent follower needs.
 fn outgrow_the_log(stage: &mut Stage) {
     for number in 0..250 {
         let leader = stage.leader();
@@ -26,7 +26,7 @@ fn others_take_over_within_two_seconds_when_a_leaders_sync_hangs() {
     let leader = stage.leader();
     stage.world.stall(leader, 20 * SECONDS);
     stage.put(leader, "k", "under way");
-    // It hands leadership on as soon as it notices, and nobody waits for an election timeout.
+    // The leader transfers leadership as soon as it detects the stall, without an election timeout.
     stage.within(TAKE_OVER / 2, "another leader that serves", |world| {
         serving_leader(world, group()).is_some_and(|it| it != leader)
     });
@@ -64,7 +64,7 @@ fn a_replica_that_cannot_read_a_record_gives_way_and_takes_all_data_anew() {
         stage.run(SECONDS);
         let damaged = if is_leader { leader } else { stage.followers()[0] };
         assert!(stage.world.nodes[damaged].disk.damage(PARTITION));
-        // Only a condition has to look at what is there.
+        // Only a conditional write reads the existing record.
         let key = bytes::Bytes::from_static(b"k");
         let command = Command::Delete { key, condition: Condition::Present };
         let request = stage.world.write(leader, PARTITION, command);
@@ -89,7 +89,7 @@ fn a_target_that_cannot_read_its_copy_takes_another_and_the_plan_goes_on() {
     stage.hold(Some(Hold::At(Step::CatchingUp)));
     stage.plan(&[stage.replace(going, 3)]);
     stage.await_step(Step::CatchingUp);
-    // It notices when it computes the digest that the plan waits for.
+    // The target detects the damage when it computes the digest for the checksum gate.
     assert!(stage.world.nodes[3].disk.damage(PARTITION));
     stage.hold(None);
     stage.await_step(Step::Serving);
@@ -117,7 +117,7 @@ fn group_zero_moves_away_from_a_node_whose_sync_hangs() {
     let mut stage = Stage::of(3, 0);
     let leader = stage.world.leader(GroupId::CLUSTER).expect("group 0 has a leader");
     stage.world.stall(leader, 20 * SECONDS);
-    // A registration with news keeps its log moving.
+    // The write starts a sync, which hangs.
     stage.put(leader, "k", "v");
     stage.within(TAKE_OVER, "another leader of group 0", |world| {
         serving_leader(world, GroupId::CLUSTER).is_some_and(|it| it != leader)
@@ -144,7 +144,7 @@ fn a_follower_whose_place_in_the_log_is_gone_comes_back_by_snapshot() {
     stage.ends_well();
 }
 
-/// A follower that takes a snapshot slowly; returns it once the copy is under way.
+/// Sets up a slow snapshot transfer to a follower. Returns once the transfer is in progress.
 fn slow_copy() -> (Stage, usize) {
     let profile = Profile { chunk: 40 * MILLIS..60 * MILLIS, ..Setup::scripted(2).profile };
     let mut stage = Stage::with(Setup { profile, ..Setup::scripted(2) });
@@ -152,7 +152,7 @@ fn slow_copy() -> (Stage, usize) {
     stage.world.kill(follower, FOR_EVER / 2);
     outgrow_the_log(&mut stage);
     stage.start(follower);
-    stage.until("a copy", |world| {
+    stage.until("a transfer", |world| {
         world.nodes[follower]
             .process
             .as_ref()
@@ -181,7 +181,7 @@ fn half_a_snapshot_is_never_readable_after_its_receiver_died() {
     let applied = stage.world.summary(follower, group()).map(|it| it.applied);
     stage.world.crash(follower, 0, MOMENT);
     stage.until("it to run again", |world| world.nodes[follower].process.is_some());
-    // The old state is whole, and what came of the copy is swept.
+    // The old state is intact, and the partial snapshot is swept.
     assert_eq!(stage.world.summary(follower, group()).map(|it| it.applied), applied);
     let installations = stage.world.nodes[follower].disk.visible().data.keys();
     assert!(
@@ -195,7 +195,7 @@ fn a_replica_whose_snapshot_is_not_durable_does_not_campaign() {
     let (mut stage, follower) = slow_copy();
     let applied = stage.world.summary(follower, group()).map(|it| it.applied);
     stage.world.stall(follower, 20 * SECONDS);
-    stage.until("the snapshot to be put in place", |world| {
+    stage.until("the snapshot to be installed", |world| {
         world.summary(follower, group()).map(|it| it.applied) > applied
     });
     // raft-rs would look for configuration changes in the gap that the snapshot leaves.
@@ -218,7 +218,7 @@ fn a_wiped_node_comes_as_a_new_one_and_never_votes_as_the_old_one() {
     stage.world.nodes[wiped].disk.wipe();
     stage.world.nodes[wiped].id = node_id(wiped, 1);
     stage.world.nodes[wiped].wipes = 1;
-    // It is back, at the same address, while a failover is under way.
+    // The wiped node returns at the same address during a failover.
     let leader = stage.leader();
     stage.world.kill(leader, 2 * SECONDS);
     stage.start(wiped);
@@ -227,7 +227,7 @@ fn a_wiped_node_comes_as_a_new_one_and_never_votes_as_the_old_one() {
     let alone = (0..3).find(|node| *node != leader && *node != wiped).expect("one is left");
     assert_ne!(stage.world.leader(group()), Some(alone), "nobody voted for it");
     stage.until("two of three", |world| serving_leader(world, group()).is_some());
-    // It takes the place of the lost replica under an identity of its own.
+    // The wiped node replaces the lost replica under its new identity.
     stage.until("a leader of group 0", |world| serving_leader(world, GroupId::CLUSTER).is_some());
     stage.world.register_spares();
     stage.until("its registration", |world| {

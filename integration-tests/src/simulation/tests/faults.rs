@@ -1,4 +1,4 @@
-//! The simulator must notice every deliberate fault, by the invariant that the fault breaks.
+//! The simulator must detect every deliberate bug, as a violation of the invariant that the bug breaks.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -6,7 +6,7 @@ use kvcore::Faults;
 
 use crate::simulation::{Profile, Setup, run};
 
-/// Seeds within which a fault must show.
+/// The number of seeds within which a bug must be detected.
 const SEEDS_MAX: usize = 100;
 
 /// Runs the seeds of a profile, or of all profiles, until the fault causes a violation of `invariant` whose description

@@ -1,4 +1,4 @@
-//! Clones, old disks and recoveries anywhere: by seed, and as scripted scenarios.
+//! Cloned disks, restored disks and rival recoveries, in randomized runs and scripted scenarios.
 
 use kvcore::cluster::{ClusterCommand, ClusterState};
 use kvcore::identity::{Decisions, Fence};
@@ -18,20 +18,20 @@ fn no_history_destroys_or_mixes_with_another() {
     let seeds = seeds(SEEDS);
     let count = seeds.end - seeds.start;
     let (counters, failures) = run_all(seeds, setup, run);
-    println!("{count} seeds met:\n{counters}");
+    println!("{count} seeds covered:\n{counters}");
     for failure in &failures {
         println!("{failure}");
     }
     assert!(failures.is_empty(), "{} of {count} seeds failed:\n{}", failures.len(), failures[0]);
     for (what, met) in [
-        ("rejected copies", counters.copies_rejected),
+        ("rejected clones", counters.copies_rejected),
         ("admitted successors", counters.successors_admitted),
         ("replicas set aside", counters.replicas_set_aside),
         ("nodes left out", counters.nodes_left_out),
         ("rivals", counters.rivals_stopped),
         ("partitions restarted empty", counters.partitions_restarted),
     ] {
-        assert!(met > 0 || count < SEEDS, "the seeds met no {what}");
+        assert!(met > 0 || count < SEEDS, "the seeds covered no {what}");
     }
 }
 
@@ -40,7 +40,7 @@ fn restore_seconds_apart(faults: Faults) -> Result<Operator, Violation> {
     let mut operator = Operator::new(Setup { faults, ..copied_disks::setup(1) });
     operator.work(5 * SECONDS)?;
     [0, 1, 3].into_iter().for_each(|it| operator.take_snapshot(it));
-    // Group 0 moves on too.
+    // Make group 0's log advance too.
     operator.switch_off(3, AWAY);
     operator.work(8 * SECONDS)?;
     operator.take_snapshot(2);
@@ -229,7 +229,7 @@ fn an_accepted_recovery_exempts_no_other_replica_from_the_log_comparison() -> Re
 {
     let operator = recover_a_fork_with_later_terms(200 * SECONDS, |decisions, recovered| {
         assert!(recovered.recoveries.len() >= 2, "group 0 first, then the partitions");
-        // The operator gave up another replica for each recovery. The first decision is from below level 14.
+        // For each recovery, the operator discarded a different replica. The first decision is from below level 14.
         for (position, recovery) in recovered.recoveries.iter().enumerate() {
             let replicas = if position == 0 { Vec::new() } else { vec![ReplicaId(u64::MAX)] };
             let (recovery, partitions) = (recovery.name(), vec![PartitionId::new(0)]);

@@ -1,7 +1,6 @@
-//! The failure isolation matrix of the core: one thing is sick, and every feature keeps working on the healthy
-//! partitions, within a bound of simulated time.
+//! The core's failure isolation matrix: while one component is sick, every feature must keep working on the healthy partitions, within a bound of simulated time.
 //!
-//! The process tests of the same name add what only the server has: routing, scans, Redis and clients that read nothing.
+//! The process tests of the same name cover what only the server has: routing, scans, Redis and clients that stop reading.
 
 use std::time::Duration;
 
@@ -24,13 +23,13 @@ const NODES: usize = 5;
 const PARTITION_BITS: u8 = 3;
 const PARTITIONS: u32 = 1 << PARTITION_BITS;
 
-/// Longer than any test. [`Stage::ends_well`] ends the sickness.
+/// Longer than any test. [`TestCluster::heal_and_check`] heals the fault.
 const SICK_FOR: u64 = FOR_EVER / 2;
 /// The bound on a response. It is below the election timeout, so no request may wait for a sick node.
 const RESPONSE_BOUND: u64 = 300 * MILLIS;
-/// The bound on an event's way to every healthy replica, including the removal of an expired key.
+/// The time within which an event must reach every healthy replica, including the removal of an expired key.
 const EVENT_BOUND: u64 = 2 * SECONDS;
-/// A replica that has not heard from its leader for longer serves no watch.
+/// A replica serves no watch if its leader has been silent for longer than this.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 const LARGE_BYTES: usize = 1 << 20;
@@ -66,7 +65,7 @@ fn a_node_that_is_cut_off_harms_nothing_else() {
 
 #[test]
 fn a_node_whose_syncs_hang_harms_nothing_else() {
-    // A sync that has begun ends only when the stall does, even after the faults are cleared.
+    // A sync that has started completes only when the stall ends, even after the faults are healed.
     check_sick_node("a node whose syncs hang", |stage, node| stage.world.stall(node, 35 * SECONDS));
 }
 
@@ -112,12 +111,12 @@ fn check_sick_node(sickness: &str, make_sick: impl FnOnce(&mut Stage, usize)) {
 struct Matrix {
     stage: Stage,
     sick: Vec<usize>,
-    /// By partition, the version at which a watch was opened before the sickness.
+    /// For each partition, the version at which a watch was opened before the fault.
     watched_since: Vec<Version>,
 }
 
 impl Matrix {
-    /// A healthy cluster with the default limits, and a key and a watch in each partition.
+    /// Creates a healthy cluster with the default limits, and a key and a watch in each partition.
     fn new() -> Self {
         let stage = Stage::with(Setup {
             founders: NODES,
@@ -136,8 +135,7 @@ impl Matrix {
         matrix
     }
 
-    /// Runs all features soon after the leaders have moved, and again when the sick nodes count as down. Calls
-    /// `background` before each healthy partition's turn.
+    /// Runs all features soon after the leaders have moved, and again once the sick nodes are marked down. Calls `background` before testing each healthy partition.
     fn check(mut self, sickness: &str, background: impl Fn(&mut Self)) {
         let healthy = self.healthy_without(&self.sick);
         assert!(!healthy.is_empty(), "no partition is healthy");
@@ -216,7 +214,7 @@ impl Matrix {
         self.await_event(partition, self.watched_since[partition.as_usize()], Change::Expired, &key)
     }
 
-    /// Has the partition keep its events, and returns the version from which it does.
+    /// Makes the partition retain its events, and returns the version from which they are retained.
     fn open_watch(&mut self, partition: PartitionId) -> Result<Version, String> {
         match self.write(partition, Command::KeepEvents { millis: 600_000, with_touches: true })? {
             WriteOutcome::EventsKept { after: _, version } => Ok(version),
@@ -284,7 +282,7 @@ impl Matrix {
         self.stage.world.write(node, partition, command);
     }
 
-    /// A key of the partition that no earlier request has used.
+    /// Returns a key in the partition that no earlier request has used.
     fn new_key(&self, partition: PartitionId) -> Bytes {
         key(partition, &self.stage.world.now.to_string())
     }
@@ -307,7 +305,7 @@ impl Matrix {
         self.owners(partition).into_iter().filter(|node| Some(*node) != leader).collect()
     }
 
-    /// The partitions that have a majority without these nodes.
+    /// Returns the partitions that have a majority without these nodes.
     fn healthy_without(&self, sick: &[usize]) -> Vec<PartitionId> {
         let has_majority = |partition: &PartitionId| {
             let owners = self.owners(*partition);
@@ -321,7 +319,7 @@ fn partitions() -> impl Iterator<Item = PartitionId> {
     (0..PARTITIONS).map(PartitionId::new)
 }
 
-/// The key with this name under the partition's tag.
+/// Returns the key with this name under the partition's tag.
 fn key(partition: PartitionId, name: &str) -> Bytes {
     Bytes::from(format!("{{{}}}/{name}", key_in(partition, PARTITIONS, "tag")))
 }
@@ -342,7 +340,7 @@ fn rows(world: &World, node: usize, partition: PartitionId) -> RecordMap {
     world.nodes[node].disk.visible().current(partition).expect("the node has a replica").1
 }
 
-/// The events that a replica would send now to a watcher that began at `since`.
+/// Returns the events that a replica would currently send to a watcher that started at `since`.
 fn events(world: &World, node: usize, partition: PartitionId, since: Version) -> Vec<KeyEvent> {
     let group = GroupId::of_partition(partition);
     let gate = &world.nodes[node].process.as_ref().expect("the node runs").gates[&group];

@@ -1,4 +1,4 @@
-//! Stories of leaders: killed, paused, cut off, handing on.
+//! Leadership scenarios: leaders that are killed, paused or isolated, and leadership transfers.
 
 use kvcore::{Event, GroupId, Rejection, Reply, Version};
 
@@ -12,8 +12,7 @@ fn a_leader_killed_before_its_own_write_is_durable_loses_nothing() {
     stage.world.stall(leader, 300 * MILLIS);
     let write = stage.put(leader, "k", "committed");
     stage.run(MOMENT);
-    // Its followers have synced and it knows; it has not, and so it cannot apply the entry and
-    // answer. It is back well within the election timeout.
+    // The followers have synced, so the entry is committed. The leader has not, so it cannot apply the entry or respond. It restarts well within the election timeout.
     let summary = stage.world.summary(leader, group()).expect("it leads");
     assert_eq!((summary.commit, stage.answer(write)), (summary.last, None));
     stage.world.crash(leader, 0, 50 * MILLIS);
@@ -40,7 +39,7 @@ fn a_paused_leader_serves_nothing_old_when_it_goes_on() {
     let next = stage.leader();
     assert!(followers.contains(&next));
     stage.write(next, "k", "new");
-    // What reached the paused leader meanwhile is handled when it wakes.
+    // The paused leader handles these requests when it resumes.
     let write = stage.put(leader, "k", "queued");
     let read = stage.read(leader);
     stage.run(5 * SECONDS);
@@ -56,13 +55,13 @@ fn a_paused_leader_serves_nothing_old_when_it_goes_on() {
 
 #[test]
 fn a_leader_that_reaches_clients_but_no_followers_acknowledges_nothing() {
-    // Its entry was overwritten: that is known once the other leader's entry is applied.
+    // The old leader learns that its entry was overwritten when it applies the new leader's entry.
     assert_eq!(write_to_an_isolated_leader(0), Reply::Refused(Rejection::Overwritten));
-    // Without a leader, it cannot know, and does not keep the client waiting.
+    // Without a leader it cannot learn the outcome, and responds rather than keep the client waiting.
     assert_eq!(write_to_an_isolated_leader(2 * SECONDS), Reply::Unknown);
 }
 
-/// The response to a write whose leader stays isolated for so long after another has taken over.
+/// Returns the response to a write whose leader stays isolated for `isolated_for` after the failover.
 fn write_to_an_isolated_leader(isolated_for: u64) -> Reply {
     let mut stage = Stage::of(3, 0);
     let leader = stage.leader();
@@ -91,7 +90,7 @@ fn write_to_an_isolated_leader(isolated_for: u64) -> Reply {
 fn one_way_cuts_leave_a_leader_that_others_can_hear() {
     let mut stage = Stage::of(3, 0);
     let leader = stage.leader();
-    // Nothing reaches the leader, everything it says arrives.
+    // Cut only the links to the leader. Its own messages still arrive.
     for node in (0..3).filter(|node| *node != leader) {
         stage.world.network.cut(node, leader, FOR_EVER);
     }
@@ -131,13 +130,13 @@ fn a_transfer_without_an_answer_is_given_up_and_ends_the_lease_of_its_term() {
     stage.world.network.cut(leader, followers[0], stage.world.now + 300 * MILLIS);
     let transfer = stage.transfer(leader, followers[0]);
     stage.run(MILLIS);
-    assert!(!stage.holds_lease(leader), "the order to campaign may be on its way");
+    assert!(!stage.holds_lease(leader), "MsgTimeoutNow may be in flight");
     let write = stage.put(leader, "k", "v");
-    stage.within(200 * MILLIS, "an answer", |world| world.answers.contains_key(&transfer));
+    stage.within(200 * MILLIS, "a response", |world| world.answers.contains_key(&transfer));
     assert_eq!(stage.answer(transfer), Some(&Reply::Refused(Rejection::NotNow)));
-    assert!(matches!(stage.await_answer(write), Reply::Written(_)), "proposals go on");
+    assert!(matches!(stage.await_answer(write), Reply::Written(_)), "proposals continue");
     let read = stage.read(leader);
-    assert_eq!(stage.await_answer(read), Reply::Readable, "reads go by rounds");
+    assert_eq!(stage.await_answer(read), Reply::Readable, "reads use quorum rounds");
     assert!(!stage.holds_lease(leader), "no lease until the term changes");
     stage.ends_well();
 }
@@ -197,7 +196,7 @@ fn a_restarted_voter_neither_votes_nor_campaigns_for_an_election_timeout() {
     let followers = stage.followers();
     let read = stage.read(leader);
     assert_eq!(stage.await_answer(read), Reply::Readable);
-    // One follower wants an election; the other, which has just confirmed a round, restarts.
+    // One follower is about to campaign. The other has just confirmed a heartbeat round, and restarts.
     stage.world.network.cut(leader, followers[0], FOR_EVER);
     stage.run(600 * MILLIS);
     let read = stage.read(leader);

@@ -1,4 +1,4 @@
-//! Stories of membership: replicas that come, vote, go and are held to nothing they were.
+//! Membership scenarios: adding, promoting, replacing and removing replicas.
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, SettingsChange, rollback_order};
 use kvcore::decisions::links;
@@ -86,7 +86,7 @@ fn a_replica_takes_the_place_of_another_and_the_way_back_keeps_what_was_written(
     assert_eq!(stage.cluster().epoch().get(), 3, "epochs never go back");
     stage.end_grace(back);
     stage.await_end(back);
-    assert!(stage.world.summary(3, group()).is_none(), "its copy is destroyed");
+    assert!(stage.world.summary(3, group()).is_none(), "its replica is destroyed");
     assert_eq!(stage.stored(old, "k").map(|record| record.version), Some(version));
     stage.ends_well();
 }
@@ -110,7 +110,7 @@ fn nodes_that_are_a_little_behind_are_sent_what_they_missed_and_not_the_whole_vi
     assert!(now.views_sent_as_changes >= before.views_sent_as_changes + 2);
     assert_eq!(now.views_sent_whole, before.views_sent_whole);
 
-    // After a restart it goes on from the view on its disk, which may be a little older.
+    // After a restart, the node resumes from the view on its disk, which may be slightly older.
     stage.world.kill(4, SECONDS);
     stage.until("the spare to know again", |world| {
         let process = world.nodes[4].process.as_ref();
@@ -153,7 +153,7 @@ fn a_leader_outside_its_configuration_serves_nothing_and_hands_on() {
     stage.within(10 * SECONDS, "a joint configuration", |world| {
         world.summary(going, group()).is_some_and(|it| it.configuration.is_joint())
     });
-    // That the joint configuration is left reaches only the one that goes: nobody else can lead.
+    // Only the outgoing voter receives the entry that leaves the joint configuration, so no other replica can be elected.
     for other in (0..4).filter(|node| ![leader, going].contains(node)) {
         stage.world.network.cut(leader, other, FOR_EVER);
     }
@@ -189,7 +189,7 @@ fn of_two_plans_for_one_epoch_one_is_taken() {
 
 #[test]
 fn a_plan_that_met_a_damaged_copy_goes_on_when_the_copy_is_replaced() {
-    // The copy of a node that stays, or of the one that is replaced: it votes no more, but may be wanted again.
+    // Damage a replica that stays, or the replaced one. The replaced one stops voting, but a rollback may need it.
     for (level, is_going) in
         [(Level::INITIAL, false), (Level::NEWEST, false), (Level::NEWEST, true)]
     {
@@ -203,7 +203,7 @@ fn a_plan_that_met_a_damaged_copy_goes_on_when_the_copy_is_replaced() {
         let damaged = if is_going { old } else { staying };
         assert!(stage.world.nodes[damaged].disk.damage(PARTITION));
         stage.hold(None);
-        stage.until("the copy to be replaced", |world| {
+        stage.until("the replica to be replaced", |world| {
             !world.nodes[damaged].disk.is_damaged(PARTITION)
         });
         stage.end_grace(plan);
@@ -341,7 +341,7 @@ fn what_is_said_to_a_removed_replica_too_late_changes_nothing() {
         late(&mut stage, kind);
         let summary = stage.world.summary(3, group()).expect("it was created again");
         assert_eq!(summary.replica, again);
-        assert!(summary.term < Term(99), "it listened to what was meant for its predecessor");
+        assert!(summary.term < Term(99), "it accepted a message for its predecessor");
     }
     stage.ends_well();
 }
@@ -430,7 +430,7 @@ fn a_sole_voter_that_lost_its_vote_does_not_lead_the_same_term_twice() {
     stage.plan(&[stage.join(1)]);
     stage.until("the learner to catch up", |world| stored(world, 1, "k").is_some());
     for round in 0..20 {
-        // It elects itself again while its sync hangs, speaks, and loses what it had not synced.
+        // The node elects itself while its sync hangs, sends messages, and then loses its unsynced state.
         stage.world.kill(0, MILLIS);
         stage.run(10 * MILLIS);
         stage.hold(hold);
@@ -453,7 +453,7 @@ fn a_difference_stays_on_record_when_only_some_copies_are_compared_for_a_move() 
     let (leader, away) = (stage.leader(), stage.followers()[0]);
     stage.world.kill(away, FOR_EVER / 2);
     stage.run(5 * SECONDS);
-    // As an earlier leader has left it.
+    // Record a digest mismatch, as an earlier leader would have.
     let command = Command::NoteCompared { differ: true };
     let noted = stage.ask(leader, |reply| Event::Write { partition: PARTITION, command, reply });
     stage.await_answer(noted);

@@ -1,4 +1,4 @@
-//! Stories of the last resort: a majority is gone for good, and comes back all the same.
+//! Recovery scenarios: a majority is declared permanently lost, and later returns anyway.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use super::stage::{PARTITION, Stage, group, serving_leader};
 use crate::simulation::Setup;
 use crate::simulation::profile::SECONDS;
 
-/// Longer than any story.
+/// Longer than any test.
 const AWAY: u64 = 100_000 * SECONDS;
 
 impl Stage {
@@ -20,7 +20,7 @@ impl Stage {
         nodes.iter().map(|node| self.id(*node)).collect()
     }
 
-    /// Orders partitions without a majority to go on from a node.
+    /// Recovers the partitions without a majority from the replicas on node `from`.
     fn recover(&mut self, from: usize, gone: &[usize]) -> ClusterOutcome {
         let state = self.cluster();
         let stuck: Vec<PartitionId> = state.without_majority().into_keys().collect();
@@ -32,7 +32,7 @@ impl Stage {
         self.ordered(ClusterCommand::Recover { gone: self.ids(gone), survivors, at_ms: 0 })
     }
 
-    /// The old majority starts again, and nobody listens to it.
+    /// Restarts the old majority, and checks that none of its nodes leads or holds a lease.
     fn old_majority_returns(&mut self, gone: &[usize]) {
         for node in gone {
             self.start(*node);
@@ -72,7 +72,7 @@ fn a_partition_goes_on_from_the_copy_that_is_left_and_its_old_majority_is_none_a
     for node in &gone {
         stage.world.kill(*node, AWAY);
     }
-    stage.within(20 * SECONDS, "the partition to be given up", |world| {
+    stage.within(20 * SECONDS, "the partition to lose its majority", |world| {
         world.oracle.cluster().is_some_and(|it| it.without_majority().contains_key(&PARTITION))
     });
     let early = stage.recover(left, &gone[..1]);
@@ -132,7 +132,7 @@ fn a_recovery_during_a_swap_also_evicts_the_old_voter_that_has_died() {
     for node in [0, 3, 4] {
         state.nodes.get_mut(&stage.id(node)).expect("it is registered").health = Health::Down;
     }
-    // The replicas finish the swap, and group 0 does not hear of it.
+    // The replicas finish the swap, but `state` does not record it.
     stage.hold(None);
     stage.await_step(Step::Serving);
     let found = stage.world.findings(&state, &[1, 2]);

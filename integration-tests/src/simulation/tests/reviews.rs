@@ -1,4 +1,4 @@
-//! Plan reviews, held against what happens: each node and zone whose failure a review calls harmless is failed.
+//! Checks plan reviews against reality, by failing each node and zone whose failure a review calls harmless.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ impl Scenario {
         (stage, changes)
     }
 
-    /// Whether all partitions accept writes after these nodes have failed: before the plan, or once it waits at a step.
+    /// Returns whether all partitions accept writes after the victims fail, either before the plan or while it is held at `step`.
     fn survives(self, victims: &[usize], step: Option<Step>) -> bool {
         let (mut stage, changes) = self.set_up();
         if let Some(step) = step {

@@ -8,10 +8,10 @@ use kvcore::Level;
 use crate::simulation::upgrade::RELEASED_LEVELS;
 use crate::simulation::{Counters, Outcome, Setup, run};
 
-/// What a run of all seeds must have met, each this often.
+/// How often a run of all seeds must reach each covered situation.
 const MET_MIN: u64 = 100;
 
-/// Seeds that are run unless the environment asks for another number.
+/// The default number of seeds.
 const SEEDS: u64 = 400;
 
 fn number(variable: &str, default: u64) -> u64 {
@@ -19,8 +19,7 @@ fn number(variable: &str, default: u64) -> u64 {
     text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number"))
 }
 
-/// The seeds that a test runs: the first `total`, or share `RINGKV_SIM_SHARE` of `RINGKV_SIM_SHARES` of them.
-/// `RINGKV_SIM_FIRST` and `RINGKV_SIM_SEEDS` override the start and the count.
+/// Returns the seeds that a test runs: the first `total`, or share `RINGKV_SIM_SHARE` of `RINGKV_SIM_SHARES` of them. `RINGKV_SIM_FIRST` and `RINGKV_SIM_SEEDS` override the start and the count.
 pub fn seeds(total: u64) -> Range<u64> {
     let shared = share(total, number("RINGKV_SIM_SHARE", 0), number("RINGKV_SIM_SHARES", 1));
     let first = number("RINGKV_SIM_FIRST", shared.start);
@@ -67,7 +66,7 @@ fn run_caught(setup: Setup, run: fn(Setup) -> Outcome) -> Result<Outcome, String
     }
 }
 
-/// Runs some seeds on all cores: each world is one thread's own.
+/// Runs the seeds on all CPUs. Each world stays on one thread.
 pub fn run_all(
     seeds: impl Iterator<Item = u64>,
     setup: fn(u64) -> Setup,
@@ -103,7 +102,7 @@ fn every_invariant_holds_in_every_weather() {
     let seeds = seeds(SEEDS);
     let count = seeds.end - seeds.start;
     let (counters, failures) = run_all(seeds, Setup::of_seed, run);
-    println!("{count} seeds met:\n{counters}");
+    println!("{count} seeds covered:\n{counters}");
     for failure in &failures {
         println!("{failure}");
     }
@@ -115,7 +114,7 @@ fn every_invariant_holds_in_every_weather() {
         ("leader changes", counters.leader_changes),
         ("transfers", counters.transfers),
         ("snapshots installed", counters.snapshots_installed),
-        ("snapshot copies broken off", counters.snapshots_broken_off),
+        ("interrupted snapshot transfers", counters.snapshots_broken_off),
         ("truncations", counters.truncations),
         ("crashes with unsynced bytes lost", counters.crashes_with_loss),
         ("duplicated messages", counters.messages_duplicated),
@@ -123,9 +122,9 @@ fn every_invariant_holds_in_every_weather() {
         ("lease reads", counters.lease_reads),
         ("reads after a round", counters.round_reads),
         ("reads served by followers", counters.follower_reads),
-        ("changes told to watchers", counters.events_told),
+        ("events delivered to watchers", counters.events_told),
         ("writes to read-only partitions", counters.read_only_refusals),
-        ("watches that began anew", counters.watches_begun_anew),
+        ("restarted watches", counters.watches_begun_anew),
         ("configuration changes", counters.configuration_changes),
         ("leaders killed in a joint configuration", counters.joint_leaders_killed),
         ("pauses", counters.pauses),
@@ -136,13 +135,13 @@ fn every_invariant_holds_in_every_weather() {
         ("slow waits for rows from disk", counters.prefetches_slow),
         ("nodes behind with their writes", counters.nodes_behind),
     ] {
-        assert!(met >= MET_MIN, "the seeds met only {met} {what}");
+        assert!(met >= MET_MIN, "the seeds covered only {met} {what}");
     }
     let evictions = counters.repairs_by_itself;
-    assert!(evictions >= MET_MIN / 10, "the seeds met only {evictions} automatic evictions");
-    // Rarer: a process has to end amid a copy whose source stays.
+    assert!(evictions >= MET_MIN / 10, "the seeds covered only {evictions} automatic evictions");
+    // Resumed transfers are rarer: the target must crash during a transfer while the source stays up.
     let resumed = counters.snapshots_resumed;
-    assert!(resumed >= MET_MIN / 5, "the seeds met only {resumed} copies that went on");
+    assert!(resumed >= MET_MIN / 5, "the seeds covered only {resumed} resumed transfers");
 }
 
 #[test]
@@ -150,8 +149,8 @@ fn the_same_seed_gives_the_same_trace() {
     for seed in 0..10 {
         let once = run(Setup::of_seed(seed));
         let again = run(Setup::of_seed(seed));
-        assert_eq!(once.trace, again.trace, "seed {seed} went two ways");
-        assert_eq!(once.counters, again.counters, "seed {seed} met different things");
+        assert_eq!(once.trace, again.trace, "seed {seed} gave two different traces");
+        assert_eq!(once.counters, again.counters, "seed {seed} gave different counters");
         let other = run(Setup::of_seed(seed + 10));
         assert_ne!(once.trace, other.trace, "another seed is another run");
     }

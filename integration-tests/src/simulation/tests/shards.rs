@@ -36,7 +36,7 @@ fn no_history_destroys_another_with_shards() {
     holds(48, |seed| Setup { shards: ANY, ..copied_disks::setup(seed) }, copied_disks::run);
 }
 
-/// Keeps the shard of the stage's partition from making turns.
+/// Blocks the turns of the shard that hosts the test partition, for `length`.
 fn hold_back(world: &mut World, node: usize, length: u64) {
     let cores = &mut world.nodes[node].process.as_mut().expect("it runs").core;
     let thread = cores.thread(cores.shards.of(group()));
@@ -84,7 +84,7 @@ fn a_shorter_timeout_is_recorded_only_after_the_promises_of_all_shards() {
     let recorded = |stage: &Stage| stage.world.nodes[node].disk.visible().election_timeout;
     hold_back(&mut stage.world, node, 10 * SECONDS);
     stage.set_timeout(800);
-    // The shard takes the heartbeats that have waited for it, and promises under the old timeout.
+    // The shard handles its queued heartbeats, and promises not to vote for the old timeout.
     stage.run(15 * SECONDS);
     assert_eq!(recorded(&stage), Some(Duration::from_secs(8)));
     stage.run(5 * SECONDS);
@@ -105,7 +105,7 @@ fn a_recovery_is_judged_by_the_replicas_of_all_shards() -> Result<(), Violation>
     let world = &mut operator.world;
     hold_back(world, 3, 500 * MILLIS);
     world.tell(3, Event::AdoptView(recovered));
-    // The shards that have answered take no entries until the last one has.
+    // The shards that have responded accept no entries until the last shard has responded.
     world.run_for(10 * MILLIS)?;
     let ends = |world: &World| {
         (2..4)

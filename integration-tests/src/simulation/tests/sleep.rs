@@ -1,4 +1,4 @@
-//! Idle partitions sleep, and wake in time for whatever happens.
+//! Idle partitions sleep, and wake in time for requests, failures and expiry.
 
 use kvcore::Reply;
 use kvcore::partition::{Action, Command, Condition, Lifetime, Write};
@@ -8,7 +8,7 @@ use super::stage::{FOR_EVER, PARTITION, Stage, group, serving_leader};
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::{Profile, Setup, World, run};
 
-/// Whether no replica of a partition is awake on the nodes that run. Group 0 never sleeps.
+/// Returns whether all partition replicas on the running nodes are asleep. Group 0 never sleeps.
 pub fn all_sleep(world: &World) -> bool {
     world.nodes.iter().filter_map(|node| node.process.as_ref()).all(|it| it.core.awake() <= 1)
 }
@@ -21,7 +21,7 @@ impl Stage {
         stage
     }
 
-    /// For how many milliseconds the replica on a node may have missed writes.
+    /// Returns for how many milliseconds the replica on a node may have missed writes.
     fn staleness_ms(&self, node: usize) -> u128 {
         let node = &self.world.nodes[node];
         let gate = &node.process.as_ref().expect("it runs").gates[&group()];
@@ -67,7 +67,7 @@ fn a_sleeping_leader_that_dies_is_replaced_within_two_seconds() {
 fn replicas_that_are_cut_off_in_their_sleep_know_that_they_are_stale() {
     let mut stage = Stage::asleep(1);
     let (leader, followers) = (stage.leader(), stage.followers());
-    // The leader still reaches one follower, and is not the one that it hears from.
+    // The leader can send only to one follower, and receive only from the other.
     stage.world.network.cut(leader, followers[1], FOR_EVER);
     stage.world.network.cut(followers[0], leader, FOR_EVER);
     stage.run(3 * SECONDS);
@@ -120,7 +120,7 @@ fn a_key_expires_in_a_sleeping_partition() {
     stage.ends_well();
 }
 
-/// The setup of a seed, with clients so slow that groups sleep.
+/// Returns the setup for a seed, with clients so slow that groups sleep.
 pub fn sleepy(seed: u64) -> Setup {
     let setup = Setup::of_seed(seed);
     let Profile { deed_every, length, .. } = setup.profile.clone();

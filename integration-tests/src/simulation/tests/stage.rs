@@ -1,4 +1,4 @@
-//! A small stage for stories: a world in which nothing goes wrong unless the story says so.
+//! The harness for scripted tests: a world whose only faults are those that the test injects.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ pub struct Stage {
 }
 
 impl Stage {
-    /// So many founders and spares, each group with a leader.
+    /// Creates a cluster with this many initial nodes and spares, and waits until every group has a leader.
     pub fn of(founders: usize, spares: usize) -> Self {
         Self::with(Setup { founders, spares, ..Setup::scripted(1) })
     }
@@ -55,7 +55,7 @@ impl Stage {
         expect(self.world.run_for(length));
     }
 
-    /// Lets time go by until something holds; five seconds at most.
+    /// Advances time until a condition holds, for at most five seconds.
     pub fn until(&mut self, what: &str, holds: impl FnMut(&World) -> bool) {
         expect(self.world.run_until(what, 5 * SECONDS, holds));
     }
@@ -72,7 +72,7 @@ impl Stage {
         self.world.leader(group()).expect("the group has a leader")
     }
 
-    /// The nodes that follow, in order.
+    /// Returns the followers of the test partition, in node order.
     pub fn followers(&self) -> Vec<usize> {
         let leader = self.leader();
         (0..self.world.nodes.len())
@@ -84,7 +84,7 @@ impl Stage {
         self.world.summary(node, group()).expect("it holds a replica").replica
     }
 
-    /// Cuts a node off from all others, for ever.
+    /// Cuts a node off from all others until the network is healed.
     pub fn isolate(&mut self, node: usize) {
         for other in (0..self.world.nodes.len()).filter(|other| *other != node) {
             self.world.network.cut(node, other, FOR_EVER);
@@ -97,7 +97,7 @@ impl Stage {
     }
 
     pub fn await_answer(&mut self, request: u64) -> Reply {
-        self.until("an answer", |world| world.answers.contains_key(&request));
+        self.until("a response", |world| world.answers.contains_key(&request));
         self.world.answers[&request].clone()
     }
 
@@ -105,7 +105,7 @@ impl Stage {
         self.world.ask(node, group(), Asker::Script, event)
     }
 
-    /// Asks for a write and does not wait.
+    /// Submits a put without waiting for the response.
     pub fn put(&mut self, node: usize, key: &str, value: &str) -> u64 {
         self.world.put(node, PARTITION, key, value)
     }
@@ -138,12 +138,12 @@ impl Stage {
         self.ask(from, |reply| Event::TransferLeadership { group: group(), to, reply })
     }
 
-    /// What group 0 has committed.
+    /// Returns the cluster state that group 0 has committed.
     pub fn cluster(&self) -> Arc<ClusterState> {
         self.world.oracle.cluster().cloned().expect("there is a cluster")
     }
 
-    /// Gives an order to group 0's leader and does not wait.
+    /// Sends a command to group 0's leader without waiting for the response.
     pub fn order(&mut self, command: ClusterCommand) -> u64 {
         let leader = self.world.leader(GroupId::CLUSTER).expect("group 0 has a leader");
         let event = |reply| Event::Cluster { command, reply };
@@ -170,7 +170,7 @@ impl Stage {
         Change::Replace { old: self.id(old), new: spec(&self.cluster(), self.id(new)) }
     }
 
-    /// The order for a plan of changes to the ring in force.
+    /// Returns the command that applies these changes to the current ring.
     pub fn order_of(&self, changes: &[Change]) -> ClusterCommand {
         let state = self.cluster();
         let plan = placement::plan(&state.ring, changes, &state.settings.rules());
@@ -178,7 +178,7 @@ impl Stage {
         ClusterCommand::Apply(Box::new(PlanProposal::of(&plan, self.world.now / MILLIS)))
     }
 
-    /// Stages changes, once the nodes that they give up are known to be down.
+    /// Stages changes, after waiting until the nodes that they evict are marked down.
     pub fn stage(&mut self, changes: &[Change]) {
         let lost: Vec<NodeId> = changes.iter().filter_map(Change::lost).collect();
         self.within(20 * SECONDS, "lost nodes to be down", |world| {
@@ -199,14 +199,14 @@ impl Stage {
         }
     }
 
-    /// Holds plans back on every node that runs, or lets them go on.
+    /// Sets or releases a hold on plans, on every running node.
     pub fn hold(&mut self, hold: Option<Hold>) {
         for node in 0..self.world.nodes.len() {
             self.world.tell(node, Event::Hold(hold));
         }
     }
 
-    /// Waits for all moves of the last plan to come to a step.
+    /// Waits until all moves of the last plan are at `step`.
     pub fn await_step(&mut self, step: Step) {
         self.within(20 * SECONDS, step.name(), |world| {
             let plan = world.oracle.cluster().and_then(|state| state.last_plan());
@@ -214,7 +214,7 @@ impl Stage {
         });
     }
 
-    /// Waits for a plan to be finished.
+    /// Waits for a plan to end.
     pub fn await_end(&mut self, plan: PlanId) {
         self.within(30 * SECONDS, "the plan to end", |world| {
             let plan = world.oracle.cluster().and_then(|state| state.plan(plan));
@@ -226,18 +226,18 @@ impl Stage {
         assert_eq!(self.ordered(ClusterCommand::EndGrace { plan }), ClusterOutcome::Done);
     }
 
-    /// The voters of the group, as its leader has applied them.
+    /// Returns the voters in the leader's applied configuration.
     pub fn voters(&self) -> Vec<ReplicaId> {
         let summary = self.world.summary(self.leader(), group());
         summary.map(|it| it.configuration.voters).unwrap_or_default()
     }
 
-    /// What a node's store has under a key.
+    /// Returns the record for a key in a node's store.
     pub fn stored(&self, node: usize, key: &str) -> Option<Record> {
         stored(&self.world, node, key)
     }
 
-    /// Whether a node would serve a read under its lease.
+    /// Returns whether a node would serve a read under its lease.
     pub fn holds_lease(&self, node: usize) -> bool {
         let node = &self.world.nodes[node];
         let Some(process) = &node.process else { return false };
@@ -245,7 +245,7 @@ impl Stage {
         process.gates.get(&group()).is_some_and(|it| it.arrive(local, Duration::ZERO).is_some())
     }
 
-    /// Everything recovers, and every invariant holds to the end.
+    /// Heals all faults, then checks liveness and linearizability.
     pub fn ends_well(mut self) {
         expect(self.world.clear());
         expect(self.world.everything_serves_again());
@@ -253,7 +253,7 @@ impl Stage {
     }
 }
 
-/// The leader of a group that has applied all of its log.
+/// Returns the leader of a group, if it has applied its whole log.
 pub fn serving_leader(world: &World, group: GroupId) -> Option<usize> {
     let leader = world.leader(group)?;
     let summary = world.summary(leader, group)?;
@@ -265,7 +265,7 @@ pub fn stored(world: &World, node: usize, key: &str) -> Option<Record> {
     rows.records.get(key.as_bytes()).map(|it| Record::decode(it.clone()).expect("it was encoded"))
 }
 
-/// Two seconds: within it, others must have taken over.
+/// The time within which a failover must complete.
 pub const TAKE_OVER: u64 = 2 * SECONDS;
-/// A moment: enough for messages and syncs, far below any timeout.
+/// Long enough for messages and syncs, and far below any timeout.
 pub const MOMENT: u64 = 40 * MILLIS;

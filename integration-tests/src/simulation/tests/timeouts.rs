@@ -1,4 +1,4 @@
-//! Stories of a changed election timeout: no leader is elected while another holds a lease.
+//! Election timeout changes: no leader may be elected while another holds a lease.
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, SettingsChange};
 use kvcore::{GroupId, Reply};
@@ -19,7 +19,7 @@ impl Stage {
         assert_eq!(self.ordered(ClusterCommand::Configure(change)), ClusterOutcome::Done);
     }
 
-    /// Three nodes that all go by the long timeout.
+    /// Creates three nodes that all use the long timeout.
     fn slow() -> Self {
         let mut stage = Self::of(3, 0);
         stage.set_timeout(LONG_MS);
@@ -27,7 +27,7 @@ impl Stage {
         stage
     }
 
-    /// Has the leader take a new lease, and returns the leader.
+    /// Makes the leader acquire a new lease, and returns the leader.
     fn renew_lease(&mut self) -> usize {
         let leader = self.leader();
         while self.holds_lease(leader) {
@@ -39,7 +39,7 @@ impl Stage {
         leader
     }
 
-    /// Waits for the successor of a leader that is cut off. Returns for how long the old one kept its lease.
+    /// Waits for the successor of an isolated leader. Returns how long the old leader kept its lease.
     fn await_successor(&mut self, old: usize) -> u64 {
         let (began, mut lease) = (self.world.now, 0);
         while self.world.leader(group()).is_none_or(|it| it == old) {
@@ -67,7 +67,7 @@ fn leases_and_elections_follow_the_timeout() {
 #[test]
 fn a_leader_that_misses_a_shorter_timeout_is_waited_for() {
     let mut stage = Stage::slow();
-    // The others go on with group 0, and so learn of the change at once.
+    // Move group 0's leadership to another node, so that the followers learn of the change immediately.
     let leader = stage.leader();
     if stage.world.leader(GroupId::CLUSTER) == Some(leader) {
         let to = stage.id(stage.followers()[0]);
@@ -87,7 +87,7 @@ fn a_leader_that_misses_a_shorter_timeout_is_waited_for() {
         let timeout = |node: &usize| world.view_of(*node)?.settings.election_timeout_ms;
         followers.iter().all(|node| timeout(node) == Some(SHORT_MS))
     });
-    // A restart makes a follower forget its promise, but not how long that may be.
+    // A restarted follower loses its promise not to vote, but still knows the promise's maximum duration.
     stage.run(MOMENT);
     assert!(stage.holds_lease(leader));
     for follower in followers {
@@ -101,7 +101,7 @@ fn a_leader_that_misses_a_shorter_timeout_is_waited_for() {
 fn a_lease_is_no_longer_than_a_follower_has_promised() {
     let mut stage = Stage::of(3, 0);
     let (leader, followers) = (stage.leader(), stage.followers());
-    // This follower cannot make the longer timeout durable, so it goes on promising the short one.
+    // This follower cannot persist the longer timeout, so it keeps promising the short one.
     stage.world.stall(followers[0], 5 * SECONDS);
     stage.set_timeout(LONG_MS);
     stage.run(MOMENT);

@@ -1,5 +1,6 @@
-//! What a node does with its store, in a fraction of a second: it opens it, writes and flushes, takes a copy in place of
-//! its data, and is killed. It notes its promises on another disk, and panics if it finds one broken.
+//! A short workload that uses the store as a node does: it opens the store, writes, flushes, replaces its data with a snapshot, and exits without closing the store.
+//!
+//! The workload records what must be durable in a file outside the faulty disk, and panics if any of that data is missing.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -17,13 +18,13 @@ use rand::{RngCore, SeedableRng};
 use storage::snapshot::{SnapshotInstaller, Snapshots};
 use storage::{Database, EXIT_STORE_FAILED, StorageSettings, StoreHandle};
 
-/// The directory on the faulty disk. The store makes its own further down.
+/// The directory on the faulty disk. The store creates its own directory below it.
 pub const DISK: &str = "disk";
-/// Identity, generation and number of records at the last sync.
+/// File with the identity, generation and record count at the last sync.
 const PROMISED: &str = "promised";
 const PARTITION: PartitionId = PartitionId::new(0);
 
-/// Does all that, and ends the process.
+/// Runs the workload and exits the process.
 pub fn run(home: &Path) -> ! {
     let Err(error) = work(home) else { storage::exit(0) };
     eprintln!("{error:#}");
@@ -43,7 +44,7 @@ fn work(home: &Path) -> anyhow::Result<()> {
         Some(it) => (it.record.generation, it.generation_max, it.progress.applied.index.get()),
         None => (Generation(1), Generation(1), 0),
     };
-    // It is never closed, as by a process that is killed.
+    // Never close the database, as if the process were killed.
     std::mem::forget(database.clone());
     let mut replica = Replica { home, database, generation, records };
     replica.check()?;
@@ -86,7 +87,7 @@ impl Replica<'_> {
         Ok(())
     }
 
-    /// What an interrupted transfer has kept can be opened. Its source has ended with the process.
+    /// Checks that the partial data of an interrupted transfer can be opened, then deletes it. The transfer cannot continue, because its source ended with the previous process.
     fn resume(&self, manifest: SnapshotManifest, generation: Generation) -> anyhow::Result<()> {
         drop(SnapshotInstaller::begin(&self.database, manifest, PARTITION, generation)?);
         Ok(self.database.delete_generation(PARTITION, generation)?)
@@ -114,7 +115,7 @@ impl Replica<'_> {
         Ok(self.database.delete_generation(PARTITION, old)?)
     }
 
-    /// Writes a batch, with the replica's state.
+    /// Writes `ops` and the replica's state in one batch.
     fn write(&self, mut ops: Vec<WriteOp>) -> anyhow::Result<()> {
         let (group, replica, term) = (GroupId::of_partition(PARTITION), ReplicaId(1), Term(1));
         let applied = LogPosition { index: LogIndex(self.records), term };
@@ -167,7 +168,7 @@ impl Replica<'_> {
     }
 }
 
-/// The key is long, so that what RocksDB's manifest says of a file takes several sectors.
+/// The key is long, so that a file's entry in RocksDB's manifest spans several sectors.
 fn row(number: u64) -> (Bytes, Bytes) {
     let mut value = vec![0; 8 << 10];
     SmallRng::seed_from_u64(number).fill_bytes(&mut value);

@@ -1,4 +1,4 @@
-//! Imports from a Redis that is short of memory, restricts its user, or has only a part of the keys.
+//! Imports from a Redis that is low on memory, restricts its user, or holds only some of the keys.
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::ports::{self, Reservation};
@@ -12,7 +12,7 @@ use tokio::process::Child;
 use super::servers::start;
 use super::{stderr, take_keys};
 
-/// A Redis, and a connection to it.
+/// A Redis server and a connection to it.
 struct Source {
     redis: Redis,
     address: String,
@@ -43,7 +43,7 @@ impl Source {
         Ok(value.split('\\').next().unwrap_or_default().parse()?)
     }
 
-    /// Returns the exit code and standard error.
+    /// Runs `kvctl import` from this server, and returns the exit code and standard error.
     async fn import(
         &self,
         cluster: &Cluster,
@@ -82,7 +82,7 @@ async fn a_redis_near_its_memory_limit_evicts_nothing() -> anyhow::Result<()> {
         code == Some(1) && said.contains("321 keys") && said.contains("\"oversized\""),
         "{said}"
     );
-    // Strings in pieces are read twice. The oversized hash is not read at all.
+    // Strings that are read in pieces are read twice. The oversized hash is not read at all.
     let sent = source.info("total_net_output_bytes").await? - sent;
     ensure!(sent < 110_000_000, "Redis sent {sent} bytes");
     let keys = take_keys(&cluster).await?;

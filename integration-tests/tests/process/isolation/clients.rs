@@ -1,4 +1,4 @@
-//! Clients that are a part of a sickness: some keep sending requests, and some never read a response.
+//! Clients that are part of a fault: some keep sending requests, and some never read a response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,12 +16,12 @@ use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
 use super::fixture::{Fixture, LARGE, RESPONSE_TIMEOUT, large_value};
 
-/// Connections that read nothing. One large value for each is more than the 32 MiB of `response_buffer_bytes`.
+/// Number of connections that read nothing. One large value per connection exceeds the 32 MiB of `response_buffer_bytes`.
 const UNREAD_CONNECTIONS: usize = 40;
-/// Large values for each of these connections. The kernel buffers at most four.
+/// Large values requested per connection. The kernel buffers at most four.
 const UNREAD_VALUES: usize = 6;
 const RECEIVE_BUFFER_BYTES: u32 = 4096;
-/// For how long the clients have read nothing when the matrix starts. It is far below `body_idle_timeout`.
+/// How long the clients have been stalled when the matrix starts. Far below `body_idle_timeout`.
 const UNREAD_FOR: Duration = Duration::from_millis(1500);
 
 /// Clients that each repeat one request and ignore its outcome, until this is dropped.
@@ -33,7 +33,7 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Each client will start at most one request in each `period`.
+    /// Creates an empty set of clients. Each client added later starts at most one request per `period`.
     pub fn every(period: Duration) -> Self {
         Self { period, has_response: Vec::new(), clients: JoinSet::new() }
     }
@@ -99,7 +99,7 @@ pub enum Unread {
 impl Unread {
     pub const ALL: [Self; 4] = [Self::LargeGets, Self::Scans, Self::Watches, Self::RedisPipelines];
 
-    /// Opens connections to a node, and has the node fill them. They stay stalled until they are dropped.
+    /// Opens connections to a node and makes the node fill their buffers. They stay stalled until they are dropped.
     pub async fn stall(self, fixture: &Fixture, node: usize) -> anyhow::Result<Vec<TcpStream>> {
         let address = match self {
             Self::LargeGets | Self::Scans | Self::Watches => fixture.http_address(node),
@@ -142,7 +142,7 @@ impl Unread {
         Ok(())
     }
 
-    /// The bytes that one connection sends.
+    /// Returns the bytes that one connection sends.
     fn requests(self, fixture: &Fixture, partition: u32, address: &str) -> Vec<u8> {
         let key = fixture.key(partition, LARGE);
         let get = |path: String| Request::get(path).bytes(address);

@@ -41,7 +41,7 @@ pub enum Feature {
 }
 
 impl Feature {
-    /// Everything that must work through each healthy node.
+    /// Returns all features that must work through each healthy node.
     pub fn all(fixture: &Fixture, healthy: &Healthy) -> Vec<Self> {
         let mut all = vec![Self::Status, Self::BatchAcrossPartitions, Self::ScanAcrossPartitions];
         // Opening this watch needs every partition.
@@ -68,7 +68,7 @@ impl Feature {
         all
     }
 
-    /// Its partition, or `None` if it uses all healthy partitions.
+    /// Returns the feature's partition, or `None` if it uses all healthy partitions.
     pub fn partition(self) -> Option<u32> {
         match self {
             Self::SmallWrite(partition)
@@ -210,7 +210,7 @@ impl<'a> Probe<'a> {
         Ok(())
     }
 
-    /// A key with a TTL becomes absent, and the leader removes it.
+    /// Checks that a key with a TTL becomes absent, and that the leader removes it.
     async fn expiry(self, partition: u32, watch: &Watch) -> anyhow::Result<()> {
         let key = self.new_key(partition);
         self.expect(204, Request::put(format!("/v1/kv/{key}?ttl=0.1"), "v")).await?;
@@ -240,7 +240,7 @@ impl<'a> Probe<'a> {
         Ok(())
     }
 
-    /// The status has a report of each healthy node, and counts no healthy partition as lost.
+    /// Checks that the status has a report from each healthy node, and counts no healthy partition as lost.
     async fn status(self) -> anyhow::Result<()> {
         let reply = self.expect(200, Request::get(kvapi::admin::STATUS_PATH)).await?;
         let status: ClusterStatus = serde_json::from_slice(&reply.body)?;
@@ -257,7 +257,7 @@ impl<'a> Probe<'a> {
         Ok(())
     }
 
-    /// A key of the partition that no other check uses.
+    /// Returns a key in the partition that no other check uses.
     fn new_key(self, partition: u32) -> String {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         self.fixture.key(partition, &format!("new/{:06}", NEXT.fetch_add(1, Ordering::Relaxed)))

@@ -30,7 +30,7 @@ pub const SMALL: [&str; 2] = ["small/1", "small/2"];
 /// The prefix of one key in each partition. It has no tag.
 pub const UNTAGGED: &str = "untagged";
 
-/// A value of the largest default size. It is text, and does not compress much.
+/// Returns a text value of the default maximum size that compresses poorly.
 pub fn large_value() -> Bytes {
     static VALUE: LazyLock<Bytes> = LazyLock::new(|| {
         (0..kvapi::VALUE_BYTES_MAX_DEFAULT).map(|_| rand::random_range(b'a'..=b'z')).collect()
@@ -38,7 +38,7 @@ pub fn large_value() -> Bytes {
     Bytes::clone(&VALUE)
 }
 
-/// Nodes in a zone each, whose memory budgets do not depend on the machine.
+/// Returns options for one node per zone, with memory budgets that do not depend on the machine.
 pub fn options(nodes: usize, partitions: u32) -> ClusterOptions {
     ClusterOptions {
         nodes,
@@ -50,13 +50,12 @@ pub fn options(nodes: usize, partitions: u32) -> ClusterOptions {
     }
 }
 
-/// The nodes and partitions that a sickness must not harm.
+/// The nodes and partitions that a fault must not affect.
 pub struct Healthy {
     pub nodes: Vec<usize>,
     pub partitions: Vec<u32>,
 }
 
-/// A partition's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leader {
     pub node: usize,
@@ -66,20 +65,20 @@ pub struct Leader {
 /// Leaders by partition.
 pub type Leaders = BTreeMap<u32, Leader>;
 
-/// The watches that were opened on a node before the sickness.
+/// The watches that were opened on a node before the fault.
 pub struct EarlierWatches {
     pub all_keys: Watch,
-    /// By partition.
+    /// Tag watches, indexed by partition.
     pub tags: Vec<Watch>,
 }
 
 pub struct Fixture {
     pub cluster: Cluster,
-    /// By node.
+    /// Indexed by node.
     pub watches: Vec<EarlierWatches>,
-    /// By node.
+    /// Indexed by node.
     redis_ports: Vec<Reservation>,
-    /// By partition, the primary first.
+    /// Each partition's owners, the primary first.
     owners: Vec<Vec<usize>>,
     http: reqwest::Client,
 }
@@ -92,14 +91,14 @@ impl Fixture {
         Self::bootstrap(cluster, peers).await
     }
 
-    /// As [`Fixture::start`], with a proxy in front of each node's peer port.
+    /// Like [`Fixture::start`], with a proxy in front of each node's peer port.
     pub async fn start_with_links(options: ClusterOptions) -> anyhow::Result<(Self, Links)> {
         let cluster = Cluster::start_unfounded(options).await?;
         let links = Links::start(&cluster).await?;
         Ok((Self::bootstrap(cluster, links.addresses()).await?, links))
     }
 
-    /// Restarts the empty nodes with arguments of their own, and makes them a cluster that uses these peer addresses.
+    /// Restarts the empty nodes with per-node arguments, and bootstraps a cluster that uses these peer addresses.
     async fn bootstrap(mut cluster: Cluster, peers: Vec<String>) -> anyhow::Result<Self> {
         let mut redis_ports = Vec::new();
         for (node, peer) in peers.iter().enumerate() {
@@ -190,7 +189,7 @@ impl Fixture {
         0..self.cluster.partitions()
     }
 
-    /// A partition's nodes, the primary first.
+    /// Returns a partition's owners, the primary first.
     pub fn owners(&self, partition: u32) -> &[usize] {
         &self.owners[partition as usize]
     }
@@ -199,18 +198,18 @@ impl Fixture {
         self.owners(partition)[0]
     }
 
-    /// The key with this name under the partition's tag.
+    /// Returns the key with this name under the partition's tag.
     pub fn key(&self, partition: u32, name: &str) -> String {
         let tag = key_in(PartitionId::new(partition), self.cluster.partitions(), "tag");
         format!("{{{tag}}}/{name}")
     }
 
-    /// The partition's key with the prefix [`UNTAGGED`].
+    /// Returns the partition's key with the prefix [`UNTAGGED`].
     pub fn untagged_key(&self, partition: u32) -> String {
         key_in(PartitionId::new(partition), self.cluster.partitions(), UNTAGGED)
     }
 
-    /// The other nodes, and the partitions that have a majority among them.
+    /// Returns the nodes other than `faulty`, and the partitions that have a majority among them.
     pub fn healthy_without(&self, sick: &[usize]) -> Healthy {
         let nodes = (0..self.cluster.nodes().len()).filter(|node| !sick.contains(node)).collect();
         let has_majority = |partition: &u32| {
@@ -260,8 +259,7 @@ impl Fixture {
         }
     }
 
-    /// Waits until the healthy nodes know that a silent node is not up. Until then, a node without a replica may forward
-    /// a write to the old leader, and cannot know its outcome.
+    /// Waits until no healthy node considers the unresponsive node up. Until then, a node without a replica may forward a write to the old leader, and the write's outcome is unknown.
     pub async fn wait_suspected(&self, sick: usize, healthy: &Healthy) -> anyhow::Result<()> {
         let name = self.cluster.node(sick).name.as_str();
         try_join_all(healthy.nodes.iter().map(|node| self.wait_not_up(*node, name))).await?;

@@ -12,13 +12,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-/// Where the sender's node ID is in a frame header. See `kvnode/src/transport/frame.rs`.
+/// Offset of the sender's node ID in a frame header. See `kvnode/src/transport/frame.rs`.
 const NODE_ID_OFFSET: usize = 24;
 /// A slow connection passes one chunk after each delay: at most 640 KiB per second.
 const CHUNK_BYTES: usize = 64 << 10;
 const CHUNK_DELAY: Duration = Duration::from_millis(100);
 
-/// What is wrong with a node's links, in both directions.
+/// A fault on all links of a node, in both directions.
 #[derive(Clone, Copy)]
 pub enum LinkFault {
     /// All data is lost, and connections stay open.
@@ -54,7 +54,7 @@ impl Links {
         Ok(Self { ports: reserved, sick, _proxies: proxies })
     }
 
-    /// The peer address that each node must advertise.
+    /// Returns the peer address that each node must advertise.
     pub fn addresses(&self) -> Vec<String> {
         self.ports.iter().map(Reservation::address).collect()
     }

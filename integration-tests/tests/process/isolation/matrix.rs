@@ -9,7 +9,7 @@ use futures_util::stream::{self, StreamExt};
 use super::features::{Feature, Probe};
 use super::fixture::{Fixture, Healthy, Leaders};
 
-/// A cell that fails this often is a failure despite the elections: the sickness probably causes them.
+/// A cell that fails this many times is a failure despite the elections: the fault probably causes them.
 const ATTEMPTS_MAX: usize = 3;
 /// Large values in flight. They fit the smallest write budget, so the matrix itself overloads no node.
 const LARGE_CONCURRENCY: usize = 2;

@@ -52,7 +52,7 @@ impl Watch {
     pub async fn event(&self, kind: EventKind, key: &str) -> anyhow::Result<KeyChange> {
         let mut receiver = self.received.clone();
         let is_decided = |it: &Received| it.end.is_some() || it.find(kind, key).is_some();
-        // The state below tells a timeout from the other outcomes.
+        // The state below distinguishes a timeout from the other outcomes.
         let _ = timeout(RESPONSE_TIMEOUT, receiver.wait_for(is_decided)).await;
         let received = self.received.borrow();
         received.find(kind, key).cloned().with_context(|| match &received.end {

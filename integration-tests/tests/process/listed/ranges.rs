@@ -32,7 +32,7 @@ async fn fill(client: &Client) -> anyhow::Result<Model> {
     for prefix in [&b"a/"[..], b"b\xff", b"{tag}/"] {
         for number in 0..=255_u8 {
             let key = Bytes::from([prefix, &[number]].concat());
-            // Nodes do not read large values ahead.
+            // Nodes do not prefetch large values.
             let value = vec![number; if number % 40 == 1 { 5000 } else { 3 }];
             let op = |kind| BatchOp { key_b64: Some(encode_key64(&key)), ..BatchOp::new(kind) };
             ops.push(BatchOp { value_b64: Some(encode_key64(&value)), ..op(OpKind::Put) });
@@ -65,7 +65,7 @@ async fn random_ranges_with_all_options_return_what_a_sorted_map_does() -> anyho
     let model = fill(client).await?;
     let routes = client.refresh().await?;
     let partition_of = |key: &[u8]| routes.ring().partition_of(key);
-    // Scans with few prefixes and bounds find the cursors that earlier scans have left.
+    // With few prefixes and bounds, scans hit the cursors that earlier scans left behind.
     let prefixes = [&b""[..], b"", b"a/", b"b\xff", b"{tag}/"];
     let bounds =
         [&b""[..], b"a/\x02", b"a/\x80", b"b", b"b\xff\xff", b"{tag}/\x07", b"{tag}/\xf0", b"\xff"];
@@ -78,7 +78,7 @@ async fn random_ranges_with_all_options_return_what_a_sorted_map_does() -> anyho
         let (reverse, keys_only) = (random.random_bool(0.6), random.random_bool(0.3));
         let by_partition = random.random_bool(0.3);
         if by_partition && !prefix.starts_with(b"{") {
-            // The bound at the start would be a position.
+            // In partition order, the starting bound would be interpreted as a scan position.
             *(if reverse { &mut before } else { &mut after }) = None;
         }
         let skipped = PartitionId::new(random.random_range(0..cluster.partitions()));
@@ -129,7 +129,7 @@ async fn each_reverse_page_shows_what_was_written_after_the_previous_page() -> a
         let expected: Vec<_> = std::iter::from_fn(|| left.pop_last()).take(30).collect();
         let found: Vec<_> = page.into_iter().filter_map(|it| Some((it.key, it.value?))).collect();
         ensure!(found == expected, "the page from {:?} is wrong", expected.first());
-        // Nodes have read these keys ahead.
+        // The nodes have already prefetched these keys.
         let ahead: Vec<Bytes> = left.keys().rev().take(3).cloned().collect();
         let [deleted, changed, neighbor] = &ahead[..] else { continue };
         client.delete(deleted, Precondition::None).await?;

@@ -14,7 +14,7 @@ use integration_tests::wait::hold;
 
 use super::{AWAY, CATCH_UP_DEADLINE, MIB, OTHERS, VALUE_BYTES, return_with_all_data};
 
-/// `docs/sizing.md` asks for 140 MiB: 12 for the data, 64 for the WAL and 64 for the reserve.
+/// `docs/sizing.md` requires 140 MiB: 12 for the data, 64 for the WAL and 64 for the reserve.
 const DISK_BYTES: u64 = 256 * MIB;
 pub(super) const RESERVE_BYTES: u64 = 64 * MIB;
 const ARGUMENTS: [&str; 4] = ["--memory-bytes", "128MiB", "--disk-reserve-bytes", "64MiB"];
@@ -22,7 +22,7 @@ const ARGUMENTS: [&str; 4] = ["--memory-bytes", "128MiB", "--disk-reserve-bytes"
 const PARTITIONS: u32 = 32;
 /// 8 MiB of data.
 const KEYS: usize = 128;
-/// Together they write as much as a disk holds.
+/// All rounds together write as much as a disk holds.
 const ROUNDS: usize = 32;
 /// During the join, the transfers take about four seconds, and up to 32 MiB are written per second.
 const JOIN_THROTTLE: &str = "1MiB";
@@ -136,13 +136,12 @@ async fn overwrites_continue_while_a_node_returns_to_disks_of_the_recommended_si
     cluster.finish()
 }
 
-/// Three nodes with a small disk each.
+/// Starts three nodes with a small disk each.
 pub(super) async fn start_on_small_disks() -> anyhow::Result<Option<(Vec<Volume>, Cluster)>> {
     Box::pin(start_on_disks([DISK_BYTES; 3], &[])).await
 }
 
-/// Three nodes with disks of these sizes. Where this user may not mount, the test is [skipped](skip) and the result is
-/// `None`.
+/// Starts three nodes with disks of these sizes. If this user may not mount, the test is [skipped](skip) and the result is `None`.
 async fn start_on_disks(
     disks: [u64; 3],
     more_arguments: &[&str],

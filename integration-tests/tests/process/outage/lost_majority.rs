@@ -1,4 +1,4 @@
-//! Writes that are stuck in a partition without a majority must not hold up the other partitions.
+//! Writes that are stuck in a partition without a majority must not block the other partitions.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ const RESPONSE_DEADLINE: Duration = Duration::from_secs(30);
 
 struct Partition {
     id: PartitionId,
-    /// Positions of its nodes. The first is the leader.
+    /// Indexes of the partition's nodes. The first is the leader.
     owners: Vec<usize>,
 }
 

@@ -17,7 +17,7 @@ const MEMORY_BYTES: u64 = 256 * MIB;
 const PARTITIONS: u32 = 128;
 /// 32 MiB of data.
 const KEYS: usize = 512;
-/// Together they write 1.5 times the memory.
+/// All rounds together write 1.5 times `MEMORY_BYTES`.
 const ROUNDS: usize = 12;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

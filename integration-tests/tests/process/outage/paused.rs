@@ -42,7 +42,7 @@ async fn no_write_goes_to_a_paused_node_while_leaderships_move_between_the_other
     };
     tokio::try_join!(Box::pin(handovers), Box::pin(writes))?;
     let errors = bulk.take_errors();
-    // Rejections are possible: between two handovers, both disks can count as full for a moment.
+    // Rejections are possible: between two handovers, both disks can briefly count as full.
     ensure!(!errors.failed.keys().any(|kind| kind.starts_with("504")), "{errors:?}");
     cluster.node(AWAY).resume()?;
     cluster.finish()

@@ -43,7 +43,7 @@ pub(super) async fn check_upgrade(release: Release) -> anyhow::Result<()> {
     let unfinished = [MoveStage::Pending, MoveStage::Copying];
     let is_copying = plan.moves.iter().any(|it| unfinished.contains(&it.stage));
     ensure!(plan.phase == PlanPhase::Moving && is_copying, "{plan:#?}");
-    // The fixture's copy rate is 0.
+    // The fixture's transfer rate is 0.
     let throttle = ["migrate", "throttle", "--bytes-per-second", "64MiB", "--moves-per-node", "8"];
     kvctl_ok(&cluster, &throttle).await?;
     wait_plan(&cluster, "a plan that serves", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
@@ -161,7 +161,7 @@ impl Fixture {
         self.directory.path().join(name).display().to_string()
     }
 
-    /// A stopped cluster with the fixture's data directories. Its nodes have new ports, and find each other as seeds.
+    /// Returns a stopped cluster with the fixture's data directories. Its nodes have new ports, and find each other as seeds.
     async fn install(&self) -> anyhow::Result<Cluster> {
         let options = ClusterOptions { nodes: 4, is_secure: false, ..ClusterOptions::default() };
         let cluster = Cluster::start_unfounded(options).await?;
@@ -206,8 +206,7 @@ fn single_node(redis: &Reservation) -> ClusterOptions {
     ClusterOptions { nodes: 1, partitions: 4, arguments, is_secure: false, ..Default::default() }
 }
 
-/// Starts all nodes with their clocks set to a time. Idempotency keys last a day at most, and the events of a watch 15
-/// minutes, so a fixture shows that they survive an upgrade only at the time when it was written.
+/// Starts all nodes with their clocks set to `unix_ms`. Idempotency keys last at most a day and watch events 15 minutes, so only at the fixture's own time can a test show that they survive an upgrade.
 async fn start_at(cluster: &mut Cluster, clock: &Clock, unix_ms: u64) -> anyhow::Result<()> {
     let environment = clock.environment(unix_ms)?;
     for node in 0..cluster.nodes().len() {
@@ -227,7 +226,7 @@ async fn send(wire: &mut Wire, request: &Request) -> anyhow::Result<Reply> {
     }
 }
 
-/// Reads every key, and lists the cluster to show that it has no others, such as deleted ones.
+/// Reads every expected key, and scans the cluster to check that it has no other keys, such as deleted ones.
 async fn check_keys(
     cluster: &Cluster,
     expected: &Expected,

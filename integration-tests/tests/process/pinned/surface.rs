@@ -1,11 +1,8 @@
 //! Every name that users of a pinned release can depend on still exists. Additions are allowed.
 //!
-//! A list has one entry on each line, which starts with its kind. `surface.txt` is what the release's binaries describe
-//! themselves, and `surface-hidden.txt` is the rest, taken from the release's source. An entry that the current binaries
-//! do not describe is tried, so a hidden alias counts.
+//! A list has one entry per line, which starts with its kind. `surface.txt` has the names that the release's binaries list themselves, and `surface-hidden.txt` has the rest, taken from the release's source. An entry that the current binaries do not list is probed, so a hidden alias counts.
 //!
-//! To pin another release, run the newest release's tests with the new binaries in `KVNODE` and `KVCTL`, and with
-//! `RINGKV_SURFACE_TO=FILE`. They append what they find to the file. Then sort it with `LC_ALL=C sort -u`.
+//! To pin another release, run the newest release's tests with the new binaries in `KVNODE` and `KVCTL`, and with `RINGKV_SURFACE_TO=FILE`. The tests append the names that they find to the file. Then sort it with `LC_ALL=C sort -u`.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -153,12 +150,12 @@ pub(super) fn check_literals(release: Release) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The kind of an entry, and the rest.
+/// Splits an entry into its kind and the rest.
 fn split(entry: &str) -> (&str, &str) {
     entry.split_once(' ').unwrap_or((entry, ""))
 }
 
-/// The pinned entries of some kinds.
+/// Returns the pinned entries of these kinds.
 fn pinned(release: Release, kinds: &[&str]) -> anyhow::Result<Vec<String>> {
     let all_kinds =
         [COMMAND_LINE_KINDS, API_KINDS, METRIC_KINDS, REDIS_KINDS, LITERAL_KINDS].concat();
@@ -174,7 +171,7 @@ fn pinned(release: Release, kinds: &[&str]) -> anyhow::Result<Vec<String>> {
     Ok(entries)
 }
 
-/// The pinned entries of some kinds that were not found.
+/// Returns the pinned entries of these kinds that are not in `found`.
 fn missing(release: Release, kinds: &[&str], found: &Entries) -> anyhow::Result<Vec<String>> {
     if let Some(path) = std::env::var_os("RINGKV_SURFACE_TO") {
         let lines: String = found.iter().flat_map(|entry| [entry, "\n"]).collect();
@@ -238,7 +235,7 @@ fn describe_command(command: &str, found: &mut Entries) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether a binary accepts a command, flag or setting that its help does not list. No probe runs the command.
+/// Returns whether a binary accepts a command, flag or setting that its help does not list. No probe runs the command.
 fn is_accepted(entry: &str) -> anyhow::Result<bool> {
     Ok(match split(entry) {
         ("command", command) => run(&format!("{command} --help"))?.0,
@@ -255,7 +252,7 @@ fn is_accepted(entry: &str) -> anyhow::Result<bool> {
     })
 }
 
-/// Whether a node serves a route that the OpenAPI document does not list.
+/// Returns whether a node serves a route that the OpenAPI document does not list.
 async fn is_served(cluster: &Cluster, entry: &str) -> bool {
     let ("route", route) = split(entry) else { return false };
     let (method, path) = split(route);
@@ -313,7 +310,7 @@ impl<'a> Schemas<'a> {
     /// Adds a value with its type or its enumerated values, and everything inside it.
     fn describe(&mut self, path: &str, schema: &'a Value) {
         if let Some(reference) = schema["$ref"].as_str() {
-            // Error codes are entries of their own.
+            // Error codes are separate entries.
             if reference.ends_with("/ProblemCode") {
                 self.found.insert(format!("{path}: string"));
             } else if !self.open.contains(&reference) {
@@ -349,7 +346,7 @@ fn describe_json(path: &str, value: &Value, found: &mut Entries) {
     elements(value).for_each(|element| describe_json(&format!("{path}[]"), element, found));
 }
 
-/// The pinned metrics and labels that no node exports.
+/// Returns the pinned metrics and labels that no node exports.
 async fn missing_metrics(release: Release, cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     let mut found = Entries::new();
     for node in cluster.running() {

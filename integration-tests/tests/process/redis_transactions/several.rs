@@ -37,7 +37,7 @@ async fn restart_with_reserve(cluster: &mut Cluster, factor: f64) -> anyhow::Res
     cluster.restart(0).await
 }
 
-/// The end of the log of a key's partition.
+/// Returns the commit index of a key's partition.
 async fn commit_index(cluster: &Cluster, key: &[u8]) -> anyhow::Result<u64> {
     let partition = cluster.locate(0, key).await?.partition;
     let info = cluster.info(cluster.leader_of(0, key).await?).await?;

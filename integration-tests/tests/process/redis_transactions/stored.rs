@@ -1,4 +1,4 @@
-//! Databases and hashes are ordinary keys and values.
+//! Redis databases and hashes are stored as ordinary keys and values.
 
 use std::path::PathBuf;
 
@@ -89,7 +89,7 @@ mod from_b1dad7d {
     }
 }
 
-/// Upgrades a cluster from a binary that has no Redis databases, which came with feature level 11.
+/// Upgrades a cluster from a binary without Redis databases, which need feature level 11.
 async fn check_databases_after_upgrade(old: PathBuf) -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions { program: Some(old), ..options() }).await?;
     let gateway = Gateway::add(&mut cluster, &[]).await?;

@@ -1,4 +1,4 @@
-//! Nodes that answer by script, over real loopback connections.
+//! Scripted mock nodes that serve real loopback connections.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,7 +24,7 @@ use crate::headers::{KV_PARTITION, KV_RING_EPOCH, KV_ROUTE, KV_SERVED_BY, etag_v
 use crate::kv::{Directory, DirectoryNode, Health, RingDocument};
 use crate::problem::{Problem, ProblemCode};
 
-/// A request as a node saw it.
+/// A request that a mock node received.
 #[derive(Clone, Debug)]
 pub struct Seen {
     pub method: Method,
@@ -39,25 +39,25 @@ impl Seen {
     }
 }
 
-/// What a node does with a request.
+/// How a mock node handles a request.
 pub enum Reply {
     Answer(Response<Bytes>),
-    /// Close the connection without an answer.
+    /// Close the connection without a response.
     Reset,
-    /// Never answer.
+    /// Never respond.
     Hang,
-    /// Look for a leader for as long as the client says that it waits, then give this answer.
+    /// Wait for the request's `KV-Timeout-Ms`, like a node that finds no leader, and then respond.
     AtDeadline(Response<Bytes>),
-    /// Answer, then close the connection although the client would keep it.
+    /// Respond, and then close the connection instead of keeping it alive.
     AnswerAndClose(Response<Bytes>),
 }
 
-/// What a node waits for a leader unless the client asks for less: longer than any client here.
+/// How long a node waits for a leader if the request has no timeout. Longer than the deadlines in these tests.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Script = Arc<dyn Fn(&Seen, usize) -> Reply + Send + Sync>;
 
-/// One scripted node; key calls go to the script, `/v1/ring` is answered from the document.
+/// A mock node. It serves `/v1/ring` from its document, and passes all other requests to its script.
 pub struct MockNode {
     pub name: &'static str,
     pub address: String,
@@ -105,7 +105,7 @@ impl MockNode {
         node
     }
 
-    /// Replaces the script; it gets the request and how many key calls came before it.
+    /// Replaces the script, which receives each request and the number of scripted requests before it.
     pub fn reply(&self, script: impl Fn(&Seen, usize) -> Reply + Send + Sync + 'static) {
         *self.script.lock().unwrap() = Arc::new(script);
     }
@@ -123,7 +123,7 @@ impl MockNode {
         self.connections.load(Ordering::SeqCst)
     }
 
-    /// Stops listening; connections that are open stay.
+    /// Stops listening. Open connections stay open.
     pub async fn stop(&mut self) {
         self.task.abort();
         let _ = (&mut self.task).await;
@@ -171,7 +171,7 @@ async fn answer(
     }
 }
 
-/// Three nodes in three zones under one ring of eight partitions.
+/// Three nodes in three zones, with a ring of eight partitions.
 pub struct MockCluster {
     pub nodes: Vec<MockNode>,
     pub document: RingDocument,
@@ -199,7 +199,7 @@ impl MockCluster {
         Client::connect(&self.endpoints(), options()).await.expect("the mock cluster is up")
     }
 
-    /// The primary of a key first, then the other nodes.
+    /// Returns the owners of a key, the primary first.
     pub fn by_ring(&self, key: &[u8]) -> [&MockNode; 3] {
         let ring = placement::Ring::new(Arc::new(self.document.snapshot.clone()));
         let owners: Vec<&MockNode> = ring
@@ -212,7 +212,7 @@ impl MockCluster {
         owners.try_into().unwrap_or_else(|_| panic!("three nodes own every key"))
     }
 
-    /// Lets every node acknowledge what it gets.
+    /// Makes every node acknowledge all requests.
     pub fn all_acknowledge(&self) {
         for node in &self.nodes {
             let name = node.name;
@@ -220,7 +220,7 @@ impl MockCluster {
         }
     }
 
-    /// How many key calls all nodes saw.
+    /// Returns the number of scripted requests that all nodes have received.
     pub fn calls(&self) -> usize {
         self.nodes.iter().map(|node| node.seen().len()).sum()
     }
@@ -271,7 +271,7 @@ fn directory(nodes: &[MockNode]) -> Directory {
     Directory { revision: 1, nodes: (1..).zip(nodes).map(node).collect() }
 }
 
-/// 204 with a version, as a leader acknowledges a write.
+/// Builds a 204 with a version, as a leader acknowledges a write.
 pub fn acknowledged(name: &str, version: u64) -> Response<Bytes> {
     let mut answer = Response::new(Bytes::new());
     *answer.status_mut() = http::StatusCode::NO_CONTENT;
@@ -279,7 +279,7 @@ pub fn acknowledged(name: &str, version: u64) -> Response<Bytes> {
     served_by(answer, name)
 }
 
-/// 200 with a value.
+/// Builds a 200 with a value.
 pub fn value(name: &str, bytes: &'static [u8]) -> Response<Bytes> {
     let mut answer = Response::new(Bytes::from_static(bytes));
     answer.headers_mut().insert("etag", etag_value(5));
@@ -291,7 +291,7 @@ pub fn problem(code: ProblemCode) -> Response<Bytes> {
     Problem::new(code, "as scripted").to_response(0)
 }
 
-/// 421 that names a leader.
+/// Builds a 421 with an optional leader hint.
 pub fn not_leader(leader: Option<&DirectoryNode>) -> Response<Bytes> {
     let leader = leader.map(DirectoryNode::leader_hint);
     let problem = Problem::new(ProblemCode::NotLeader, "as scripted");
@@ -306,7 +306,7 @@ fn served_by(mut answer: Response<Bytes>, name: &str) -> Response<Bytes> {
     answer
 }
 
-/// Waits for a condition, and says what was last seen if it does not come.
+/// Waits for a condition. Panics with the last observed value after five seconds.
 pub async fn wait_for<T: std::fmt::Debug>(what: impl Fn() -> T, holds: impl Fn(&T) -> bool) {
     let deadline = std::time::Instant::now() + Duration::from_secs(5);
     loop {

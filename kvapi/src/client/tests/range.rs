@@ -1,4 +1,4 @@
-//! The requests of a scan.
+//! Tests of the requests that a scan sends.
 
 use futures_util::TryStreamExt;
 

@@ -1,4 +1,4 @@
-//! Writes that take effect once are sent until it is known what became of them.
+//! Tests that idempotent writes are retried until their outcome is known.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -29,7 +29,7 @@ async fn a_conditional_write_that_lost_its_answer_is_sent_again_under_the_same_n
     second.reply(|_, _| Reply::Answer(problem(ProblemCode::OutcomeUnknown)));
     let name = third.name;
     third.reply(move |_, _| Reply::Answer(replayed(name)));
-    let answer = create(&client).await.expect("the third node knows");
+    let answer = create(&client).await.expect("the third node replays the result");
     assert_eq!((answer.version, answer.is_repeat), (Some(9), true));
     let names: Vec<_> = [primary, second, third]
         .iter()
@@ -37,8 +37,8 @@ async fn a_conditional_write_that_lost_its_answer_is_sent_again_under_the_same_n
         .map(|seen| seen.headers[crate::headers::IDEMPOTENCY_KEY].clone())
         .collect();
     assert!(names.len() == 3 && names.iter().all(|name| *name == names[0]), "{names:?}");
-    create(&client).await.expect("another one");
-    let other = third.seen().pop().expect("it was asked").headers;
+    create(&client).await.expect("a second write");
+    let other = third.seen().pop().expect("the node received a request").headers;
     assert_ne!(other[crate::headers::IDEMPOTENCY_KEY], names[0]);
 }
 
@@ -49,7 +49,7 @@ async fn a_write_is_unknown_only_once_the_deadline_has_passed() {
     let client = Client::connect(&cluster.endpoints(), short).await.expect("up");
     let [primary, second, third] = cluster.by_ring(KEY);
     primary.reply(|_, _| Reply::Reset);
-    // That these did not apply it says nothing of the first attempt.
+    // These rejections do not show whether the first attempt was applied.
     second.reply(|_, _| Reply::Answer(problem(ProblemCode::NoLeader)));
     third.reply(|_, _| Reply::Answer(problem(ProblemCode::NoLeader)));
     let error =
@@ -66,15 +66,15 @@ async fn a_refusal_says_nothing_of_an_attempt_before_it() {
     primary.reply(|_, _| Reply::Reset);
     for code in [ProblemCode::DiskFull, ProblemCode::Forbidden] {
         second.reply(move |_, _| Reply::Answer(problem(code)));
-        let error = create(&client).await.expect_err("it is refused");
+        let error = create(&client).await.expect_err("the write is rejected");
         assert!(matches!(error, ClientError::Unknown { .. }), "{error}");
     }
     second.reply(|_, _| Reply::Answer(problem(ProblemCode::PreconditionFailed)));
-    let error = create(&client).await.expect_err("it is refused");
+    let error = create(&client).await.expect_err("the write is rejected");
     assert!(matches!(error, ClientError::Problem(_)), "{error}");
 }
 
-/// An answer to a batch, with an outcome for each operation.
+/// Builds a batch response with these outcomes.
 fn results(outcomes: &[&str]) -> http::Response<Bytes> {
     let result = |outcome: &&str| {
         let status = if *outcome == "applied" { 204 } else { 503 };
@@ -86,7 +86,7 @@ fn results(outcomes: &[&str]) -> http::Response<Bytes> {
 }
 
 async fn batch_of_three(client: &Client) -> Vec<Outcome> {
-    let answer = client.batch(&three()).await.expect("answered");
+    let answer = client.batch(&three()).await.expect("the batch gets a response");
     answer.results.iter().map(|result| result.outcome).collect()
 }
 
@@ -149,7 +149,7 @@ async fn a_batch_needs_a_result_for_each_operation() {
 async fn what_an_attempt_did_not_execute_may_have_taken_effect_before() {
     use Outcome::{Applied, NotApplied, Unknown};
     let short = || ClientOptions { deadline: Duration::from_millis(300), ..options() };
-    // The first attempt loses its answer, and all others find no leader.
+    // The response to the first attempt is lost, and all retries find no leader.
     let cluster = MockCluster::start().await;
     let count = Arc::new(AtomicUsize::new(0));
     for node in &cluster.nodes {
@@ -162,7 +162,7 @@ async fn what_an_attempt_did_not_execute_may_have_taken_effect_before() {
     let client = Client::connect(&cluster.endpoints(), short()).await.expect("up");
     assert_eq!(batch_of_three(&client).await, [Unknown, Unknown, NotApplied]);
 
-    // The first attempt is answered, and the others find no leader.
+    // The first attempt gets a response, and the retries find no leader.
     let cluster = MockCluster::start().await;
     let count = Arc::new(AtomicUsize::new(0));
     for node in &cluster.nodes {

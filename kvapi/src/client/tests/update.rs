@@ -1,4 +1,4 @@
-//! `update` and the options of a handle, where the requests or a failure have to be scripted.
+//! Tests of `update` and of handle options that need scripted failures or inspect the requests.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,7 +7,7 @@ use super::mock::{MockCluster, Reply, Seen, acknowledged, problem, value};
 use super::*;
 use crate::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW, KV_TIMEOUT_MS};
 
-/// A cluster that has the key, and responds to its writes as scripted, by their number.
+/// Starts a cluster in which the key exists. `script` receives the number of each write and returns its reply.
 async fn cluster_with(script: fn(usize) -> Reply) -> MockCluster {
     let (cluster, writes) = (MockCluster::start().await, Arc::new(AtomicUsize::new(0)));
     for node in &cluster.nodes {
@@ -73,7 +73,7 @@ async fn endless_conflicts_back_off_and_end_at_the_deadline() {
     let (result, calls) = update(&cluster.client().await).await;
     let error = result.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Conflict, Outcome::NotApplied));
-    // 1.5 s with pauses that grow to at least 10 ms.
+    // The update lasts 1.5 s, and the backoff grows to at least 10 ms.
     assert!((2..160).contains(&calls), "{calls} attempts");
 }
 

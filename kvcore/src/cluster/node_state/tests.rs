@@ -71,7 +71,7 @@ impl Cluster {
         }
     }
 
-    /// Takes all moves of the last plan that are in a step on.
+    /// Applies a transition to all moves of the last plan that are in step `from`.
     fn advance(&mut self, from: Step, transition: &Transition) {
         let plan = self.0.last_plan().unwrap();
         let at: Vec<MoveId> = plan
@@ -100,7 +100,7 @@ impl Cluster {
         self.order(ClusterCommand::Publish { plan, base_epoch, at_ms: 4000 });
     }
 
-    /// From the publication to the end.
+    /// Takes a published plan to its end.
     fn finish(&mut self, plan: PlanId) {
         self.advance(Step::Swapping, &Transition::Swapped);
         self.order(ClusterCommand::EndGrace { plan });
@@ -134,7 +134,7 @@ fn a_node_lives_from_spare_to_removed() {
     let mut cluster = Cluster::new();
     assert_eq!(cluster.state(1), NodeState::Active);
     assert_eq!(cluster.state(SPARE), NodeState::Spare);
-    assert_eq!(cluster.state(99), NodeState::Removed, "nobody has heard of it");
+    assert_eq!(cluster.state(99), NodeState::Removed, "the node is unknown");
 
     let join = cluster.plan(Change::Join(spec(SPARE)));
     assert_eq!(cluster.state(SPARE), NodeState::Joining);
@@ -142,7 +142,7 @@ fn a_node_lives_from_spare_to_removed() {
     cluster.advance_some(&[first], Step::Pending, &Transition::Admit);
     assert_eq!(cluster.state(SPARE), NodeState::Copying);
     cluster.advance_some(&[first], Step::Copying, &Transition::Installed);
-    assert_eq!(cluster.state(SPARE), NodeState::Copying, "others wait for their turn");
+    assert_eq!(cluster.state(SPARE), NodeState::Copying, "other moves are pending");
     cluster.advance(Step::Pending, &Transition::Admit);
     cluster.advance(Step::Copying, &Transition::Installed);
     assert_eq!(cluster.state(SPARE), NodeState::CatchingUp);
@@ -156,10 +156,14 @@ fn a_node_lives_from_spare_to_removed() {
 
     let drain = cluster.plan(Change::Drain(NodeId::from_u128(1)));
     assert_eq!(cluster.state(1), NodeState::Draining);
-    assert_eq!(cluster.state(SPARE), NodeState::Active, "a member that gains copies is active");
+    assert_eq!(cluster.state(SPARE), NodeState::Active, "a member that gains replicas is active");
     cluster.verify_all();
     cluster.publish(drain);
-    assert_eq!(cluster.state(1), NodeState::Draining, "its copies follow until the grace ends");
+    assert_eq!(
+        cluster.state(1),
+        NodeState::Draining,
+        "its replicas are learners until the grace period ends"
+    );
     cluster.finish(drain);
     assert_eq!(cluster.state(1), NodeState::Removed);
 }

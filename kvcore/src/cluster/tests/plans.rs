@@ -1,4 +1,4 @@
-//! What commands do to plans: who wins, what is refused, what is taken over.
+//! Tests of plan commands: priorities between plans, rejections, and reuse of replicas.
 
 mod garbled;
 mod names;
@@ -15,7 +15,7 @@ use placement::{Change, Epoch, NodeId, NodeSpec, NodeState, PartitionId};
 
 use super::*;
 
-/// A cluster state under a log of commands.
+/// A cluster state and the index of its last applied command.
 struct Log {
     state: ClusterState,
     index: u64,
@@ -26,7 +26,7 @@ fn id(number: u128) -> NodeId {
 }
 
 impl Log {
-    /// So many founders in zones a, b and c, and one spare in each zone.
+    /// Creates a cluster with this many initial nodes in zones a, b and c, and one spare in each zone.
     fn new(founders: usize) -> Self {
         let zones = ["a", "b", "c", "a", "b", "c"];
         let mut log = Self { state: founded(&zones[..founders]), index: 1 };
@@ -63,7 +63,7 @@ impl Log {
         PlanProposal::of(&placement::plan(&self.state.ring, changes, &rules).unwrap(), 5_000)
     }
 
-    /// The order of a repair that the cluster begins by itself.
+    /// Returns the proposal for an automatic repair.
     fn automatic(&self, changes: &[Change]) -> PlanProposal {
         PlanProposal { kind: PlanKind::Repair, ..self.order(changes) }
     }
@@ -72,7 +72,7 @@ impl Log {
         assert_eq!(self.give(ClusterCommand::SetHealth(vec![(id(node), health)])), done());
     }
 
-    /// Stages changes; the nodes that they give up are down.
+    /// Marks the nodes that `changes` evict as down, and stages the changes.
     fn stage(&mut self, changes: &[Change]) {
         for node in changes.iter().filter_map(Change::lost) {
             self.set_health(node.as_u128(), Health::Down);
@@ -93,7 +93,7 @@ impl Log {
         }
     }
 
-    /// Takes all moves of a plan on that are in a step, but for partitions without a majority.
+    /// Advances all moves of a plan that are in step `from`, except those of partitions without a majority.
     fn advance(&mut self, plan: PlanId, from: Step, advance: &Advance) {
         self.advance_if(plan, advance, |stage| {
             stage.step() == Some(from) && !stage.lacks_majority()
@@ -151,11 +151,11 @@ fn done() -> ClusterOutcome {
 fn refusal(outcome: ClusterOutcome) -> ClusterRefusal {
     match outcome {
         ClusterOutcome::Refused(refusal) => refusal,
-        other => panic!("{other:?} is no refusal"),
+        other => panic!("{other:?} is not a rejection"),
     }
 }
 
-/// Of six nodes, 4 and 5 have died, in different zones: some partitions have lost their majority.
+/// Returns six nodes of which 4 and 5, in different zones, are down, and the partitions that have lost their majority.
 fn two_dead() -> (Log, BTreeSet<PartitionId>) {
     let mut log = Log::new(6);
     log.set_health(4, Health::Down);
@@ -199,11 +199,12 @@ fn a_rollback_that_leaves_fewer_copies_is_refused_like_any_plan() {
     let mut log = Log::new(2);
     let plan = log.plan(&[Change::Join(log.spec(13))]);
     log.serve(plan);
-    let refused = rollback_order(&log.state, plan, 9_000).expect_err("two nodes hold two copies");
+    let refused =
+        rollback_order(&log.state, plan, 9_000).expect_err("two nodes hold only two replicas");
     let ClusterRefusal::Unprotected { rule, .. } = refused else { panic!("{refused:?}") };
     assert_eq!(rule, "redundancy");
 
-    // Whoever makes the order by another way does not get past the rule.
+    // A proposal that is built directly is subject to the same rule.
     let base = log.state.plan(plan).unwrap().base.clone().unwrap();
     let order = PlanProposal {
         kind: PlanKind::Rollback(plan),
@@ -286,10 +287,13 @@ fn a_rollback_leads_to_the_old_ring_under_a_larger_epoch_and_copies_nothing() {
     assert!(returning.iter().all(|moved| moved.gain.is_some_and(|gain| gain.node == id(1))));
     log.serve(back);
     assert_eq!(log.state.epoch(), Epoch::new(3));
-    assert_eq!(log.state.replicas, replicas, "the replicas are those from before");
+    assert_eq!(log.state.replicas, replicas, "the original replicas are restored");
     assert_eq!(log.state.ring.topology(), ring.topology());
     let earlier = &log.state.plan(plan).unwrap().moves;
-    assert!(earlier.iter().all(|moved| moved.lose.is_none()), "nothing of it is left to retire");
+    assert!(
+        earlier.iter().all(|moved| moved.lose.is_none()),
+        "the earlier plan has nothing left to retire"
+    );
     let forth = rollback_order(&log.state, back, 9_500).unwrap();
     assert!(matches!(log.apply(forth), ClusterOutcome::Planned(_)), "and back again");
 }
@@ -307,13 +311,15 @@ fn a_rollback_that_is_cancelled_leaves_the_old_copies_to_the_earlier_plan() {
         let moves = &log.state.plan(plan).unwrap().moves;
         moves.iter().all(|moved| moved.stage == Stage::Running(Step::Serving))
     };
-    assert!(serving(&log), "nothing is retired that may come back");
+    assert!(serving(&log), "replicas that the rollback reuses are not retired");
     assert_eq!(log.give(ClusterCommand::Cancel { plan: back, at_ms: 9_500 }), done());
     assert!(log.state.plan(back).unwrap().is_over(), "it leaves nothing behind");
-    assert!(!log.state.plan(plan).unwrap().grace_ended, "the grace goes on");
+    assert!(!log.state.plan(plan).unwrap().grace_ended, "the grace period continues");
     assert_eq!(log.state.current_plan().unwrap().id, plan);
     let again = rollback_order(&log.state, plan, 9_600).unwrap();
-    let ClusterOutcome::Planned(back) = log.apply(again) else { panic!("no second way back") };
+    let ClusterOutcome::Planned(back) = log.apply(again) else {
+        panic!("the second rollback was rejected")
+    };
     assert_eq!(log.give(ClusterCommand::Cancel { plan: back, at_ms: 9_700 }), done());
     log.advance(plan, Step::Serving, &retire);
     assert!(!serving(&log));
@@ -345,7 +351,7 @@ fn a_repair_folds_in_a_published_plan_whose_target_died() {
     });
     assert_eq!(other, ClusterRefusal::PlanUnderWay { plan });
     log.give(ClusterCommand::ClearDraft);
-    // Node 11 dies before any group took it as a voter; the old voters still vote.
+    // Node 11 dies before any group has promoted it, so the old voters still vote.
     let repair = log.plan(&[Change::Remove(id(11))]);
     for moved in &log.state.plan(repair).unwrap().moves {
         assert_eq!(moved.lose.map(|lose| lose.node), Some(id(11)));
@@ -416,7 +422,7 @@ fn a_lost_identity_is_barred_for_good() {
     log.finish(plan);
     assert!(matches!(log.phase(plan), Phase::Finished { .. }));
     assert!(!log.state.nodes.contains_key(&id(1)));
-    assert!(log.state.maintenance.is_empty(), "nobody ends the maintenance of a node that is gone");
+    assert!(log.state.maintenance.is_empty(), "an evicted node does not stay in maintenance");
     let mut wiped = registration(77, "a");
     wiped.name = placement::NodeName::parse("n1").unwrap();
     assert_eq!(log.give(ClusterCommand::Register(wiped)), done(), "its name is free again");
@@ -441,7 +447,7 @@ fn a_spare_that_is_lost_is_given_up_and_nobody_waits_for_it() {
     let too_early = refusal(log.give(ClusterCommand::GiveUp(id(11))));
     assert_eq!(too_early, ClusterRefusal::InRing { node: id(11) });
     log.give(ClusterCommand::Cancel { plan, at_ms: 6_500 });
-    assert!(!log.state.plan(plan).unwrap().is_over(), "half a copy waits to be destroyed");
+    assert!(!log.state.plan(plan).unwrap().is_over(), "a partial replica has yet to be destroyed");
     let staged = [log.replace(1, 11), Change::Drain(id(2))];
     for change in staged.clone() {
         log.give(ClusterCommand::Stage(change));
@@ -450,7 +456,7 @@ fn a_spare_that_is_lost_is_given_up_and_nobody_waits_for_it() {
     assert_eq!(lives, ClusterRefusal::NotDown { node: id(11) });
     log.set_health(11, Health::Down);
     assert_eq!(log.give(ClusterCommand::GiveUp(id(11))), done());
-    assert_eq!(log.state.draft, staged[1..], "what names it can never be applied");
+    assert_eq!(log.state.draft, staged[1..], "changes for the evicted node are dropped");
     assert!(log.state.plan(plan).unwrap().is_over());
     let unknown = refusal(log.give(ClusterCommand::GiveUp(id(11))));
     assert_eq!(unknown, ClusterRefusal::NoSuchNode { node: id(11) });
@@ -493,7 +499,7 @@ fn a_state_with_plans_keeps_its_bytes() {
     (log.state.level, log.state.settings.copy) = (Level::INITIAL, Default::default());
     let bytes = codec::encode(&log.state);
     assert_eq!(codec::decode::<ClusterState>(&bytes).unwrap(), log.state);
-    // A change here is a change of the stored format: it needs a new version of it.
+    // If this checksum changes, the stored format has changed and needs a new version.
     let golden = xxhash_rust::xxh3::xxh3_128(&bytes);
     assert_eq!(
         (bytes.len(), format!("{golden:032x}")),

@@ -19,7 +19,7 @@ use crate::ids::{LogIndex, LogPosition, Term};
 use crate::storage::{Store, StoreError, Unreadable, WriteOp};
 
 impl<R> Replica<R> {
-    /// Applies what is committed as far as this turn takes it; the rest waits for the next one.
+    /// Applies committed entries until a digest boundary, the turn's byte limit or a row that is not in memory. The rest waits for a later turn.
     pub(super) fn apply<S: Store>(
         &mut self,
         turn: &mut Turn<'_, R>,
@@ -31,19 +31,15 @@ impl<R> Replica<R> {
             && let Some(entry) = self.machine.committed.pop_front()
         {
             if self.raft.is_damaged() {
-                // What is missing comes with a snapshot.
+                // A snapshot will replace these entries.
                 self.machine.committed.clear();
                 break;
             }
             let position = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
             let applied = self.raft.log().progress.applied;
-            assert_eq!(
-                position.index,
-                applied.index.next(),
-                "entries are applied one after another"
-            );
-            assert!(position.term >= applied.term, "terms never go down along a log");
-            assert!(position.index <= self.raft.committed(), "only what is committed is applied");
+            assert_eq!(position.index, applied.index.next(), "entries are applied in order");
+            assert!(position.term >= applied.term, "terms never decrease along a log");
+            assert!(position.index <= self.raft.committed(), "only committed entries are applied");
             let outcomes = match entry.get_entry_type() {
                 EntryType::EntryNormal if entry.data.is_empty() => Outcomes::Nothing,
                 EntryType::EntryNormal => match self.machine.apply_commands(
@@ -83,7 +79,7 @@ impl<R> Replica<R> {
                 self.machine.committed.clear();
                 break;
             }
-            // A digest is of the state at one index: what follows waits for the next batch.
+            // A digest covers the state at exactly one index, so later entries wait for the next batch.
             self.verifier.note_applied(&mut self.raft, position.index, &outcomes);
         }
         if let Machine::Partition { written } = &mut self.machine.kind
@@ -100,7 +96,7 @@ impl<R> Replica<R> {
         turn: &mut Turn<'_, R>,
     ) -> Result<Outcomes, StoreError> {
         if LogIndex(entry.index) <= self.raft.configuration().changed_at {
-            // It was meant for a group that has lost its majority since.
+            // The change predates a recovery, which has replaced the configuration.
             return Ok(Outcomes::Changed);
         }
         let mut change = ConfChangeV2::default();
@@ -110,15 +106,14 @@ impl<R> Replica<R> {
         } else {
             codec::decode(&change.context).map_err(|error| undecodable(entry, &error))?
         };
-        // No leader proposes what does not fit the configuration before it, but a node may be faulty. All replicas come
-        // to the same conclusion.
+        // A correct leader never proposes an invalid change, but a faulty node might. All replicas skip the change deterministically.
         let Ok(conf_state) = self.raft.raw.apply_conf_change(&change) else {
             return Ok(Outcomes::Nothing);
         };
         let learners = self.raft.configuration().learners.clone();
         change::configuration_changed(&mut self.raft, &conf_state, &context, LogIndex(entry.index));
         self.reads.end_lease(&self.raft);
-        // What a learner could wait for, a quorum may need from a voter.
+        // A quorum may need a promoted learner's acknowledgement, so send its held append now.
         let configuration = self.raft.configuration();
         let promoted = learners.iter().filter(|it| !configuration.learners.contains(it));
         for node in promoted.filter_map(|replica| configuration.node_of(*replica)) {
@@ -127,7 +122,7 @@ impl<R> Replica<R> {
         Ok(Outcomes::Changed)
     }
 
-    /// Puts a snapshot in place of everything this replica had.
+    /// Replaces the replica's log and state with a snapshot.
     pub fn install(&mut self, snapshot: &Snapshot, turn: &mut Turn<'_, R>) {
         let metadata = snapshot.get_metadata();
         let position = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
@@ -150,13 +145,14 @@ impl<R> Replica<R> {
                 let (generation, manifest) = self.incoming.take_complete();
                 let log = self.raft.raw.mut_store();
                 let old = log.record.generation;
-                assert!(generation > old, "data is installed beside what is current");
+                assert!(generation > old, "a snapshot is installed into a newer generation");
                 log.record.generation = generation;
                 log.record.configuration = manifest.configuration;
                 log.record.tenures = manifest.tenures;
                 log.progress.state = manifest.state;
                 self.expiry.forget();
-                let partition = group.partition().expect("group 0 has the other machine");
+                let partition =
+                    group.partition().expect("only partitions have a partition state machine");
                 turn.after_sync.push(Effect::SweepGeneration { partition, generation: old });
             }
         }

@@ -1,4 +1,4 @@
-//! Taking from raft-rs what it wants done, until there is nothing left.
+//! The `Ready` loop: handles raft-rs's output until there is none left.
 
 use raft::eraftpb::Entry;
 
@@ -12,18 +12,17 @@ use crate::message::LARGE_APPEND_BYTES;
 use crate::storage::{Store, StoreError, WriteOp};
 use crate::time::Time;
 
-/// A group is left to its next turn after this many readies, so that others are served.
+/// A group yields until the next turn after this many `Ready`s, so that other groups are not starved.
 const READIES_PER_TURN: usize = 32;
 
-/// Entries that stay in memory although nobody lacks them, for a follower that becomes leader. More would only push
-/// other data out of the processor's caches.
+/// The number of fully replicated entries that stay in memory, in case a follower becomes leader. Keeping more would only evict other data from the CPU caches.
 const ENTRIES_KEPT: u64 = 2;
 
 impl<R> Replica<R> {
-    /// Carries out what raft-rs wants. Returns whether more is left for the next turn.
+    /// Proposes waiting commands, handles raft-rs's `Ready`s and applies committed entries. Returns whether work remains for the next turn.
     ///
     /// # Errors
-    /// The store's error, which stops the node.
+    /// Fails if the log has lost acknowledged entries or a committed entry cannot be applied. The node must then stop.
     pub fn drive<S: Store>(
         &mut self,
         turn: &mut Turn<'_, R>,
@@ -57,14 +56,14 @@ impl<R> Replica<R> {
             || self.verifier.is_at_boundary())
     }
 
-    /// Handles one ready, in this order:
+    /// Handles one `Ready`. The order of the numbered steps matters.
     fn take_ready<S: Store>(&mut self, turn: &mut Turn<'_, R>, disk: &S) -> Result<(), StoreError> {
         self.prefix.begin_tenure(&mut self.raft, turn);
         let mut ready = self.raft.raw.ready();
         let role_changed = ready.ss().is_some()
             || ready.hs().is_some_and(|hs| hs.term != self.raft.log().progress.term.get());
 
-        // 1. What must be on disk goes into the turn's batch.
+        // 1. Add the snapshot, the entries and the hard state to the turn's batch.
         if !ready.snapshot().is_empty() {
             self.install(&ready.snapshot().clone(), turn);
         }
@@ -81,11 +80,10 @@ impl<R> Replica<R> {
             self.raft.progress_dirty = true;
         }
 
-        // 2. Readers may not miss what messages are about to tell others.
+        // 2. Publish the commit index to readers before any message reveals it to other nodes.
         self.raft.gate.note_commit(LogIndex(self.raft.raw.raft.raft_log.committed));
 
-        // 3. A leader's messages may leave at once, all others wait for what they promise. A sole
-        // voter leads before its own vote is durable: its first messages wait as well.
+        // 3. Send a leader's messages immediately, and hold all others until what they promise is durable. A sole voter leads before its own vote is durable, so its first messages are held too.
         let number = ready.number();
         let must_sync = ready.must_sync();
         let mut at_once = ready.take_messages();
@@ -101,17 +99,17 @@ impl<R> Replica<R> {
         }
         self.hold(number, must_sync, after_persist, turn);
 
-        // 4. What is committed is applied, exactly once, in the same batch as its index.
+        // 4. Apply the committed entries. They share a batch with the applied index, so each is applied exactly once.
         let committed_bytes: usize = committed.iter().map(|entry| entry.data.len()).sum();
         self.machine.committed.extend(committed);
         self.apply(turn, disk)?;
         self.raft.advance_applied();
         if committed_bytes > LARGE_APPEND_BYTES && self.raft.is_leader() && !self.ended {
-            // Followers hold entries in memory until they learn of the commit, otherwise from the next heartbeat.
+            // Announce a large commit now. Otherwise followers keep the entries in memory until the next heartbeat.
             self.raft.raw.raft.bcast_append();
         }
 
-        // 5. Rounds that a quorum has confirmed grant the lease and release reads.
+        // 5. Handle a role change, then the confirmed ReadIndex rounds, which grant the lease and release reads.
         if role_changed {
             self.role_changed(turn);
         }
@@ -142,7 +140,7 @@ impl<R> Replica<R> {
         self.raft.record_dirty |= terms_changed;
     }
 
-    /// raft-rs says that leadership or term changed.
+    /// Handles a change of leadership or term.
     pub fn role_changed(&mut self, turn: &mut Turn<'_, R>) {
         let led = self.leadership.term_led();
         let leads = self.raft.is_leader().then(|| self.raft.term());
@@ -150,7 +148,7 @@ impl<R> Replica<R> {
             return;
         }
         self.expiry.forget();
-        // A leadership that was lost and won again within a turn is another one, too.
+        // This includes a leadership that was lost and regained within one turn.
         if led.is_some() || leads.is_none() {
             self.raft.gate.set_lease(Time::ZERO);
             self.proposer.proposals.orphan_all();
@@ -161,8 +159,7 @@ impl<R> Replica<R> {
         self.leadership.note_role(leads, turn.now);
     }
 
-    /// Ends the group's part of the turn: the last ops of the batch, and what readers see once it
-    /// is written.
+    /// Ends the group's part of the turn: adds its remaining writes to the batch, publishes its clock to readers, and trims the log in memory.
     pub fn end_turn(&mut self, turn: &mut Turn<'_, R>) {
         let group = self.raft.group;
         if self.raft.record_dirty {
@@ -186,10 +183,10 @@ impl<R> Replica<R> {
         release_capacity(&mut self.machine.committed);
     }
 
-    /// Tells readers what the batch just written made visible. Returns whether to notify a watch.
+    /// Publishes the applied state to the read gate after the batch was written. Returns whether to notify a watch.
     pub fn show_applied(&mut self) -> bool {
         if self.raft.is_damaged() || self.raft.is_set_aside() {
-            // Readers take a replica that has applied nothing for one that is not there.
+            // Readers treat a closed gate, whose applied index is 0, as a missing replica.
             self.raft.gate.close();
             return false;
         }

@@ -1,4 +1,4 @@
-//! Messages on their way in.
+//! Handles incoming messages.
 
 use placement::NodeId;
 use raft::eraftpb::{Message, MessageType};
@@ -16,7 +16,7 @@ use crate::message::{CopyFailure, drop_entries};
 use crate::outline::Outline;
 
 impl<R> Replica<R> {
-    /// Takes a message from another replica.
+    /// Validates and filters a message from another replica, then steps it into raft-rs.
     pub fn step(&mut self, from: NodeId, mut message: Message, turn: &mut Turn<'_, R>) {
         if message.to != self.raft.id.get() || message.from == 0 {
             return;
@@ -50,12 +50,12 @@ impl<R> Replica<R> {
             && !message.entries.is_empty()
             && throttle::refuses_entries(&self.raft, turn)
         {
-            // The leader sends them again, and this replica catches up later.
+            // The leader resends the entries, and this replica catches up later.
             drop_entries(&mut message);
         }
         let is_wanted = self.freshness.awaits_entries();
         self.deferral.defer(&self.raft, &mut message, (contents, is_wanted), turn.now);
-        // Group 0's snapshot carries all that belongs to it.
+        // Group 0's snapshot is complete in the message. A partition's snapshot must be downloaded first.
         if message.get_msg_type() == MessageType::MsgSnapshot && self.raft.group != GroupId::CLUSTER
         {
             match self.incoming.offered(&self.raft, &mut self.leadership, &message, turn) {
@@ -69,7 +69,7 @@ impl<R> Replica<R> {
         self.step_raft(message, turn);
     }
 
-    /// Takes the acknowledgement of entries that are committed already. Returns whether that needs a turn all the same.
+    /// Steps an acknowledgement of entries that are already committed. Returns whether the group still needs to be driven.
     pub fn step_late_response(
         &mut self,
         from: NodeId,
@@ -85,7 +85,7 @@ impl<R> Replica<R> {
         !has_all || self.wants_turn() || !self.held.is_empty()
     }
 
-    /// Whether a message acknowledges entries of this leader that are committed already.
+    /// Returns whether a message acknowledges entries that this leader has already committed.
     pub fn is_late_response(&self, message: &Message) -> bool {
         message.get_msg_type() == MessageType::MsgAppendResponse
             && !message.reject
@@ -94,7 +94,7 @@ impl<R> Replica<R> {
             && self.raft.is_leader()
     }
 
-    /// Hands a message to raft-rs and notes a sign of life of the leader.
+    /// Steps a message into raft-rs, and updates liveness, the promise to the leader and freshness.
     pub fn step_raft(&mut self, message: Message, turn: &mut Turn<'_, R>) {
         let sender = message.from;
         if self.raft.is_leader() && self.raft.configuration().contains(ReplicaId(sender)) {
@@ -126,7 +126,7 @@ impl<R> Replica<R> {
         self.leadership.pin_election_timeout(&mut self.raft, turn.settings);
     }
 
-    /// The shell has taken a snapshot, or given up.
+    /// Handles the end of a snapshot download, whether it succeeded or failed.
     pub fn snapshot_received(
         &mut self,
         generation: Generation,
@@ -139,7 +139,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// A replica asks for this leader's outline.
+    /// Responds to a request for this leader's log summary, if the leader's vote is durable.
     pub fn outline_requested(&self, from: NodeId, replica: ReplicaId, turn: &mut Turn<'_, R>) {
         if self.vote_sync.is_none() {
             self.prefix.outline_requested(&self.raft, from, replica, turn);

@@ -1,7 +1,6 @@
-//! A replica: its parts, and what takes several of them at once.
+//! `Replica` combines the components of one replica, and implements the operations that span several of them.
 //!
-//! Each part owns its fields, works on the [`RaftGroup`], and knows nothing of the replica. The files here call the
-//! parts in the order of a turn.
+//! Each component owns its fields, operates on the [`RaftGroup`], and does not depend on `Replica`. The submodules call the components in the order of a turn: step messages and ticks, handle each `Ready`, send, and apply.
 
 mod apply;
 mod drive;
@@ -58,31 +57,31 @@ pub(crate) struct Replica<R> {
     pub changes: Changes,
     pub verifier: Verifier,
     pub prefix: Prefix,
-    /// What the host has last counted of [`RaftGroup::backlog_bytes`].
+    /// The value of [`RaftGroup::backlog_bytes`] that the host last counted.
     pub counted_backlog: u64,
-    /// The leader that the shell was last told of, if it was told.
+    /// The leader that was last reported to the driver. `None` before the first report.
     pub reported_leader: Option<Option<NodeId>>,
     deferral: Deferral,
     held: VecDeque<Held>,
-    /// The last sync for which the group has asked to be driven.
+    /// The last sync that `take_awaited_sync` returned.
     awaited_sync: SyncId,
-    /// The sync that makes the last change of term or vote durable, until it is complete.
+    /// The pending sync that makes the last change of term or vote durable.
     vote_sync: Option<SyncId>,
-    /// Something happened since the node looked after it last.
+    /// Whether the replica has had any activity since `run_periodic_tasks` last ran.
     is_stirred: bool,
-    /// Whether the last heartbeat was one that raft-rs did not see.
+    /// Whether the last heartbeat was coalesced, and so bypassed raft-rs.
     is_resting: bool,
-    /// For how many ticks this leader's log has ended at this index, and no reader has asked for a longer lease.
+    /// The number of consecutive ticks without a new entry or a lease renewal, and the last log index during those ticks.
     quiet: (usize, LogIndex),
-    /// No move waits for what the learners of this leader have.
+    /// Whether appends to learners may be held for longer, because no move waits for them.
     learners_at_leisure: bool,
-    /// Since the start, a leader's entries have followed those that are here: none is forgotten.
+    /// Whether a leader's append has matched the local log since startup, which shows that no acknowledged entries were lost.
     is_log_proven: bool,
-    /// The replica applied its own removal.
+    /// Whether the replica has applied its own removal.
     ended: bool,
 }
 
-/// Messages and a ready that wait for a sync.
+/// The number of a `Ready`, and its messages, waiting for a sync.
 #[derive(Debug)]
 struct Held {
     sync: SyncId,
@@ -91,7 +90,7 @@ struct Held {
 }
 
 impl<R> Replica<R> {
-    /// A replica from what is on disk.
+    /// Starts a replica from its persisted state.
     pub fn boot(boot: BootReplica, machine: Machine, gate: ReadGate, origin: &Origin<'_>) -> Self {
         let (rank, now) = (boot.record.rank, origin.now);
         let last = boot.tail.last().map_or(LogIndex(0), |entry| LogIndex(entry.index));
@@ -127,8 +126,7 @@ impl<R> Replica<R> {
         replica
     }
 
-    /// What is on disk of the replica once it is alone in its group, as this member. The log stays as it is: all of it
-    /// will be committed, and the changes of configuration in it are passed over.
+    /// Returns the persisted state with which this replica restarts as the sole voter `member` in a recovery. The log is unchanged: all of it will be committed, and its configuration changes are skipped.
     pub fn alone(&self, member: Member, revision: Revision) -> BootReplica {
         let log = self.raft.log();
         let configuration = Configuration {
@@ -150,23 +148,23 @@ impl<R> Replica<R> {
         }
     }
 
-    /// A snapshot is built, or could not be.
+    /// Handles the result of building a snapshot. `built` is `None` if the build failed.
     pub fn snapshot_built(&mut self, built: Option<BuiltSnapshot>, turn: &mut Turn<'_, R>) {
         let wanted = self.transfers.files_wanted(turn.now, turn.settings.copy_keep);
         self.offers.built(&mut self.raft, built, &wanted, turn);
     }
 
-    /// Whether a turn has something to do for the group.
+    /// Returns whether the group needs to be driven.
     pub fn wants_turn(&self) -> bool {
         self.proposer.has_waiting() || self.raft.raw.has_ready()
     }
 
-    /// Whether the replica applied its own removal.
+    /// Returns whether the replica has applied its own removal.
     pub fn has_ended(&self) -> bool {
         self.ended
     }
 
-    /// Takes a command; it is proposed when the turn drives the group.
+    /// Queues a command, or rejects it. The command is proposed when the group is next driven.
     pub fn submit(&mut self, work: Work, reply: Option<R>, turn: &mut Turn<'_, R>) {
         if let Work::Cluster(command) = &work
             && command.since()
@@ -174,7 +172,7 @@ impl<R> Replica<R> {
             && self.raft.is_leader()
             && self.raft.may_serve(turn)
         {
-            // Followers may run a program that could not read it.
+            // Followers may run an older binary that cannot decode the command.
             let refusal = ClusterRefusal::LevelTooLow { needed: command.since() };
             turn.reply_all(reply, &Reply::Cluster(ClusterOutcome::Refused(refusal)));
             return;
@@ -182,7 +180,7 @@ impl<R> Replica<R> {
         self.proposer.submit(&self.raft, work, reply, turn);
     }
 
-    /// The replica ends: whoever waits is answered.
+    /// Stops the replica's work: responds to all waiting clients, drops its snapshots and revokes its lease.
     pub fn abandon(&mut self, turn: &mut Turn<'_, R>) {
         self.proposer.refuse_waiting(&self.raft, turn);
         self.reads.abandon(&self.raft, turn);
@@ -192,21 +190,20 @@ impl<R> Replica<R> {
         self.raft.gate.set_lease(Time::ZERO);
     }
 
-    /// Something of this replica's data could not be read.
+    /// Raises an alarm for unreadable data, and starts to replace the data.
     pub fn data_unreadable(&mut self, reason: String, turn: &mut Turn<'_, R>) {
         turn.effects.push(Effect::Alarm(Alarm::UnreadableData { group: self.raft.group, reason }));
         self.replace_data(turn);
     }
 
-    /// This replica's data is to be replaced by another's. A sole voter goes on with what it has, since nobody has the
-    /// data but it.
+    /// Stops serving until a snapshot from another replica replaces the data. A sole voter keeps serving, because no other replica has the data.
     pub fn replace_data(&mut self, turn: &mut Turn<'_, R>) {
         if self.raft.configuration().voters.iter().any(|voter| *voter != self.raft.id) {
             self.stop_serving(turn);
         }
     }
 
-    /// A committed entry cannot be applied without what could not be read.
+    /// Raises an alarm and stops serving, because a committed entry needs a row that is unreadable.
     pub fn cannot_apply(&mut self, reason: String, turn: &mut Turn<'_, R>) {
         turn.effects.push(Effect::Alarm(Alarm::UnreadableData { group: self.raft.group, reason }));
         self.stop_serving(turn);

@@ -1,8 +1,6 @@
-//! Messages on their way out: none leaves before what it promises is durable.
+//! Sends outgoing messages. Invariant: no message is sent before the state that it promises is durable.
 //!
-//! A completed sync seldom needs a turn of the group. A follower's acknowledgements wait with the sync itself, and a
-//! leader commits nothing before one of them arrives. So a replica learns of its syncs when it next has something to
-//! do.
+//! A completed sync rarely requires driving the group. A follower's acknowledgements are attached to the sync itself, and a leader commits nothing before an acknowledgement arrives. A replica therefore processes completed syncs lazily, when it next has other work.
 
 use std::time::Duration;
 
@@ -16,18 +14,18 @@ use crate::ids::{LogIndex, ReplicaId, SyncId};
 use crate::message::PeerMessage;
 
 impl<R> Replica<R> {
-    /// Holds every message of a replica just born until it is durable.
+    /// Holds all messages of a new replica until `sync` has made the replica durable.
     pub fn hold_until(&mut self, sync: SyncId) {
         self.held.push_back(Held { sync, ready: 0, messages: Vec::new() });
     }
 
-    /// The sync after which the group needs a turn, unless that was said before.
+    /// Returns the sync after which the group must be driven, if any. Each sync is returned only once.
     pub fn take_awaited_sync(&mut self) -> Option<SyncId> {
         let first = self.held.front().filter(|held| held.sync != self.awaited_sync)?.sync;
         self.is_held_up().then(|| self.awaited_sync = first).map(|()| first)
     }
 
-    /// Whether anything but raft-rs's own count waits for a sync.
+    /// Returns whether anything other than raft-rs's persisted index is waiting for a sync.
     fn is_held_up(&self) -> bool {
         let (inner, configuration) = (&self.raft.raw.raft, self.raft.configuration());
         let persisted = inner.raft_log.persisted;
@@ -42,7 +40,7 @@ impl<R> Replica<R> {
             || (self.raft.is_leader() && may_commit())
     }
 
-    /// Lets messages leave, or holds them until what came before them is durable.
+    /// Holds the messages of a `Ready` until it and all earlier `Ready`s are durable. Sends them immediately if no sync is pending.
     pub(super) fn hold(
         &mut self,
         ready: u64,
@@ -80,12 +78,12 @@ impl<R> Replica<R> {
         self.held.push_back(Held { sync, ready, messages });
     }
 
-    /// Takes note of the syncs that are complete: what they cover may be spoken of. Returns whether there was one.
+    /// Sends the messages that completed syncs have released, and advances raft-rs's persisted index. Returns whether any held `Ready` became durable.
     pub fn catch_up_on_syncs(&mut self, turn: &mut Turn<'_, R>) -> bool {
         let mut persisted = None;
         self.vote_sync.take_if(|vote| turn.durable.since(*vote).is_some());
         while let Some(at) = self.held.front().and_then(|held| turn.durable.since(held.sync)) {
-            let held = self.held.pop_front().expect("it has a front");
+            let held = self.held.pop_front().expect("the queue is not empty");
             persisted = Some((held.ready, at));
             for message in held.messages {
                 self.send(message, turn);
@@ -101,7 +99,7 @@ impl<R> Replica<R> {
         persisted.is_some()
     }
 
-    /// Sends a Raft message to the node of its receiver; drops it if that is not known.
+    /// Sends a Raft message to the recipient's node. Drops the message if that node is unknown.
     pub fn send(&self, mut message: Message, turn: &mut Turn<'_, R>) {
         let from_leader = matches!(
             message.get_msg_type(),
@@ -118,7 +116,7 @@ impl<R> Replica<R> {
             let follows = self.raft.follows_as_learner(receiver);
             if follows && message.entries.is_empty() && turn.learner_mail.holds(to, self.raft.group)
             {
-                // An answer to a heartbeat asks for what is held already.
+                // A heartbeat response triggered this empty append, but the missing entries are already held.
                 return;
             }
             if follows && !message.entries.is_empty() {
@@ -126,21 +124,20 @@ impl<R> Replica<R> {
                 turn.learner_mail.hold(to, self.raft.group, message, due, turn.effects);
                 return;
             }
-            // It became a voter just now, or has to be probed: nothing may come after this.
+            // The recipient was just promoted or is being probed. Send any held append first, to keep the order.
             turn.learner_mail.release_group(to, self.raft.group, turn.effects);
         }
         let message = PeerMessage::Raft { group: self.raft.group, message };
         turn.effects.push(Effect::Send { to, message });
     }
 
-    /// How long a learner's entries may wait beyond the next tick.
+    /// Returns how long a learner's appends may be held beyond the next tick.
     fn learner_patience(&self) -> Duration {
         let at_leisure = self.learners_at_leisure && !self.verifier.is_busy();
         if at_leisure { LEISURE } else { Duration::ZERO }
     }
 
-    /// Says whether no move waits for what the learners have; if one begins to, what is held for them
-    /// leaves.
+    /// Sets whether appends to learners may be deferred, which they may while no move waits for them. Sends the held appends when deferral ends.
     pub fn set_leisure(&mut self, at_leisure: bool, turn: &mut Turn<'_, R>) {
         let was = std::mem::replace(&mut self.learners_at_leisure, at_leisure);
         if was && !at_leisure {

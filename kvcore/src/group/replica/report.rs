@@ -1,4 +1,4 @@
-//! What a replica reports to the rest of the node.
+//! Builds the replica's reports to the rest of the node.
 
 use std::collections::BTreeSet;
 
@@ -18,12 +18,12 @@ use crate::message::{CopyFailure, PeerMessage};
 use crate::time::Time;
 
 impl<R> Replica<R> {
-    /// Whether it may vote, and has not caught up since the node started.
+    /// Returns whether the replica may vote but has not caught up since the node started.
     pub fn is_catching_up(&self) -> bool {
         self.raft.gate.is_catching_up()
     }
 
-    /// What a recovery needs to know of it. A snapshot that this turn is about to install counts as installed.
+    /// Describes this replica for a recovery. A snapshot that this turn is about to install counts as installed.
     pub fn remnant(&self) -> Remnant {
         let remnant = self.summary().remnant();
         let Some(snapshot) = self.raft.raw.raft.snap() else { return remnant };
@@ -64,7 +64,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Reports its generation and applied index to its leader, unless its data cannot be trusted.
+    /// Reports this replica's generation and applied index to its leader, unless its data cannot be trusted.
     pub fn report_installation(&self, to: NodeId, turn: &mut Turn<'_, R>) {
         let (raft, log) = (&self.raft, self.raft.log());
         if raft.leader_node() != Some(to) || raft.is_damaged() || raft.is_set_aside() {
@@ -76,8 +76,7 @@ impl<R> Replica<R> {
         turn.effects.push(Effect::Send { to, message });
     }
 
-    /// The facts of this leader's group. `is_fit` tells which nodes are well, `gone` which replicas
-    /// have said that their data is destroyed.
+    /// Returns the observed state of this leader's group, for reconciling moves. `is_healthy` tests a node, and `destroyed` lists the replicas that have reported their data destroyed.
     pub fn observed(
         &self,
         is_fit: impl Fn(NodeId) -> bool,
@@ -136,7 +135,7 @@ impl<R> Replica<R> {
         Copy {
             bytes_done: copy.bytes_done,
             bytes_total: copy.bytes_total,
-            // The attempt under way has not failed.
+            // The attempt in progress does not count as a failure.
             failures: copy.attempts.saturating_sub(u32::from(copy.next_attempt.is_none())),
             trouble,
             retry_in_ms: copy.next_attempt.map(wait),

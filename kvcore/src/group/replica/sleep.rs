@@ -1,4 +1,4 @@
-//! When a replica may sleep, and how it catches up on the heartbeats that it has slept through.
+//! Decides when an idle replica may sleep (hibernate, in TiKV's terms), and accounts for the skipped heartbeats when it wakes.
 
 use std::time::Duration;
 
@@ -8,22 +8,22 @@ use super::Replica;
 use crate::group::turn::Turn;
 use crate::time::Time;
 
-/// A group sleeps after so many quiet ticks. Its followers have learnt by then how fresh they are.
+/// A group may sleep after this many quiet ticks. By then its followers have confirmed their freshness.
 const QUIET_TICKS: usize = 10;
-/// A shorter sleep is not worth its messages.
+/// A shorter sleep is not worth the messages that it costs.
 const SLEEP_MIN: Duration = Duration::from_secs(2);
 
-/// What a node has heard of another while their groups slept.
+/// The last contact with another node while the groups shared with it were asleep.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Contact {
     /// Raft ticks since the last heartbeat or response.
     pub silent_ticks: usize,
-    /// Until when that message counts: as a sign of life of a follower, or as a promise to a leader.
+    /// Until when that message counts as evidence that a follower is alive, or as a promise to a leader.
     pub until: Time,
 }
 
 impl<R> Replica<R> {
-    /// Whether this replica has no work, and waits for no time that a tick would have to notice.
+    /// Returns whether this replica has no pending work and no timer that needs ticks.
     pub fn is_idle(&self) -> bool {
         let log = self.raft.log();
         log.progress.applied.index == log.last()
@@ -40,7 +40,7 @@ impl<R> Replica<R> {
             && self.verifier.is_idle()
     }
 
-    /// Whether this replica leads, and nothing has happened in its group for a while.
+    /// Returns whether this replica leads a group that has been quiet for long enough to sleep.
     pub fn is_drowsy(&self) -> bool {
         self.is_resting && self.quiet.0 >= QUIET_TICKS
     }
@@ -50,19 +50,19 @@ impl<R> Replica<R> {
         self.quiet = (if last == before { ticks.saturating_add(1) } else { 0 }, last);
     }
 
-    /// Readers use the lease and ask for it to be renewed, so the group stays awake.
+    /// Renews the lease for readers. A group whose lease is in use stays awake.
     pub fn renew_lease(&mut self) {
         self.quiet.0 = 0;
         self.reads.renew_lease();
     }
 
-    /// Whether the replica goes by the partition's clock.
+    /// Returns whether the replica has work that depends on the partition's clock.
     pub fn watches_clock(&self) -> bool {
         let state = &self.raft.log().progress.state;
         state.has_endings() || state.offset.ahead_ms > 0 || state.events.end_ms() < u64::MAX
     }
 
-    /// Until when this leader may sleep; none if it may not.
+    /// Returns until when this leader may sleep, or `None` if it must stay awake.
     pub fn may_sleep_until(&self, turn: &Turn<'_, R>) -> Option<Time> {
         let mut members = self.raft.configuration().members.iter();
         let are_heard = members
@@ -81,13 +81,13 @@ impl<R> Replica<R> {
         (left >= SLEEP_MIN).then(|| turn.now + left.min(Duration::from_secs(3600)))
     }
 
-    /// This leader falls asleep. Its followers count as alive until it wakes.
+    /// Puts this leader to sleep. Its followers count as alive until it wakes.
     pub fn sleep_as_leader(&mut self) {
         let alive = |_| Contact { silent_ticks: 0, until: Time::NEVER };
         self.note_followers(alive, usize::MAX);
     }
 
-    /// This leader wakes. A follower that has been `silent` for so many ticks does not count toward its quorum.
+    /// Wakes this leader. A follower that has been silent for `silent_ticks_max` ticks or more does not count toward its quorum.
     pub fn wake_as_leader(&mut self, contact: impl Fn(NodeId) -> Contact, silent: usize) {
         self.raft.gate.note_awake();
         self.note_followers(contact, silent);
@@ -109,7 +109,7 @@ impl<R> Replica<R> {
         self.raft.raw.raft.election_elapsed = 0;
     }
 
-    /// This follower wakes. It votes and campaigns as if it had received each heartbeat of its leader's node.
+    /// Wakes this follower. It votes and campaigns as if it had received every heartbeat that its leader's node sent.
     pub fn wake_as_follower(&mut self, contact: Contact) {
         self.raft.gate.note_awake();
         self.leadership.promise_until(contact.until);

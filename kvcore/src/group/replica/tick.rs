@@ -1,7 +1,6 @@
-//! Ticks, and the heartbeats of a group at rest.
+//! Ticks, periodic tasks and coalesced heartbeats.
 //!
-//! What a group needs from time to time. Of thousands, few need anything at a given tick: the node looks after those
-//! in which something happened, and after the rest more rarely.
+//! A node has thousands of groups, and few of them have work at any given tick. The node runs the periodic tasks of dirty replicas on every tick, and of the other replicas less often.
 
 use placement::NodeId;
 use raft::eraftpb::{Message, MessageType};
@@ -15,21 +14,21 @@ use crate::message::GroupHeartbeat;
 use crate::time::Time;
 
 impl<R> Replica<R> {
-    /// Whether something happened since the node looked after it last.
+    /// Returns whether the replica has had any activity since `run_periodic_tasks` last ran.
     pub fn is_stirred(&self) -> bool {
         self.is_stirred
     }
 
-    /// The node is to look after it with the next tick.
+    /// Schedules `run_periodic_tasks` for the next tick.
     pub fn stir(&mut self) {
         self.is_stirred = true;
     }
 
-    /// One tick of raft-rs's clock.
+    /// Advances the replica by one Raft tick.
     pub fn tick(&mut self, turn: &mut Turn<'_, R>) {
         self.is_stirred |= self.catch_up_on_syncs(turn);
         self.proposer.proposals.expire(&self.raft, turn);
-        // An election does not time out while this replica's own vote waits for the disk.
+        // The election timer pauses while this replica's own vote is waiting for a sync.
         if self.raft.is_set_aside() || (self.vote_sync.is_some() && !self.raft.is_leader()) {
             return;
         }
@@ -38,13 +37,13 @@ impl<R> Replica<R> {
             self.freshness.show_complete(&self.raft);
             return;
         }
-        // A leader that lost its quorum, or a candidate, has drawn another one since.
+        // raft-rs randomizes the timeout again when a leader loses its quorum or a replica campaigns.
         self.leadership.pin_election_timeout(&mut self.raft, turn.settings);
         let inner = &mut self.raft.raw.raft;
         let would_campaign = inner.state != StateRole::Leader
             && inner.election_elapsed + 1 >= inner.randomized_election_timeout();
         if inner.state == StateRole::Follower && !would_campaign {
-            // All that raft-rs would do.
+            // Fast path: raft-rs's tick would do only this.
             inner.election_elapsed += 1;
             return;
         }
@@ -56,7 +55,7 @@ impl<R> Replica<R> {
         self.freshness.note_led(&self.raft, turn.now);
     }
 
-    /// What is due from time to time but for the ticks of raft-rs. Returns whether the group wants a turn.
+    /// Runs all periodic work other than the Raft tick. Returns whether the group needs to be driven.
     pub fn look_after(&mut self, turn: &mut Turn<'_, R>) -> bool {
         self.catch_up_on_syncs(turn);
         self.raft.request_snapshot_if_damaged();
@@ -75,7 +74,7 @@ impl<R> Replica<R> {
         self.is_stirred
     }
 
-    /// Whether this leader's heartbeats have nothing to say but that it is there.
+    /// Returns whether this replica leads and its heartbeats would only assert its leadership: all entries are committed and replicated, and no read or transfer is pending.
     pub(super) fn is_at_rest(&self, turn: &Turn<'_, R>) -> bool {
         let inner = &self.raft.raw.raft;
         let last = inner.raft_log.last_index();
@@ -93,12 +92,12 @@ impl<R> Replica<R> {
             })
     }
 
-    /// One tick of a leader whose group is at rest. Returns whether it was one.
+    /// Ticks a leader without raft-rs, and queues coalesced heartbeats. Returns `false` if raft-rs must handle the tick instead.
     pub fn tick_at_rest(&mut self, turn: &mut Turn<'_, R>) -> bool {
         let is_due = turn.is_pulse || !self.is_resting;
         if (self.is_stirred || is_due) && !self.is_at_rest(turn) {
             if std::mem::take(&mut self.is_resting) {
-                // raft-rs has not counted the ticks since the last heartbeat.
+                // Send a heartbeat now, because raft-rs has not counted the ticks since the last one.
                 self.raft.raw.ping();
             }
             return false;
@@ -123,7 +122,7 @@ impl<R> Replica<R> {
         true
     }
 
-    /// The heartbeats of this leader, whose group is at rest.
+    /// Returns this leader's coalesced heartbeats, one per other member.
     pub fn heartbeats(&self) -> impl Iterator<Item = (NodeId, GroupHeartbeat)> {
         let (group, from, term, commit) =
             (self.raft.group, self.raft.id, self.raft.term(), self.raft.committed());
@@ -135,7 +134,7 @@ impl<R> Replica<R> {
         })
     }
 
-    /// Whether a heartbeat is of the leader that this replica follows, and its response need not wait for anything.
+    /// Returns whether a heartbeat is from this follower's current leader, and the response can be sent immediately.
     fn expects(&self, heartbeat: &GroupHeartbeat) -> bool {
         let inner = &self.raft.raw.raft;
         heartbeat.to == self.raft.id
@@ -146,8 +145,7 @@ impl<R> Replica<R> {
             && self.held.is_empty()
     }
 
-    /// Takes the commit index of a heartbeat if that commits this log's last entry, which is that leader's own. Returns
-    /// whether it did. Where writes are rare, this is how followers learn of each commit.
+    /// Adopts a heartbeat's commit index if it commits the last local entry and that entry is from the leader's term. Returns whether the commit index advanced. When writes are rare, followers learn of every commit this way.
     pub fn learn_commit(&mut self, heartbeat: &GroupHeartbeat) -> bool {
         let (log, commit) = (&self.raft.raw.raft.raft_log, heartbeat.commit.get());
         let is_news = log.committed < commit
@@ -160,7 +158,7 @@ impl<R> Replica<R> {
         is_news
     }
 
-    /// Takes a heartbeat and returns the answer; none if raft-rs has to see it.
+    /// Handles a coalesced heartbeat and returns the response, or `None` if raft-rs must handle the heartbeat.
     pub fn heartbeat(
         &mut self,
         heartbeat: &GroupHeartbeat,
@@ -178,7 +176,7 @@ impl<R> Replica<R> {
         Some(GroupHeartbeat { from, to, returned: sent, ..*heartbeat })
     }
 
-    /// Takes the answer to a heartbeat. Returns whether that is all; else raft-rs has to see it.
+    /// Handles the response to a coalesced heartbeat. Returns `false` if raft-rs must handle the response.
     pub fn heartbeat_answer(
         &mut self,
         answer: &GroupHeartbeat,

@@ -1,9 +1,8 @@
-//! Snapshots on their way in: taken by a follower whose place in the log is gone into a generation
-//! of their own, and put in place of everything in one batch. How they are offered is in
-//! [`super::offers`], the leader's record of transfers in [`super::transfers`].
+//! Receives snapshots on a follower that cannot catch up from the log.
 //!
-//! A copy outlives what interrupts it: the chunks stay on disk until the generation is swept, and
-//! the same manifest, offered again by whoever leads, is taken into the same generation.
+//! A snapshot is downloaded into a generation of its own, and one batch then switches the replica to that generation. [`super::offers`] builds and offers snapshots, and [`super::transfers`] tracks transfers on the leader.
+//!
+//! A transfer can resume after an interruption. Its chunks stay on disk until the generation is swept. If any leader offers the same manifest again, the download continues in the same generation.
 
 use placement::NodeId;
 use raft::eraftpb::Message;
@@ -20,7 +19,7 @@ use crate::snapshot::SnapshotManifest;
 use crate::storage::PartialCopy;
 use crate::time::Time;
 
-/// The snapshots on their way to a replica.
+/// The snapshots that a replica is receiving or has partly received.
 #[derive(Debug)]
 pub(crate) struct Incoming {
     generation_max: Generation,
@@ -28,26 +27,26 @@ pub(crate) struct Incoming {
     partial: Option<Partial>,
 }
 
-/// What came of a leader's offer.
+/// The result of handling a leader's snapshot offer.
 pub(crate) enum Offered {
-    /// The replica has no use for it, and raft-rs can say so.
+    /// The snapshot or its sender's term is outdated. raft-rs can handle the message without the data.
     Outdated,
-    /// It is being received into this generation.
+    /// A download into this generation has started.
     Begun(Generation),
-    /// It is unreadable, or the replica keeps receiving what it has begun.
+    /// The manifest cannot be decoded, or the current download continues.
     Ignored,
 }
 
-/// A snapshot that is being taken.
+/// A snapshot download.
 #[derive(Debug)]
 struct Download {
     offer: Message,
     manifest: SnapshotManifest,
     generation: Generation,
     bytes: u64,
-    /// When the leader was last told, and which.
+    /// When progress was last reported, and to which leader.
     told: (Time, Option<ReplicaId>),
-    /// All of it is here and raft-rs has it: nothing takes its place any more.
+    /// Whether all data has arrived and the offer was passed to raft-rs. A complete download cannot be superseded.
     complete: bool,
 }
 
@@ -61,9 +60,9 @@ impl Download {
         if self.complete { self.bytes } else { self.manifest.bytes.max(self.bytes) }
     }
 
-    /// Whether an offer of the present leader takes the place of what is being taken. A leader does
-    /// not offer to a replica that takes something useful, but for the moment in which it does not
-    /// know; an offer that was delayed on its way is older than the one that came before it.
+    /// Returns whether an offer from the current leader supersedes this download.
+    ///
+    /// A leader makes no offer to a replica that is receiving a usable snapshot, except briefly before it learns of the download. Only a newer snapshot wins, because an offer that was delayed in transit is older than the current one.
     fn gives_way_to(&self, index: u64, manifest: &SnapshotManifest) -> bool {
         let newer = index > self.index()
             || index == self.index()
@@ -72,7 +71,7 @@ impl Download {
     }
 }
 
-/// A copy that ended early: its chunks are on disk.
+/// An interrupted download whose chunks are still on disk.
 #[derive(Debug)]
 struct Partial {
     manifest: SnapshotManifest,
@@ -85,16 +84,16 @@ impl Incoming {
         self.generation_max
     }
 
-    /// Whether no snapshot is being received, nor kept in part.
+    /// Returns whether there is neither a current nor an interrupted download.
     pub fn is_idle(&self) -> bool {
         self.current.is_none() && self.partial.is_none()
     }
 
-    /// The snapshot that raft-rs installs.
+    /// Takes the complete download that raft-rs is installing.
     pub fn take_complete(&mut self) -> (Generation, SnapshotManifest) {
         let download = self.current.take();
         let download =
-            download.expect("raft-rs sees a partition's snapshot only when its data is here");
+            download.expect("raft-rs sees a partition's snapshot only after its download");
         (download.generation, download.manifest)
     }
 
@@ -104,14 +103,14 @@ impl Incoming {
 }
 
 impl Incoming {
-    /// A copy that was under way when the node stopped.
+    /// Registers a download that was in progress when the node stopped.
     pub fn partial_found(&mut self, copy: PartialCopy, now: Time) {
         let PartialCopy { group: _, generation, manifest } = copy;
         self.generation_max = self.generation_max.max(generation);
         self.partial = Some(Partial { manifest, generation, since: now });
     }
 
-    /// A leader offers a partition's snapshot. raft-rs must not see the message before the data is here.
+    /// Handles a leader's offer of a partition snapshot. The message must not reach raft-rs before the data has arrived.
     pub fn offered<R>(
         &mut self,
         raft: &RaftGroup,
@@ -121,7 +120,7 @@ impl Incoming {
     ) -> Offered {
         let inner = &raft.raw.raft;
         let metadata = message.get_snapshot().get_metadata();
-        // A replica that cannot read its data asked for what it has.
+        // A damaged replica needs a snapshot even at the commit index that it already has.
         let is_known = match raft.is_damaged() {
             true => metadata.index < inner.raft_log.committed,
             false => metadata.index <= inner.raft_log.committed,
@@ -132,7 +131,7 @@ impl Incoming {
         let Ok(manifest) = codec::decode::<SnapshotManifest>(&message.get_snapshot().data) else {
             return Offered::Ignored;
         };
-        // Taking a snapshot may last longer than a leader: hearing of it is a sign of life.
+        // The offer counts as contact from the leader, although raft-rs does not see it until the download ends.
         if inner.term == message.term && inner.leader_id == message.from {
             leadership.heard_from_leader(turn);
         }
@@ -187,7 +186,7 @@ impl Incoming {
         generation
     }
 
-    /// A chunk of the snapshot that is being taken is here.
+    /// Records how many bytes of the current download have arrived.
     pub fn progressed(&mut self, generation: Generation, bytes: u64) {
         if let Some(incoming) = &mut self.current
             && incoming.generation == generation
@@ -196,7 +195,7 @@ impl Incoming {
         }
     }
 
-    /// Tells the leader that a snapshot is being taken, wherever it comes from.
+    /// Reports the download's progress to the leader, whichever node serves the snapshot.
     fn report_progress<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         let leader = raft.leader();
         let offerer = self.current.as_ref().map(|incoming| ReplicaId(incoming.offer.from));
@@ -215,7 +214,7 @@ impl Incoming {
         }
     }
 
-    /// The shell has taken a snapshot, or given up. Returns the offer for raft-rs if all data is here.
+    /// Handles the end of a download. On success, returns the offer to step into raft-rs.
     pub fn ended<R>(
         &mut self,
         raft: &RaftGroup,
@@ -238,7 +237,7 @@ impl Incoming {
                 turn.effects.push(Effect::Send { to, message });
             }
             if let CopyFailure::Storage(_) = reason {
-                // Nothing is known of what is there.
+                // After a storage error, the state of the chunks is unknown.
                 raft.sweep(generation, turn);
                 return None;
             }
@@ -253,8 +252,7 @@ impl Incoming {
         if is_streamed {
             self.report_progress(raft, turn);
         }
-        // What a snapshot holds is committed whoever leads: an offer of an earlier leader is as
-        // good as one of the present leader.
+        // A snapshot contains only committed state, so an earlier leader's offer is as valid as the current leader's.
         if offer.term < raft.raw.raft.term
             && let Some(leader) = raft.leader()
         {
@@ -264,7 +262,7 @@ impl Incoming {
         Some(offer)
     }
 
-    /// Deletes a complete snapshot unless raft-rs is about to hand it out in its next ready.
+    /// Deletes a complete snapshot unless raft-rs has accepted it for its next `Ready`.
     pub fn discard_unused<R>(
         &mut self,
         raft: &RaftGroup,
@@ -277,7 +275,7 @@ impl Incoming {
         }
     }
 
-    /// Reports progress to the leader, and deletes chunks that nobody has resumed.
+    /// Reports progress to the leader, and deletes an interrupted download that was not resumed in time.
     pub fn tick<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         let leader = raft.leader();
         let due = self.current.as_ref().is_some_and(|incoming| {
@@ -294,7 +292,7 @@ impl Incoming {
         }
     }
 
-    /// The replica ends: its chunks are deleted.
+    /// Deletes all downloaded chunks, because the replica is stopping.
     pub fn abandon<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         let incoming = self.current.take().map(|it| it.generation);
         let partial = self.partial.take().map(|it| it.generation);
@@ -304,8 +302,7 @@ impl Incoming {
     }
 }
 
-/// How often a replica says that it is taking a snapshot: often enough that a few lost messages
-/// are not taken for a stall.
+/// Returns the interval between progress reports. It is short enough that a few lost messages do not look like a stall.
 fn sign_of_life(settings: &Settings) -> std::time::Duration {
     settings.snapshot_stall / 4
 }

@@ -1,4 +1,4 @@
-//! Snapshots: those that a replica offers, the leader's record of their transfers, and the one that it receives.
+//! Snapshots: building and offering them, tracking their transfers on the leader, and receiving them.
 
 mod incoming;
 mod offers;

@@ -1,7 +1,6 @@
-//! Snapshots on their way out: built when a follower needs one, kept while somebody may take them.
+//! Builds snapshots when a follower needs one, and keeps them while a transfer may use them.
 //!
-//! A snapshot serves every follower that its configuration names, and outlives its builder's leadership, but not its
-//! process. It is dropped when nobody needs it, because it keeps the store from reclaiming space.
+//! A snapshot can serve every follower in its configuration. It survives a leader change, but not a restart of the process. An unused snapshot is dropped, because it prevents the store from reclaiming space.
 
 use std::time::Duration;
 
@@ -23,17 +22,16 @@ use crate::settings::Settings;
 use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
 use crate::time::Time;
 
-/// An offered snapshot that nobody takes is dropped after this many stall times.
+/// An unused snapshot is dropped after this many times `snapshot_stall`.
 const OFFER_STALLS_MAX: u32 = 6;
 
-/// Ticks for which a new leader builds no snapshot.
+/// A new leader waits this many Raft ticks for progress reports before it builds a snapshot.
 const LISTEN_TICKS: u32 = 3;
 
-/// Snapshots of one group on offer: a follower that was added later needs one of its own, and each
-/// keeps overwritten values on disk.
+/// The maximum number of snapshots per group. A follower that was added after a snapshot needs a newer one, but each snapshot pins overwritten values on disk.
 const OFFERS_MAX: usize = 3;
 
-/// What group 0's snapshot carries: the state itself, it is small.
+/// The payload of group 0's snapshot. The state is small enough to travel in the Raft message.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ClusterSnapshot {
     pub state: ClusterState,
@@ -42,17 +40,17 @@ pub(crate) struct ClusterSnapshot {
     pub tenures: Vec<Tenure>,
 }
 
-/// The snapshots that a replica offers, the newest last.
+/// The snapshots that a replica offers, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Offers {
     building: bool,
-    /// Builds that failed since the last one that did not, and when the next one may begin.
+    /// The number of consecutive failed builds. The next build waits until `build_not_before`.
     build_failures: u32,
     build_not_before: Time,
-    /// Since when this replica leads, as of the last tick.
+    /// When this replica became leader, as of the last tick.
     leads_since: Option<Time>,
     files: Vec<Offer>,
-    /// When group 0's snapshot was last made; it lives in memory.
+    /// When group 0's snapshot was last built. That snapshot exists only in memory.
     cluster_made: Time,
 }
 
@@ -60,18 +58,17 @@ pub(crate) struct Offers {
 struct Offer {
     manifest: SnapshotManifest,
     snapshot: Snapshot,
-    /// When it was last needed; none once its transfer is complete.
+    /// When the snapshot was last used. `None` once its transfer is complete.
     used: Option<Time>,
 }
 
 impl Offers {
-    /// Records with each tick whether this replica leads.
+    /// Records whether this replica leads. Called periodically.
     pub fn note_role(&mut self, is_leader: bool, now: Time) {
         self.leads_since = is_leader.then(|| self.leads_since.unwrap_or(now));
     }
 
-    /// Whether followers have had time to say that they take a snapshot already: they do when they
-    /// find a new leader, and a build for nothing costs as much as one that is needed.
+    /// Returns whether followers have had time to report their downloads to this new leader. Waiting for the reports avoids an expensive build that no follower needs.
     fn has_listened<R>(&self, turn: &Turn<'_, R>) -> bool {
         self.leads_since
             .is_some_and(|since| turn.now.since(since) >= turn.settings.raft_tick() * LISTEN_TICKS)
@@ -85,7 +82,7 @@ impl Offer {
 }
 
 impl Offers {
-    /// Starts to build a snapshot if raft-rs wants one to offer.
+    /// Starts to build a snapshot if raft-rs has requested one.
     pub fn build_wanted<R>(
         &mut self,
         raft: &mut RaftGroup,
@@ -119,7 +116,7 @@ impl Offers {
         }
     }
 
-    /// A snapshot is built, and offered to those who wait for it.
+    /// Offers a newly built snapshot to the followers that need it. Backs off if the build failed.
     pub fn built<R>(
         &mut self,
         raft: &mut RaftGroup,
@@ -154,12 +151,12 @@ impl Offers {
         raft.raw.mut_store().offer_snapshots(snapshots);
     }
 
-    /// Drops every file on offer.
+    /// Drops all snapshots.
     pub fn drop_all<R>(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
         self.drop_unless(raft, |_| false, turn);
     }
 
-    /// Drops the file that a replica was taking from here: it is damaged or gone.
+    /// Drops the snapshot at `index`, because a receiver found it damaged or missing.
     pub fn drop_at<R>(&mut self, raft: &mut RaftGroup, index: LogIndex, turn: &mut Turn<'_, R>) {
         self.drop_unless(raft, |offer| offer.index() != index, turn);
     }
@@ -181,12 +178,12 @@ impl Offers {
         }
     }
 
-    /// Notes that the snapshot with this index is of use to somebody.
+    /// Records that the snapshot at `index` is in use.
     pub fn note_used(&mut self, index: LogIndex, now: Time) {
         self.set_used(index, Some(now));
     }
 
-    /// A replica has installed the snapshot with this index. It is dropped unless another transfer needs it.
+    /// Records that a replica has installed the snapshot at `index`. The snapshot is dropped unless another transfer needs it.
     pub fn note_installed(&mut self, index: LogIndex) {
         self.set_used(index, None);
     }
@@ -195,18 +192,18 @@ impl Offers {
         self.files.iter_mut().filter(|offer| offer.index() == index).for_each(|it| it.used = used);
     }
 
-    /// Whether no snapshot is on offer or being built.
+    /// Returns whether no snapshot is on offer or being built.
     pub fn is_idle(&self) -> bool {
         self.files.is_empty() && !self.building
     }
 
-    /// Bytes of the file on offer with this index.
+    /// Returns the size in bytes of the snapshot at `index`.
     pub fn bytes_at(&self, index: LogIndex) -> Option<u64> {
         let files = &self.files;
         files.iter().find(|offer| offer.index() == index).map(|offer| offer.manifest.bytes)
     }
 
-    /// Drops what nobody has use for any more, or what the log does not go on from. Transfers need the `wanted` ones.
+    /// Drops the snapshots that are unused, are older than the start of the log, or exceed `OFFERS_MAX`. The `wanted` snapshots count as used.
     pub fn tick<R>(&mut self, raft: &mut RaftGroup, wanted: &[LogIndex], turn: &mut Turn<'_, R>) {
         if self.files.is_empty() && raft.group != GroupId::CLUSTER {
             return;
@@ -229,7 +226,7 @@ impl Offers {
             },
             turn,
         );
-        // It was built for the next answer of a follower, which is more than a tick away.
+        // Keep group 0's snapshot for a while. It is sent on the follower's next response, which is more than a tick away.
         let made = self.cluster_made;
         if raft.group == GroupId::CLUSTER && now.since(made) >= turn.settings.snapshot_stall {
             raft.raw.mut_store().offer_snapshots(Vec::new());
@@ -237,7 +234,7 @@ impl Offers {
     }
 }
 
-/// Has raft-rs look again at followers whose next entry is gone. By itself it does so with their next heartbeat.
+/// Makes raft-rs retry the followers whose next entry was truncated. Otherwise it would wait for their next heartbeat response.
 fn send_to_followers(raft: &mut RaftGroup) {
     if !raft.is_leader() {
         return;
@@ -262,15 +259,15 @@ fn to_raft(position: LogPosition, configuration: &Configuration, data: Bytes) ->
     snapshot
 }
 
-/// The pause after a failure that so many failures came before.
+/// Returns the backoff after a failure, given the number of earlier consecutive `failures`.
 pub(super) fn retry_pause(failures: u32, settings: &Settings) -> Duration {
-    /// Enough to reach any sensible limit, few enough not to overflow.
+    /// Large enough to reach any sensible limit, and small enough not to overflow.
     const DOUBLINGS_MAX: u32 = 16;
     let pause = settings.copy_retry_min * (1 << failures.min(DOUBLINGS_MAX));
     pause.min(settings.copy_retry_max)
 }
 
-/// The data of a group 0 snapshot as it comes from the network, if it is sound.
+/// Decodes and validates a group 0 snapshot from the network.
 pub(crate) fn cluster_snapshot(data: &[u8]) -> Option<ClusterSnapshot> {
     codec::decode::<ClusterSnapshot>(data).ok().filter(|carried| carried.state.check().is_ok())
 }

@@ -1,10 +1,8 @@
-//! A leader's record of snapshot transfers: which replica receives which snapshot, how far it is, what failed, when it
-//! is retried, and how much log is kept meanwhile.
+//! Tracks snapshot transfers on the leader: which replica receives which snapshot, its progress, failures and retries, and how much log is kept for it.
 //!
-//! A transfer is in progress from the offer on. It has caught up once the replica has every entry that the log had when
-//! the snapshot was installed. Until then the log is kept for it, up to a bound that doubles each time the transfer falls
-//! off it. The pause after a failure doubles too, so that nothing is retried in a tight loop. A new leader starts with
-//! an empty record and learns from the replicas which snapshots they are receiving.
+//! A transfer starts with the offer. It ends when the replica has every entry that the log had when the snapshot was installed. Until then the log is kept for the replica, up to a limit that doubles each time the transfer fails because the log was truncated. The backoff after a failure doubles too, so that nothing is retried in a tight loop.
+//!
+//! A new leader starts with no transfers, and learns from progress reports which snapshots the replicas are receiving.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,18 +19,17 @@ use crate::message::{CopyFailure, CopyProgress};
 use crate::settings::Settings;
 use crate::time::Time;
 
-/// How the copy to one replica stands, as its leader knows it.
+/// The state of the snapshot transfer to one replica, as seen by its leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyState {
-    /// Bytes of chunks that the replica has.
+    /// The bytes of chunks that the replica has received.
     pub bytes_done: u64,
-    /// Bytes of all chunks; 0 until a snapshot is built.
+    /// The bytes of all chunks, or 0 until a snapshot is built.
     pub bytes_total: u64,
-    /// Times that it was begun, resumptions included.
+    /// The number of attempts, including resumptions.
     pub attempts: u32,
-    /// Why the last attempt that ended did not succeed.
     pub last_failure: Option<CopyFailure>,
-    /// When it is tried again; none while an attempt is under way.
+    /// When the transfer is retried. `None` while an attempt is in progress.
     pub next_attempt: Option<Time>,
 }
 
@@ -40,59 +37,57 @@ pub struct CopyState {
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     by_replica: BTreeMap<ReplicaId, Transfer>,
-    /// The sizes of the transfers that have ended. A short one ends before its move has recorded any progress.
+    /// The sizes of completed transfers. A short transfer completes before its move has recorded any progress.
     ended: BTreeMap<ReplicaId, u64>,
 }
 
 #[derive(Clone, Debug)]
 struct Transfer {
     phase: Phase,
-    /// Index of the snapshot that was last offered or taken.
+    /// The index of the snapshot that was last offered or reported.
     index: LogIndex,
     bytes_done: u64,
     bytes_total: u64,
     attempts: u32,
-    /// Attempts that failed since the last one that did not.
+    /// The number of consecutive failed attempts.
     failures: u32,
     last_failure: Option<CopyFailure>,
-    /// Bytes of log that are kept for it.
+    /// The limit on log bytes that are kept for this transfer.
     log_bytes_max: u64,
-    /// The lower limit at which a disk under pressure has taken the log from this attempt.
+    /// The lower limit that disk pressure imposed, if it released the log that this attempt needs.
     cut_at_bytes: Option<u64>,
     /// Whether this attempt has received a chunk. Until then it waits in the receiver's queue.
     is_started: bool,
-    /// When something was last heard of it.
+    /// The time of the transfer's last activity.
     heard: Time,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// The replica takes a snapshot.
+    /// The replica is receiving a snapshot.
     Taking,
-    /// The snapshot is in place; the replica has the log up to the first index and is caught up at
-    /// the second.
+    /// The snapshot is installed. The replica has the log up to `matched`, and is caught up at `through`.
     CatchingUp { matched: LogIndex, through: LogIndex },
-    /// The last attempt failed; the next one does not begin before this time.
+    /// The last attempt failed, and the next attempt does not start before `until`.
     Waiting { until: Time },
 }
 
-/// What raft-rs knows of a replica.
+/// raft-rs's progress for one follower.
 #[derive(Clone, Copy)]
 struct Tracked {
     replica: ReplicaId,
     matched: LogIndex,
-    /// Index of the snapshot that it was sent, until it is in place.
+    /// The index of the snapshot that raft-rs has sent, until it is installed.
     pending: Option<LogIndex>,
 }
 
 impl Transfers {
-    /// Whether no transfer is in progress or waits.
+    /// Returns whether no transfer is in progress or waiting for a retry.
     pub fn is_idle(&self) -> bool {
         self.by_replica.is_empty()
     }
 
-    /// The floor under truncation for a log of so many bytes. `disks_allow` gives the limit for a replica, by whether
-    /// its transfer is running.
+    /// Returns the highest index through which the transfers allow truncating a log of `bytes` bytes. `disks_allow` returns the disks' byte limit for a replica, given whether its transfer has started.
     pub fn log_floor(
         &mut self,
         bytes: u64,
@@ -112,7 +107,7 @@ impl Transfers {
         .min()
     }
 
-    /// Indexes of the snapshots that replicas take, or may soon go on with.
+    /// Returns the indexes of the snapshots that replicas are receiving or may soon resume.
     pub fn files_wanted(&self, now: Time, keep: Duration) -> Vec<LogIndex> {
         let wanted = self.by_replica.values().filter(|copy| match copy.phase {
             Phase::Taking => true,
@@ -122,7 +117,7 @@ impl Transfers {
         wanted.map(|copy| copy.index).collect()
     }
 
-    /// What each replica is to be offered, where not simply the newest snapshot.
+    /// Returns the replicas that must not simply be offered the newest snapshot, and the choice for each.
     pub fn wishes(&self, now: Time) -> BTreeMap<ReplicaId, SnapshotWish> {
         let wishes = self.by_replica.iter().filter_map(|(replica, copy)| match copy.phase {
             Phase::Taking => Some((*replica, SnapshotWish::None)),
@@ -165,7 +160,7 @@ impl Transfers {
 }
 
 impl Transfer {
-    /// An attempt began, of which the leader knows that much.
+    /// Records the progress of an attempt, which may be a new attempt.
     fn taking(&mut self, progress: CopyProgress, now: Time) {
         if self.phase != Phase::Taking || self.index != progress.index {
             self.attempts = self.attempts.saturating_add(1);
@@ -186,14 +181,14 @@ impl Transfer {
         if let (CopyFailure::FellOffTheLog { kept_bytes }, Some(bytes)) =
             (&mut failure, cut_at_bytes)
         {
-            // A higher bound would not have helped, and the disk may have space again soon.
+            // Report the disk's limit. A higher limit for the transfer would not have helped, and the disk may have space again soon.
             *kept_bytes = bytes;
         } else if let CopyFailure::FellOffTheLog { .. } = failure {
             if self.log_bytes_max >= settings.log_copy_bytes_max {
                 pause = settings.copy_retry_blocked;
             }
             let doubled = self.log_bytes_max.saturating_mul(2);
-            // A bound that was above the limit from the beginning is not lowered.
+            // Never lower a limit that started above the configured maximum.
             self.log_bytes_max = doubled.min(settings.log_copy_bytes_max).max(self.log_bytes_max);
         }
         self.last_failure = Some(failure.bounded());
@@ -203,7 +198,7 @@ impl Transfer {
 }
 
 impl Transfers {
-    /// How the copy to a replica stands; none if it needs none, or if this replica does not lead.
+    /// Returns the state of the transfer to a replica, or `None` if there is no transfer or this replica does not lead.
     #[must_use]
     pub fn to(&self, raft: &RaftGroup, replica: ReplicaId) -> Option<CopyState> {
         if !raft.is_leader() {
@@ -212,20 +207,19 @@ impl Transfers {
         self.state_of(replica)
     }
 
-    /// The size of the last snapshot that a replica has installed under this leader, or zero.
+    /// Returns the size of the last snapshot that a replica has installed under this leader, or 0.
     pub fn bytes_installed(&self, replica: ReplicaId) -> u64 {
         self.ended.get(&replica).copied().unwrap_or(0)
     }
 
-    /// How all copies stand; none if this replica does not lead.
+    /// Returns the states of all transfers. The result is empty if this replica does not lead.
     #[must_use]
     pub fn all(&self, raft: &RaftGroup) -> Vec<(ReplicaId, CopyState)> {
         let known = self.by_replica.keys();
         known.filter_map(|replica| Some((*replica, self.to(raft, *replica)?))).collect()
     }
 
-    /// Tries the copies that wait for their next attempt at once: what stood in their way may be
-    /// gone. Their failures so far stay known.
+    /// Resets the backoff of all waiting transfers, because the cause of their failure may be resolved. Their attempt counts and last failures are kept.
     pub fn retry(&mut self, raft: &mut RaftGroup, now: Time) {
         for copy in self.by_replica.values_mut() {
             if let Phase::Waiting { until } = &mut copy.phase {
@@ -236,7 +230,7 @@ impl Transfers {
         self.publish_wishes(raft, now);
     }
 
-    /// A replica took a chunk of a snapshot from this node. It requests chunks ahead, so only it knows how far it is.
+    /// Records that node `to` fetched a chunk from this node. The receiver requests chunks ahead, so only its reports update the progress.
     pub fn chunk_served(&mut self, raft: &RaftGroup, offers: &mut Offers, to: NodeId, now: Time) {
         let members = &raft.configuration().members;
         let replica = members.iter().find(|member| member.node == to).map(|it| it.replica);
@@ -248,7 +242,7 @@ impl Transfers {
                 let index = copy.index;
                 offers.note_used(index, now);
             }
-            // Not the leader's book, but this node's file: which one is not worth telling.
+            // This node serves a transfer that it does not track, so it keeps all of its snapshots rather than identify the right one.
             Some(_) | None => {
                 for snapshot in raft.log().offered_snapshots().to_vec() {
                     offers.note_used(LogIndex(snapshot.get_metadata().index), now);
@@ -257,7 +251,7 @@ impl Transfers {
         }
     }
 
-    /// A replica says that it is taking a snapshot, from here or elsewhere.
+    /// Handles a replica's progress report for a snapshot from any node.
     pub fn progress_reported<R>(
         &mut self,
         raft: &mut RaftGroup,
@@ -266,7 +260,7 @@ impl Transfers {
         turn: &Turn<'_, R>,
     ) {
         let Some(tracked) = raft.raw.raft.prs().get(replica.get()) else { return };
-        // What the log does not go on from is of no use: another one will be offered.
+        // A snapshot from before the start of the log is useless, so a newer one will be offered.
         let useful = progress.index >= raft.log().record.truncated.index
             && progress.index.get() > tracked.matched;
         if !raft.is_leader() || !useful {
@@ -277,7 +271,7 @@ impl Transfers {
         self.publish_wishes(raft, turn.now);
     }
 
-    /// A replica gave up taking a snapshot: it will be offered one again.
+    /// Handles a failed transfer. The replica is offered a snapshot again after a backoff.
     pub fn failed<R>(
         &mut self,
         raft: &mut RaftGroup,
@@ -293,7 +287,7 @@ impl Transfers {
         let copy = self.entry(replica, turn.now, turn.settings);
         let index = copy.index;
         let reason = match reason {
-            // Its file was of no use any more once the log did not go on from it.
+            // The source dropped the snapshot because the log was truncated past it.
             CopyFailure::SourceGone if index < truncated => {
                 CopyFailure::FellOffTheLog { kept_bytes: copy.log_bytes_max }
             }
@@ -314,9 +308,9 @@ impl Transfers {
         self.publish_wishes(raft, turn.now);
     }
 
-    /// Brings the book up to date with what raft-rs knows.
+    /// Updates the transfers from raft-rs's progress.
     pub fn tick<R>(&mut self, raft: &mut RaftGroup, offers: &mut Offers, turn: &mut Turn<'_, R>) {
-        // A rollback may reuse a replica that has voted, and transfers nothing to it.
+        // Drop the size once the replica is a voter. A rollback may reuse that replica without transferring anything.
         self.ended.retain(|replica, _| !raft.configuration().voters.contains(replica));
         let has_copies = !self.by_replica.is_empty();
         if !raft.is_leader() {
@@ -343,7 +337,7 @@ impl Transfers {
         self.publish_wishes(raft, turn.now);
     }
 
-    /// Brings the book up to date for one replica; returns why its copy has failed, if it has.
+    /// Updates the transfer to one replica. Returns the reason if the transfer has failed.
     fn tick_one<R>(
         &mut self,
         raft: &mut RaftGroup,
@@ -381,7 +375,7 @@ impl Transfers {
                 offers.note_installed(copy.index);
                 copy.phase = Phase::CatchingUp { matched, through: last };
                 if pending.is_some_and(|pending| pending > matched) {
-                    // It took another snapshot than raft-rs has sent, which goes on from here.
+                    // The replica installed an older snapshot than raft-rs sent. Reporting a failure makes raft-rs continue from `matched`.
                     raft.raw.report_snapshot(replica.get(), SnapshotStatus::Failure);
                 }
             }
@@ -404,7 +398,7 @@ impl Transfers {
             Phase::CatchingUp { through, .. } => {
                 copy.phase = Phase::CatchingUp { matched, through };
             }
-            // It caught up through the log after all.
+            // The replica caught up from the log after all.
             Phase::Waiting { .. } if matched >= last => {
                 self.by_replica.remove(&replica);
             }
@@ -413,7 +407,7 @@ impl Transfers {
         None
     }
 
-    /// Tells the log what the book of copies says about offers.
+    /// Passes the snapshot choices to the log, where raft-rs requests snapshots.
     pub fn publish_wishes(&self, raft: &mut RaftGroup, now: Time) {
         let wishes = self.wishes(now);
         raft.raw.mut_store().wish_snapshots(wishes);

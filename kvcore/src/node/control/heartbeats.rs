@@ -1,4 +1,4 @@
-//! Node heartbeats: this node's to all others, and theirs to this one.
+//! Sending and receiving node heartbeats, which carry liveness, load, clock samples and the view revision.
 
 use std::time::Duration;
 
@@ -15,18 +15,18 @@ use crate::message::{ClockSample, DiskRoom, LedPartitions, NodeHeartbeat, PeerMe
 use crate::shard_message::Change;
 use crate::shards::Shards;
 
-/// A node that was asked for its view has this long to send it, before another one is asked.
+/// How long to wait for a requested view before sending the request to another node.
 const VIEW_PATIENCE: Duration = Duration::from_secs(1);
 
 impl<R> Control<R> {
-    /// A sign of life of another node.
+    /// Handles a peer's heartbeat.
     pub fn heartbeat(&mut self, from: NodeId, heartbeat: NodeHeartbeat, turn: &mut Turn<'_, R>) {
         let Some(view) = self.host.view.clone().filter(|view| view.nodes.contains_key(&from))
         else {
             return;
         };
         if view.is_barred(from) {
-            // It is told so, and is no sign of life.
+            // Send the view, so that the node learns of its eviction. Its heartbeat does not count as liveness.
             self.view_requested(from, heartbeat.revision, turn);
             return;
         }
@@ -45,7 +45,7 @@ impl<R> Control<R> {
         }
     }
 
-    /// Measures how well this node keeps up with writes. The others hear of a change with this tick.
+    /// Measures this node's write load. A change triggers a heartbeat in this tick.
     pub fn measure_flow(&mut self, shard_bytes: u64, turn: &mut Turn<'_, R>) {
         let unapplied = shard_bytes + self.host.unapplied_bytes();
         let backlog =
@@ -58,14 +58,14 @@ impl<R> Control<R> {
         }
     }
 
-    /// Compares the logs of all shards with their disk budget. The others hear of a rise with this tick.
+    /// Compares the logs of all shards with their disk budget. A significant rise triggers a heartbeat in this tick.
     pub fn measure_logs(&mut self, logs: RetainedLogs, turn: &mut Turn<'_, R>) {
         if turn.flow.log_space.measure(logs) && turn.level >= Level::FAILURE_ISOLATION {
             self.next_heartbeat = turn.now;
         }
     }
 
-    /// This node's wall clock was read. The others hear of a step with the next tick. Returns whether there was one.
+    /// Records a wall clock reading. Returns whether a step was accepted, which triggers a heartbeat in the next tick.
     pub fn read_clock(&mut self, unix_ms: u64, turn: &mut Turn<'_, R>) -> bool {
         let has_stepped = turn.clocks.read(unix_ms, turn.now);
         if has_stepped {
@@ -74,14 +74,14 @@ impl<R> Control<R> {
         has_stepped
     }
 
-    /// Whether heartbeats are due. The others hear immediately that group 0 has moved on.
+    /// Whether heartbeats are due. Group 0's leader announces a new view revision without waiting for the interval.
     pub fn is_heartbeat_due(&self, turn: &Turn<'_, R>) -> bool {
         let Some(view) = &self.host.view else { return false };
         let now = if turn.is_pulse { turn.now + turn.settings.tick } else { turn.now };
         now >= self.next_heartbeat || (self.leads_group0() && self.announced < view.revision)
     }
 
-    /// Sends heartbeats and, on group 0's leader, judges the others'.
+    /// Sends a heartbeat to every peer. On group 0's leader, also evaluates the health of all nodes.
     pub fn send_heartbeats(&mut self, led: LedPartitions, turn: &mut Turn<'_, R>) {
         let Some(view) = self.host.view.clone() else { return };
         self.next_heartbeat = turn.now + heartbeat_interval(&view, turn);
@@ -90,7 +90,7 @@ impl<R> Control<R> {
         let disk_ok = !turn.is_disk_stalled;
         let mut load = turn.flow.here();
         if self.host.is_handing_over {
-            // Otherwise the others would give its leaderships back.
+            // Otherwise peers would transfer the leaderships back to this node.
             load.pace = Pace::Behind;
         }
         let heartbeat = NodeHeartbeat {

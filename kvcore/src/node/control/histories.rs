@@ -1,7 +1,6 @@
-//! Keeps this node's data out of reach of a history that does not include it.
+//! Protects this node's data from a recovered history that does not include it.
 //!
-//! A node that would lose data by a view does not adopt the view. It is fenced instead, and its directory keeps the
-//! history that the data belongs to.
+//! A node does not adopt a view that would make it lose data. It is fenced instead, and its data directory keeps the history that the data belongs to.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use crate::shard_message::Change;
 use crate::time::Time;
 
 impl<R> Control<R> {
-    /// Whether the recoveries in a view allow this node to adopt it. `from` is the node that sent the view.
+    /// Whether the recoveries in a view allow this node to adopt it. Fences the node if they conflict with its data or history. `from` is the node that sent the view.
     pub(super) fn may_follow(
         &mut self,
         next: &ClusterState,
@@ -57,9 +56,9 @@ impl<R> Control<R> {
                 return false;
             }
         }
-        // The data of a barred node is never touched.
+        // An evicted node's data is never modified.
         let added = || added.iter().filter(|_| !next.is_barred(self.host.node));
-        // One `kvctl recover` can be two recoveries that leave out the same replicas.
+        // One `kvctl recover` can produce two recoveries that leave out the same replicas.
         let given_up = added().flat_map(|recovery| {
             let (id, mut replicas) = (recovery.id(), self.left_out_by(recovery, next, remnants));
             let decisions = &self.provenance.decisions;
@@ -71,7 +70,7 @@ impl<R> Control<R> {
             let left_out = self.left_out_by(recovery, next, remnants).into_iter();
             let (partitions, mut replicas): (Vec<_>, Vec<_>) =
                 left_out.filter(|it| !given_up.contains(it)).unzip();
-            // The fence is stored, and sent to peers.
+            // The fence is persisted and sent to peers, so it must be readable at the current level.
             if current.level < Level::ACCEPTED_LOSSES {
                 replicas.clear();
             }
@@ -84,11 +83,11 @@ impl<R> Control<R> {
         left_out.map(|fence| self.fence(fence, turn)).is_none()
     }
 
-    /// Whether a recovery of group 0 was made by a copy of a node, and not by the node that is admitted here.
+    /// Whether a recovery of group 0 was made by a clone of a node, rather than by the incarnation that this node has admitted.
     fn is_by_copy(&self, recovery: &Recovery, from: Option<NodeId>, now: Time) -> bool {
         let made_by = recovery.origin.as_ref().and_then(|origin| origin.incarnation);
         let Some((survivor, incarnation)) = recovery.group0.zip(made_by) else { return false };
-        // The survivor has the recovery in its view from the moment that it is made.
+        // The real survivor's view would contain the recovery from the time that the recovery was made.
         let runs_without_it = self.host.peers.is_fit(survivor, now)
             && self
                 .host
@@ -103,14 +102,14 @@ impl<R> Control<R> {
                 && self.provenance.admitted.get(&survivor).is_some_and(is_other))
     }
 
-    /// The replicas here that may have writes which a recovery lacks.
+    /// Returns the local replicas that may have writes that a recovery lacks.
     fn left_out_by(
         &self,
         recovery: &Recovery,
         next: &ClusterState,
         remnants: &[(PartitionId, Remnant)],
     ) -> Vec<(PartitionId, ReplicaId)> {
-        // This needs no record of what the recovery knew, so it holds at any feature level.
+        // This check needs no record of what the recovery knew, so it works at any feature level.
         let is_stranger = recovery.group0.is_some()
             && !next.nodes.contains_key(&self.host.node)
             && !next.departed.contains_key(&self.host.node);
@@ -130,17 +129,16 @@ impl<R> Control<R> {
         }
     }
 
-    /// Whether the node has stopped taking part in anything.
     pub fn is_fenced(&self) -> bool {
         self.is_fenced
     }
 
-    /// The shell has fenced the node.
+    /// Records that the driver has fenced the node.
     pub fn fenced_by_shell(&mut self) {
         self.is_fenced = true;
     }
 
-    /// The shell has admitted a process of another node.
+    /// Records that the driver has admitted an incarnation of a peer.
     pub fn peer_admitted(
         &mut self,
         node: NodeId,
@@ -153,9 +151,9 @@ impl<R> Control<R> {
         }
     }
 
-    /// After a restore from disk snapshots, a node may have a view that group 0's log no longer leads to. Its leader
-    /// then raises the revision until every node takes the real state for newer. If that view has spread with a later
-    /// ring, groups may have moved already, so the state follows it.
+    /// Repairs views that are ahead of group 0's log, which can happen after a restore from disk snapshots.
+    ///
+    /// Group 0's leader raises its revision until every node sees the real state as newer. If a lost view has spread with a later ring, groups may already have moved, so the state adopts that ring.
     pub(super) fn overtake_lost_views(&mut self, turn: &mut Turn<'_, R>) {
         let Some(replica) = self.group0() else { return };
         let is_idle = replica.raft.leads_with_authority()
@@ -182,7 +180,7 @@ impl<R> Control<R> {
                 && revision >= state.overtaken_at
                 && (revision > state.revision || epoch > state.epoch())
         };
-        // Nodes adopt only a higher revision, so drawing level with a lost view is not enough.
+        // Nodes adopt only a higher revision, so matching the revision of a lost view is not enough.
         let marks = |it: &ClusterState| (it.overtaken_at, it.directory_revision);
         let is_level = self
             .host

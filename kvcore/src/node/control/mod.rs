@@ -1,4 +1,4 @@
-//! The part of the core that there is one of: group 0, the view, the health of other nodes, plans and clocks.
+//! The node's control plane: group 0, the view, node health, plans and clocks. A node has one control, however many shards it has.
 
 mod heartbeats;
 mod histories;
@@ -29,19 +29,19 @@ use crate::time::Time;
 /// A node's knowledge of the cluster, and its decisions about it. It reaches partitions only through [`ControlMessage`]s.
 pub(super) struct Control<R> {
     pub host: Host<R>,
-    /// Of a thousand requests, how many were sent to the wrong node.
+    /// The share of requests that reached this node by an outdated route.
     pub misrouted_per_mille: u32,
     provenance: Provenance,
     is_fenced: bool,
     clock: Arc<ClusterClock>,
     view_record: ViewRecord,
     recovery_check: Option<RecoveryCheck>,
-    /// When a node was asked for a newer view that has not come.
+    /// When the outstanding view request was sent, if there is one.
     view_requested_at: Option<Time>,
     next_heartbeat: Time,
-    /// The revision in the last heartbeat.
+    /// The view revision in this node's last heartbeat.
     announced: Revision,
-    /// On group 0's leader.
+    /// The failure detector. Present only on group 0's leader.
     health: Option<HealthMonitor>,
     plans: PlanController,
     to_shards: VecDeque<ControlMessage>,
@@ -55,12 +55,12 @@ struct RecoveryCheck {
     shards_missing: usize,
 }
 
-/// A view from elsewhere.
+/// A candidate view that has not been checked yet.
 struct OfferedView {
     view: Arc<ClusterState>,
-    /// The node that sent it, if that is known.
+    /// The node that sent the view, if known.
     from: Option<NodeId>,
-    /// What led to it, if that is known.
+    /// The changes that produced the view, if known.
     changes: Vec<ViewChange>,
 }
 
@@ -102,13 +102,13 @@ impl<R> Control<R> {
         self.recovery_check.as_ref().is_some_and(|check| check.shards_missing == 1)
     }
 
-    /// Has all replicas of the node follow a change.
+    /// Applies a change to group 0's host, and queues it for the shards.
     pub fn announce(&mut self, change: Change, turn: &mut Turn<'_, R>) {
         self.host.follow(change.clone(), turn);
         self.to_shards.push_back(ControlMessage::Changed(change));
     }
 
-    /// The periodic work that comes before the shard's.
+    /// Runs the periodic work that precedes the shard's reconciliation.
     pub fn begin_tick(&mut self, turn: &mut Turn<'_, R>) {
         let cluster_ms = self.cluster_ms(turn.clocks, turn.now);
         self.clock.set(cluster_ms, turn.now);
@@ -117,7 +117,7 @@ impl<R> Control<R> {
         self.host.reconcile(turn);
     }
 
-    /// The periodic work that uses what the shard has just reported.
+    /// Runs the periodic work that uses the shard's latest reports.
     pub fn end_tick(&mut self, turn: &mut Turn<'_, R>) {
         let cluster_ms = self.cluster_ms(turn.clocks, turn.now);
         for command in self.plans.tick(&self.host, cluster_ms, turn) {
@@ -126,8 +126,7 @@ impl<R> Control<R> {
         self.overtake_lost_views(turn);
     }
 
-    /// What time it is for group 0, in unix milliseconds: by the median of its voters' clocks, or as it was known
-    /// before until most of them have been heard.
+    /// Returns the cluster time, in unix milliseconds: the median clock of group 0's voters. Until a majority of those clocks is known, the last cluster time is extrapolated.
     pub fn cluster_ms(&self, clocks: &Clocks, now: Time) -> u64 {
         match self.host.view.as_ref().filter(|view| view.level >= Level::CLUSTER_CLOCK) {
             Some(view) => {
@@ -139,14 +138,14 @@ impl<R> Control<R> {
         }
     }
 
-    /// Takes the reports of a partition's leader, if this node leads group 0.
+    /// Records reports from partition leaders, if this node leads group 0.
     pub fn note_reports(&mut self, reports: Vec<GroupReport>, now: Time) {
         if self.leads_group0() {
             self.plans.note_reports(reports, now);
         }
     }
 
-    /// Passes the shard's reports on to whichever node leads group 0.
+    /// Sends the shard's reports to all members of group 0. Only the leader uses them.
     fn send_reports(&mut self, reports: &[GroupReport], turn: &mut Turn<'_, R>) {
         let Some(view) = self.host.view.clone() else { return };
         for member in view.participants(GroupId::CLUSTER) {
@@ -167,7 +166,7 @@ impl<R> Control<R> {
         self.group0().is_some_and(|replica| replica.raft.is_leader())
     }
 
-    /// Submits a command that nobody waits for.
+    /// Proposes a command to group 0, without a reply.
     fn propose(&mut self, command: ClusterCommand, turn: &mut Turn<'_, R>) {
         if let Some(replica) = self.host.touch(GroupId::CLUSTER) {
             replica.submit(Work::Cluster(command), None, turn);

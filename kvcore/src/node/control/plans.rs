@@ -1,6 +1,6 @@
-//! The control loop of plans, on group 0's leader: every tick it holds what leaders of partitions
-//! report against the records, and proposes what follows. All it keeps beside the records is what it
-//! heard lately; a new leader starts with nothing and hears it again within a heartbeat.
+//! The plan controller, which runs on group 0's leader.
+//!
+//! On every tick it compares the reports of partition leaders with the replicated plans, and proposes the next steps. Recent reports are its only other input. A new leader starts without any, and receives them again within a heartbeat interval.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,20 +22,20 @@ use crate::message::{GroupReport, LedPartitions};
 use crate::node::host::Host;
 use crate::time::Time;
 
-/// A report is believed for this many heartbeats.
+/// The number of heartbeat intervals for which a report is fresh.
 const FRESH_HEARTBEATS: u32 = 3;
-/// Moves that one command takes on.
+/// The maximum number of moves that one command advances.
 const ADVANCES_MAX: usize = 512;
-/// Signals are looked at this often.
+/// How often the signals of published plans are evaluated.
 const SIGNALS_EVERY: Duration = Duration::from_secs(1);
-/// A command that did not show in the state after this long is proposed again.
+/// A command that has not changed the state after this long is proposed again.
 const COMMAND_PATIENCE: Duration = Duration::from_secs(1);
 
-/// What group 0's leader has heard lately.
+/// The plan controller's in-memory state.
 #[derive(Debug, Default)]
 pub(super) struct PlanController {
     reports: BTreeMap<PartitionId, Heard>,
-    /// The state's revision when the last command was proposed, until that shows.
+    /// The state's revision when the last command was proposed, and the time of the proposal.
     proposed: Option<(Revision, Time)>,
     signals_due: Time,
 }
@@ -48,7 +48,7 @@ struct Heard {
 }
 
 impl PlanController {
-    /// Takes reports of partitions' leaders.
+    /// Records reports from partition leaders, except those from an outdated term.
     pub fn note_reports(&mut self, reports: Vec<GroupReport>, now: Time) {
         for report in reports {
             let known = self.reports.get(&report.partition);
@@ -59,14 +59,14 @@ impl PlanController {
         }
     }
 
-    /// One look at all plans, once per tick. Returns the commands to propose.
+    /// Evaluates all plans, and returns the commands to propose. Called once per tick.
     pub fn tick<R>(
         &mut self,
         host: &Host<R>,
         at_ms: u64,
         turn: &Turn<'_, R>,
     ) -> Vec<ClusterCommand> {
-        // Only a leader that has applied all that earlier leaders committed knows the state.
+        // A leader's state is current only once it has applied everything that earlier leaders committed.
         let leader =
             host.replicas.get(GroupId::CLUSTER).filter(|it| it.raft.leads_with_authority());
         let has_work = |state: &&Arc<ClusterState>| {
@@ -102,7 +102,7 @@ impl PlanController {
 
 type Advances = Vec<NextAdvance>;
 
-/// What one look at the plans goes by.
+/// The inputs of one evaluation of the plans.
 struct Review<'a, R> {
     plans: &'a PlanController,
     host: &'a Host<R>,
@@ -161,7 +161,7 @@ impl<R> Review<'_, R> {
             .collect()
     }
 
-    /// What the reports say of a plan's moves.
+    /// Derives the progress of a plan's moves from fresh reports.
     fn advances(
         &self,
         state: &ClusterState,
@@ -198,7 +198,7 @@ impl<R> Review<'_, R> {
         }
     }
 
-    /// Deliberate faults of tests.
+    /// Applies the faults that tests inject.
     fn commit_faults(&self, moved: &Move, advance: &mut Advance, turn: &Turn<'_, R>) {
         let step = moved.stage.step();
         if turn.faults.publish_unverified() {
@@ -220,8 +220,7 @@ impl<R> Review<'_, R> {
         }
     }
 
-    /// Whether a plan's ring may be published by the records and by what was heard lately: a copy
-    /// that fell back, or a voter that stays and is down, keeps it from that.
+    /// Whether the plan's records and fresh reports allow publishing its ring. A new replica that fell behind, or a remaining voter that is down, blocks publication.
     fn is_publishable(
         &self,
         state: &ClusterState,
@@ -244,7 +243,7 @@ impl<R> Review<'_, R> {
             let signals = self.signals(state, plan);
             let partitions = state.ring.partition_bits().count();
             let finishes = signals.pass(partitions) && plan.moves.iter().all(Move::is_over);
-            // The backlog breathes with the load: it alone is no news.
+            // The backlog fluctuates with the load, so a change in the backlog alone is not recorded.
             let told = plan.signals.map(|told| Signals { backlog: signals.backlog, ..told });
             if finishes || told != Some(signals) {
                 commands.push(ClusterCommand::NoteSignals { plan: plan.id, signals, at_ms });
@@ -286,7 +285,7 @@ impl<R> Review<'_, R> {
         signals
     }
 
-    /// Whether the voters of group 0 are those that were chosen.
+    /// Whether group 0's configuration has exactly the voters that the cluster state assigns to it.
     fn has_group0_swapped(&self, state: &ClusterState) -> bool {
         self.host.replicas.get(GroupId::CLUSTER).is_some_and(|replica| {
             let now = replica.raft.configuration();

@@ -1,4 +1,4 @@
-//! Group 0 continues from this node alone, because its majority is lost for good and an operator said so.
+//! Disaster recovery of group 0, after an operator declared its majority permanently lost.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,11 +17,10 @@ use crate::storage::WriteOp;
 use crate::time::Time;
 
 impl<R> Control<R> {
-    /// Group 0 goes on from this node alone, with all that is known of it here.
+    /// Restarts group 0 with this node as its only voter, from the newest cluster state that this node has.
     pub fn recover_group0(&mut self, gone: &BTreeSet<NodeId>, reply: R, turn: &mut Turn<'_, R>) {
         let replica = self.group0();
-        // Who has no replica of it hears of no leader, but knows whether its voters live.
-        // Voters forget a leader that is silent, learners do not.
+        // Only a voter's known leader is evidence: voters forget a silent leader, but learners do not. A node without a replica knows no leader, but can see whether the voters are alive.
         let votes = |replica: &&Replica<R>| replica.raft.configuration().is_voter(replica.raft.id);
         let leader = replica.filter(votes).and_then(|it| it.raft.leader());
         let is_led = leader.is_some() || self.has_group0_majority(turn.now);
@@ -44,7 +43,7 @@ impl<R> Control<R> {
         turn.reply(reply, Reply::Done);
     }
 
-    /// Whether so many of group 0's voters are up that it needs no recovery.
+    /// Whether a majority of group 0's voters is up, so that no recovery is needed.
     fn has_group0_majority(&self, now: Time) -> bool {
         let Some(view) = &self.host.view else { return false };
         let is_voteless =
@@ -52,7 +51,7 @@ impl<R> Control<R> {
         let is_up = |node| {
             (node == self.host.node || self.host.peers.is_fit(node, now)) && !is_voteless(node)
         };
-        // Voters that the view names may not have their vote yet: who takes part knows better.
+        // The voters in the view may not be promoted yet, so a member of the group prefers its own configuration.
         let takes_part = |replica: &&Replica<R>| {
             view.has_place(GroupId::CLUSTER, replica.raft.id)
                 && replica.raft.configuration().contains(replica.raft.id)

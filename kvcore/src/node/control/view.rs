@@ -1,4 +1,4 @@
-//! Which view is current, and how newer ones spread.
+//! Adopting newer views, and propagating them between nodes.
 
 use std::sync::Arc;
 
@@ -14,12 +14,12 @@ use crate::message::PeerMessage;
 use crate::shard_message::{Change, ControlMessage};
 
 impl<R> Control<R> {
-    /// Adopts a view that no peer has sent, if it is newer and sound.
+    /// Adopts a view that did not come from a peer, if it is newer and valid.
     pub fn offer_view(&mut self, view: Arc<ClusterState>, turn: &mut Turn<'_, R>) {
         self.receive_view(OfferedView { view, from: None, changes: Vec::new() }, turn);
     }
 
-    /// Another node has sent a view, or the `changes` that lead to it.
+    /// Handles a view from a peer. `changes` is the delta that produced the view, if the peer sent one.
     pub fn view_arrived(
         &mut self,
         from: NodeId,
@@ -63,8 +63,7 @@ impl<R> Control<R> {
         self.to_shards.push_back(ControlMessage::Resume);
     }
 
-    /// Adopts a view if its recoveries allow that, given the `remnants` of the replicas here. A node whose view is not
-    /// adopted is not asked again immediately.
+    /// Adopts a view if its recoveries are compatible with the local `surviving_replicas`. If the view is not adopted, it is not requested again from its sender immediately.
     fn consider_view(
         &mut self,
         offered: OfferedView,
@@ -102,7 +101,7 @@ impl<R> Control<R> {
         }
     }
 
-    /// Follows the way to a newer view. If it does not go on from the view here, the whole view is asked for.
+    /// Applies a delta to the current view. If the delta does not apply, requests the full view.
     pub fn follow_changes(
         &mut self,
         from: NodeId,
@@ -123,7 +122,7 @@ impl<R> Control<R> {
         }
     }
 
-    /// Group 0's own state moved on: it is the newest view there can be.
+    /// Offers the local state of group 0 as the new view, after that state may have advanced.
     pub fn cluster_moved(&mut self, turn: &mut Turn<'_, R>) {
         let replica = self.group0().filter(|it| !it.raft.is_set_aside());
         let Some(state) = replica.and_then(|it| it.machine.cluster_state()).cloned() else {
@@ -137,7 +136,7 @@ impl<R> Control<R> {
     pub fn view_in_force(&mut self, next: Arc<ClusterState>, turn: &mut Turn<'_, R>) {
         assert!(
             next.revision > self.host.view_revision(),
-            "no older view takes the place of a newer one"
+            "an older view must not replace a newer view"
         );
         if self.view_record.is_due(&next, turn.now) {
             self.view_record.write(&next, turn);
@@ -146,7 +145,7 @@ impl<R> Control<R> {
         self.announce(Change::View(next), turn);
     }
 
-    /// Writes the view in force, if it was left for later.
+    /// Writes the current view to disk, if a deferred write is due.
     pub fn record_view(&mut self, turn: &mut Turn<'_, R>) {
         if let Some(view) =
             self.host.view.as_ref().filter(|view| self.view_record.is_due(view, turn.now))
@@ -155,7 +154,7 @@ impl<R> Control<R> {
         }
     }
 
-    /// Asks a node for its view if that is newer. One is asked at a time, however many say that there is news.
+    /// Requests a peer's view if the peer's last heartbeat had a newer revision. Only one request is outstanding at a time, however many peers are ahead.
     pub fn ask_again(&mut self, node: NodeId, turn: &mut Turn<'_, R>) {
         let known = self.host.view_revision();
         let heard = self.host.peers.last_heartbeat(node);
@@ -167,7 +166,7 @@ impl<R> Control<R> {
         }
     }
 
-    /// Another node asks for a newer view. It is sent what it missed if that is known here, and else everything.
+    /// Handles a view request. Responds with the missing changes if they are still available, and with the full view otherwise.
     pub fn view_requested(&mut self, from: NodeId, known: Revision, turn: &mut Turn<'_, R>) {
         let Some(view) = self.host.view.clone().filter(|view| view.revision > known) else {
             return;

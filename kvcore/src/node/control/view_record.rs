@@ -1,4 +1,4 @@
-//! When the view is written to disk.
+//! Decides when the view is written to disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,23 +9,23 @@ use crate::ids::Revision;
 use crate::storage::WriteOp;
 use crate::time::Time;
 
-/// How often a view is written that differs from the last one only in how far plans and nodes are.
+/// The minimum interval between writes of views that differ only in the progress of plans and the state of nodes.
 const WRITE_EVERY: Duration = Duration::from_secs(1);
-/// What is on disk of the view. While a plan goes on, views follow each other faster than they need to be written.
+/// Tracks the view on disk. During a plan, views change faster than they need to be written.
 #[derive(Debug, Default)]
 pub(super) struct ViewRecord {
     written: Option<(Arc<ClusterState>, Time)>,
-    /// The last checksum that others asked for, and the revision that it is of.
+    /// The cached checksum of a view, with that view's revision.
     checksum: Option<(Revision, u64)>,
 }
 
 impl ViewRecord {
-    /// Notes what was found on disk.
+    /// Records the view that was loaded from disk.
     pub fn read(&mut self, view: &Arc<ClusterState>) {
         self.written = Some((Arc::clone(view), Time::ZERO));
     }
 
-    /// Whether a view must be on disk now: after a restart the last one written has to do.
+    /// Whether `view` must be written now. A write can be deferred briefly if the node could safely restart with the view on disk.
     pub fn is_due(&self, view: &ClusterState, now: Time) -> bool {
         self.written.as_ref().is_none_or(|(written, at)| {
             written.revision < view.revision
@@ -39,7 +39,7 @@ impl ViewRecord {
         self.written = Some((Arc::clone(view), turn.now));
     }
 
-    /// The checksum of the view in force.
+    /// Returns the checksum of the current view, cached by revision.
     pub fn checksum(&mut self, view: &ClusterState) -> u64 {
         match self.checksum {
             Some((revision, checksum)) if revision == view.revision => checksum,

@@ -1,4 +1,4 @@
-//! Which replicas and moves the view wants of a host.
+//! The desired state of a host: the replicas and moves that the view assigns to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,20 +10,20 @@ use crate::group::Replica;
 use crate::ids::{GroupId, ReplicaId};
 use crate::time::Time;
 
-/// What the reconciler derives from the view and from answers.
+/// The reconciler's state, derived from the view and from peers' responses.
 #[derive(Debug, Default)]
 pub(super) struct DesiredReplicas {
     /// The open moves of each partition.
     moves: BTreeMap<PartitionId, Vec<OpenMove>>,
     /// Replicas that this node should hold and may have to create.
     pub wanted_here: Vec<(GroupId, ReplicaId)>,
-    /// Some of them may not be here.
+    /// Whether some of these replicas may be missing.
     pub lacks_some: bool,
-    /// Groups whose replica here has no place any more.
+    /// Groups whose local replica is not in the view.
     pub without_place: Vec<GroupId>,
-    /// Replicas whose data is destroyed, as their nodes said.
+    /// Replicas whose nodes have confirmed their destruction.
     pub gone: BTreeMap<GroupId, BTreeSet<ReplicaId>>,
-    /// What group 0 was told last of each partition, and when.
+    /// The last report to group 0 for each partition, and its time.
     pub told: BTreeMap<PartitionId, (Observed, Time)>,
     pub next_reminder: Time,
     /// Since when a partition's checksum gate has been waiting for an old replica.
@@ -33,12 +33,12 @@ pub(super) struct DesiredReplicas {
 #[derive(Clone, Debug)]
 pub(super) struct OpenMove {
     pub moved: Move,
-    /// Nodes that its plan gives up.
+    /// The nodes that the move's plan evicts.
     pub lost: Vec<NodeId>,
 }
 
 impl DesiredReplicas {
-    /// Derives everything again from a view, for the groups that the host `holds`.
+    /// Rebuilds the desired state from a view, for the groups that the host `holds`.
     pub fn view_changed(
         &mut self,
         view: &ClusterState,
@@ -75,12 +75,12 @@ impl DesiredReplicas {
         });
     }
 
-    /// A replica here has ended: another may be wanted in its place.
+    /// Records that a local replica was removed. The view may require a new replica of the same group.
     pub fn replica_ended(&mut self) {
         self.lacks_some = true;
     }
 
-    /// Whether a group has moves or another configuration than the view's.
+    /// Whether a group has open moves, or a configuration that differs from the view.
     pub fn is_unsettled<R>(&self, view: &ClusterState, replica: &Replica<R>) -> bool {
         let now = replica.raft.configuration();
         let members = view.members(replica.raft.group);

@@ -1,4 +1,4 @@
-//! Which leaderships move to other nodes.
+//! Decides which leaderships to transfer to other nodes.
 
 use std::sync::Arc;
 
@@ -13,16 +13,19 @@ use crate::level::Level;
 use crate::message::DiskRoom;
 use crate::time::Time;
 
-/// Leaderships that may be under way to better places at a time.
+/// The maximum number of concurrent non-urgent leadership transfers per node.
 const TRANSFERS_MAX: usize = 16;
 
 impl<R> Host<R> {
-    /// Hands on leaderships that should be elsewhere: all of them when the node is about to stop or
-    /// its disk hangs, or while it is in maintenance; those of a leader outside its configuration, and those
-    /// that belong to a primary that is well.
+    /// Starts the leadership transfers that are due:
+    ///
+    /// - All leaderships, without a limit, if the node is shutting down or its disk stalls.
+    /// - The leadership of a replica that is outside its configuration or has unreadable data.
+    /// - All leaderships, a few at a time, if the node is in maintenance, low on disk space or behind with its writes.
+    /// - Any leadership that belongs to a healthy primary on another node.
     pub fn tick_leaderships(&mut self, turn: &mut Turn<'_, R>) {
         let leave_all = self.is_handing_over || turn.is_disk_stalled;
-        // Below that level the others do not say whether they would do any better.
+        // Below this level, peers do not report their load, so they may be no better.
         let is_behind = turn.flow.hands_over(turn.now)
             && (turn.level >= Level::FLOW_CONTROL || turn.flow.store == Pressure::STALLED);
         let is_spared = self.is_spared(self.node) || is_behind;
@@ -41,7 +44,7 @@ impl<R> Host<R> {
             if !replica.raft.is_leader() || replica.leadership.is_transferring() {
                 continue;
             }
-            // Where all disks are slow, leaderships would go round and round.
+            // If all disks are slow, leaderships would otherwise move in circles.
             let is_better = |node| {
                 self.is_handing_over
                     || !(turn.is_disk_slow && self.peers.has_stalled(node, turn.now))
@@ -77,7 +80,7 @@ impl<R> Host<R> {
         }
     }
 
-    /// Gives up the transfers that have not succeeded in time, which is less than a tick.
+    /// Aborts the leadership transfers that have timed out. The timeout can be shorter than a tick.
     pub fn end_overdue_transfers(&mut self, turn: &mut Turn<'_, R>) {
         for group in self.transferring.clone() {
             if let Some(replica) = self.touch(group) {
@@ -86,7 +89,7 @@ impl<R> Host<R> {
         }
     }
 
-    /// The primary of a group, if it is not this leader and could lead at once.
+    /// Returns the group's primary, if it is not the current leader and can take over immediately.
     fn better_leader(
         &self,
         group: GroupId,
@@ -104,13 +107,12 @@ impl<R> Host<R> {
         wanted.then_some(primary.replica)
     }
 
-    /// Whether a node is to be given leaderships: one that is well, not in maintenance, has room on its disk and
-    /// is not behind with its writes.
+    /// Whether a node should receive leaderships: it is healthy, is not in maintenance, has enough free space, and keeps up with writes.
     fn may_lead(&self, node: NodeId, now: Time) -> bool {
         self.peers.is_fit(node, now) && !self.is_spared(node) && !self.peers.is_behind(node)
     }
 
-    /// Whether a node leads only what nobody else can.
+    /// Whether a node should lead only groups that no other node can lead, because it is in maintenance or low on disk space.
     fn is_spared(&self, node: NodeId) -> bool {
         let in_maintenance = |view: &Arc<ClusterState>| view.maintenance.contains(&node);
         self.view.as_ref().is_some_and(in_maintenance)

@@ -1,4 +1,4 @@
-//! Replicas begin and end.
+//! Creating and removing replicas.
 
 use std::sync::Arc;
 
@@ -12,11 +12,9 @@ use crate::read_gate::ReadGate;
 use crate::storage::{BootReplica, Progress, WriteOp};
 
 impl<R> Host<R> {
-    /// Creates this node's replicas of a founding view, once: they are durable before their first
-    /// message, since every message of theirs waits for a sync of this turn.
+    /// Creates this node's replicas from the bootstrap view. Called once. The replicas are durable before they send any message, because their messages wait for this turn's sync.
     ///
-    /// A node that has the view on disk must find all of them there. So the first shard, which writes in the control's
-    /// batch, also writes those of the other shards.
+    /// A node that finds the view on disk must also find all of these replicas. The first shard shares the control's batch, so it also writes the records of the other shards' replicas.
     pub fn found_replicas(&mut self, view: &Arc<ClusterState>, turn: &mut Turn<'_, R>) {
         let scope = self.scope;
         let is_written =
@@ -70,7 +68,7 @@ impl<R> Host<R> {
         self.begin(boot, machine, turn);
     }
 
-    /// Puts a replica to work whose records are written in this turn; its messages wait until they are durable.
+    /// Starts a replica whose records are written in this turn. Its messages are held until those records are durable.
     pub fn begin(&mut self, boot: BootReplica, machine: Machine, turn: &mut Turn<'_, R>) {
         let gate = ReadGate::new(turn.faults.no_lease_check());
         let origin = Origin { now: turn.now, settings: turn.settings, logger: &self.logger };
@@ -87,8 +85,7 @@ impl<R> Host<R> {
         self.dirty.insert(group);
     }
 
-    /// A replica was removed, whether or not it knows, and whether or not it was ever here. Returns `false` if it was
-    /// set aside: only an operator gives that up.
+    /// Tombstones a removed replica, even if the replica has not applied its removal or never existed on this node. Returns `false` if the replica is set aside, because only an operator may discard such a replica.
     pub fn bar_replica(
         &mut self,
         group: GroupId,
@@ -104,7 +101,7 @@ impl<R> Host<R> {
                 return false;
             }
             Some(here) if here.raft.id == replica => self.end_replica(group, turn),
-            // Its successor is here, and no other replica can be created beside that one.
+            // The replica's successor exists here, which prevents any other replica of the group from being created.
             Some(_) => {}
             None => {
                 if self.tombstones.insert((group, replica)) {
@@ -121,8 +118,7 @@ impl<R> Host<R> {
         self.recoveries().any(|it| it.supersedes(partition, replica.raft.id))
     }
 
-    /// Whether a replica may be deleted whatever it holds: the operator gave it up for a recovery that the view has. Any
-    /// other replica may belong to another history although it seemed to be behind, so its log is compared first.
+    /// Whether a replica may be deleted regardless of its contents, because the operator discarded it for a recovery in the view. Any other replica may belong to another history even if it seems merely behind, so its log must be compared first.
     pub fn is_given_up(&self, replica: &Replica<R>) -> bool {
         let Some(partition) = replica.raft.group.partition() else { return true };
         self.recoveries().any(|recovery| match recovery.origin {
@@ -136,7 +132,7 @@ impl<R> Host<R> {
         self.view.iter().flat_map(|view| &view.recoveries)
     }
 
-    /// A replica applied its own removal: nothing of it acts any more, for good.
+    /// Removes a replica permanently: writes its tombstone, and deletes its data once the tombstone is durable.
     pub fn end_replica(&mut self, group: GroupId, turn: &mut Turn<'_, R>) {
         let Some(mut replica) = self.take_replica(group) else { return };
         self.desired.replica_ended();
@@ -151,7 +147,7 @@ impl<R> Host<R> {
         turn.effects.push(Effect::ReplicaRemoved { group });
     }
 
-    /// Deletes the log and data of a replica that was set aside. It then takes a snapshot, and has no vote until then.
+    /// Deletes the log and data of a replica that was set aside. The replica then needs a snapshot, and cannot vote until it has installed one.
     pub fn empty_replica(&mut self, group: GroupId, turn: &mut Turn<'_, R>) {
         let Some(old) = self.take_replica(group) else { return };
         let (log, generation) =

@@ -1,8 +1,6 @@
-//! What the logs of a host's replicas take in memory and on disk.
+//! Accounts for the memory and disk space that a host's Raft logs use.
 //!
-//! A follower takes entries only as fast as it makes them durable and applies them. Entries that wait for a majority do
-//! not count against that limit: they may need later entries in order to commit, and a partition without a majority
-//! must not hold up the others.
+//! A follower accepts entries only as fast as it persists and applies them. Entries that are only waiting for a majority do not count against that limit: they may need later entries in order to commit, and a partition without a majority must not block other partitions.
 
 use raft::eraftpb::Message;
 
@@ -11,29 +9,29 @@ use crate::group::Replica;
 use crate::message::{LARGE_APPEND_BYTES, drop_entries, entries_memory};
 use crate::settings::Settings;
 
-/// The sums over a host's replicas. Each tick counts them again.
+/// Totals over a host's replicas, recomputed on every tick.
 #[derive(Debug, Default)]
 pub(in crate::node) struct LogUsage {
     /// Bytes of all entries in memory.
     pub memory_bytes: u64,
     pub retained: RetainedLogs,
-    /// Bytes of the followers' entries that wait for this node's disk.
+    /// Bytes of follower entries that wait to be persisted or applied.
     backlog_bytes: u64,
     /// Bytes admitted in this turn, which the replicas have not counted yet.
     admitted_bytes: u64,
-    /// Bytes of the last large append, which may have crossed the limit.
+    /// The size of the last large append, which may have exceeded the limit.
     large_bytes: u64,
 }
 
 impl LogUsage {
-    /// Removes the entries from an append if there is no memory for them. The leader sends them again.
+    /// Removes the entries from an append if there is no memory for them. The leader will resend them.
     pub fn admit<R>(&mut self, replica: &Replica<R>, message: &mut Message, settings: &Settings) {
         let bytes = entries_memory(message) as u64;
         if bytes == 0 {
             return;
         }
         let limit = settings.log_memory_bytes;
-        // The last quarter is left to small appends, however far a large append has crossed its limit.
+        // The last quarter is reserved for small appends, however far a large append has exceeded its own limit.
         let is_large = bytes > LARGE_APPEND_BYTES as u64;
         let shared_limit = if is_large { limit / 4 * 3 } else { limit + self.large_bytes };
         if self.backlog_bytes + self.admitted_bytes > shared_limit
@@ -53,7 +51,7 @@ impl LogUsage {
         *self = Self { admitted_bytes, large_bytes, ..Self::default() };
     }
 
-    /// Counts a replica at a tick.
+    /// Adds a replica to the totals during a tick.
     pub fn add<R>(&mut self, replica: &mut Replica<R>, settings: &Settings) {
         let log = replica.raft.log();
         self.memory_bytes += log.memory_bytes();
@@ -65,7 +63,7 @@ impl LogUsage {
         self.backlog_bytes += replica.counted_backlog;
     }
 
-    /// Counts a replica again that this turn has driven.
+    /// Updates the backlog of a replica that was driven in this turn.
     pub fn update<R>(&mut self, replica: &mut Replica<R>) {
         let bytes = replica.raft.backlog_bytes();
         let before = std::mem::replace(&mut replica.counted_backlog, bytes);

@@ -1,6 +1,6 @@
-//! A set of replicas that follows the view: it creates, ticks, drives and removes them, and moves their leaderships.
+//! A host: a set of replicas that is kept in line with the view. The host creates, ticks, drives and removes its replicas, and transfers their leaderships.
 //!
-//! The control has a host for group 0, and a shard has one for its partitions.
+//! The control has a host for group 0, and each shard has a host for its partitions.
 
 mod desired;
 mod leadership;
@@ -37,13 +37,13 @@ use crate::shards::{ShardId, Shards};
 use crate::storage::{Boot, Store, StoreError};
 use crate::time::Time;
 
-/// A group in which nothing happens is looked after with every so manieth tick.
+/// An idle group gets its periodic check once in this many ticks.
 const TICKS_PER_LOOK: u32 = 5;
 
-/// Which groups a host is for.
+/// The groups that a host is responsible for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Scope {
-    /// The shard whose partitions it has; none for group 0.
+    /// The shard whose partitions the host holds, or `None` for group 0's host.
     pub shard: Option<ShardId>,
     pub shards: Shards,
 }
@@ -54,41 +54,39 @@ impl Scope {
     }
 }
 
-/// Some of a node's replicas, and what they need to know of the node and the cluster.
+/// A subset of a node's replicas, with the node and cluster state that they need.
 pub(super) struct Host<R> {
     pub node: NodeId,
     pub replicas: Replicas<R>,
     pub view: Option<Arc<ClusterState>>,
     pub peers: Peers,
-    /// Where a test holds plans back.
+    /// The point at which a test pauses plans.
     pub hold: Option<Hold>,
-    /// Whether the node is about to stop.
+    /// Whether the node is shutting down and transferring its leaderships.
     pub is_handing_over: bool,
     pub log_usage: LogUsage,
     fetches: LogFetches,
     scope: Scope,
-    /// What the operator has decided on this node.
     decisions: Decisions,
     desired: DesiredReplicas,
     sleep: Sleep<R>,
     tombstones: BTreeSet<(GroupId, ReplicaId)>,
-    /// The highest generation ever current in a group while this process runs, so that a replica
-    /// created after another has ended never meets its data.
+    /// The highest generation that a removed replica of each group used since this process started. A new replica starts above it, and so never sees its predecessor's data.
     generations: BTreeMap<GroupId, Generation>,
     transferring: BTreeSet<GroupId>,
-    /// Groups with committed entries that wait to be applied.
+    /// Groups with committed but unapplied entries.
     unapplied: BTreeSet<GroupId>,
-    /// Groups that wait to be driven, and those that were in this turn.
+    /// Groups that need to be driven. Once driven, a group is in `driven` until the turn ends.
     dirty: BTreeSet<GroupId>,
     driven: Vec<GroupId>,
     ticks: u32,
-    /// Groups that this tick looks after.
+    /// Groups that got their periodic check in this tick.
     looked_after: Vec<GroupId>,
     logger: slog::Logger,
 }
 
 impl<R> Host<R> {
-    /// Starts the replicas of a scope from what is on disk, and takes them out of `boot`.
+    /// Starts the replicas in `scope` from their state on disk, and removes them from `boot`.
     pub fn boot(
         (node, scope, decisions): (NodeId, Scope, Decisions),
         boot: &mut Boot,
@@ -125,7 +123,7 @@ impl<R> Host<R> {
         };
         for replica in boot.replicas.extract_if(.., |replica| scope.has(replica.group)) {
             let machine = match scope.shard {
-                // The state of a replica that was emptied stays on disk until a snapshot replaces it.
+                // A wiped replica's old cluster state stays on disk until a snapshot replaces it, and must be ignored.
                 None => Machine::Cluster(
                     boot.cluster.clone().filter(|_| replica.progress.applied.index.get() > 0),
                 ),
@@ -143,12 +141,11 @@ impl<R> Host<R> {
         host
     }
 
-    /// Follows a change around the replicas.
+    /// Applies a change in the state of the node or the cluster.
     pub fn follow(&mut self, change: Change, turn: &mut Turn<'_, R>) {
         match change {
             Change::View(view) => {
-                // A node that was there from the beginning starts from the founding view itself, which it
-                // accepted durably; a spare's first view is a later one, and its replicas come by snapshot.
+                // An initial node creates its replicas directly from the bootstrap view, which it has durably accepted. A spare's first view is a later revision, and its replicas receive snapshots.
                 let is_founding = self.view.is_none() && view.revision == FOUNDING_REVISION;
                 self.view = Some(Arc::clone(&view));
                 self.follow_view(turn.settings);
@@ -159,7 +156,7 @@ impl<R> Host<R> {
             Change::Heartbeat(node, heartbeat) => {
                 self.peers.note(node, heartbeat, turn);
                 if heartbeat.room < self.peers.rooms.of(node) {
-                    // Transfers to it that did not fit need not wait for their next attempt.
+                    // The node has freed disk space, so transfers that did not fit can skip their backoff.
                     self.retry_transfers(turn.now);
                 }
                 self.peers.rooms.note(node, heartbeat.room);
@@ -188,12 +185,12 @@ impl<R> Host<R> {
         }
     }
 
-    /// Retries the snapshot transfers that wait for their next attempt.
+    /// Retries the snapshot transfers that are in backoff.
     pub fn retry_transfers(&mut self, now: Time) {
         self.replicas.iter_mut().for_each(|it| it.transfers.retry(&mut it.raft, now));
     }
 
-    /// A replica, which is driven in this turn.
+    /// Returns a group's replica, after waking it and marking it to be driven in this turn.
     pub fn touch(&mut self, group: GroupId) -> Option<&mut Replica<R>> {
         self.wake(group);
         let replica = self.replicas.get_mut(group)?;
@@ -201,38 +198,38 @@ impl<R> Host<R> {
         Some(replica)
     }
 
-    /// Takes a replica away from the host.
+    /// Removes a replica from the host, without changing its state on disk.
     pub fn take_replica(&mut self, group: GroupId) -> Option<Box<Replica<R>>> {
         self.wake(group);
         self.replicas.remove(group)
     }
 
-    /// Whether a replica of a group belongs to this host.
+    /// Whether a group is in this host's scope.
     pub fn is_for(&self, group: GroupId) -> bool {
         self.scope.has(group)
     }
 
-    /// How many shards the node has.
+    /// Returns the node's number of shards.
     pub fn shards(&self) -> Shards {
         self.scope.shards
     }
 
-    /// The feature level in force.
+    /// Returns the current feature level.
     pub fn level(&self) -> Level {
         self.view.as_ref().map_or(Level::INITIAL, |view| view.level)
     }
 
-    /// The revision of the current view; 0 without one.
+    /// Returns the revision of the current view, or 0 if there is no view.
     pub fn view_revision(&self) -> Revision {
         self.view.as_ref().map_or(Revision(0), |view| view.revision)
     }
 
-    /// Where a test holds plans back; nowhere in a released program.
+    /// Returns the point at which a test pauses plans. Always `None` in a released binary.
     pub fn held_at(&self) -> Option<Hold> {
         self.hold.filter(|_| cfg!(feature = "faults"))
     }
 
-    /// Whether this node and another may be in groups together.
+    /// Whether this node accepts group messages from a peer, which requires that neither node is evicted.
     pub fn may_speak(&self, from: NodeId) -> bool {
         !self.is_barred(from) && !self.is_barred(self.node)
     }
@@ -241,23 +238,23 @@ impl<R> Host<R> {
         self.view.as_ref().is_some_and(|view| view.is_barred(node))
     }
 
-    /// Whether groups wait to be driven.
+    /// Whether any group needs to be driven.
     pub fn is_dirty(&self) -> bool {
         !self.dirty.is_empty()
     }
 
-    /// Whether a leadership is being transferred.
+    /// Whether a leadership transfer is in progress.
     pub fn is_transferring(&self) -> bool {
         !self.transferring.is_empty()
     }
 
-    /// Bytes of the committed entries that wait to be applied.
+    /// Returns the bytes of committed but unapplied entries.
     pub fn unapplied_bytes(&self) -> u64 {
         let replicas = self.unapplied.iter().filter_map(|group| self.replicas.get(*group));
         replicas.map(|replica| replica.machine.unapplied_bytes()).sum()
     }
 
-    /// Takes a Raft message. One for a replica that is not here creates nothing.
+    /// Handles a Raft message. A message for a replica that does not exist here is dropped, and never creates a replica.
     pub fn step(
         &mut self,
         group: GroupId,
@@ -278,7 +275,7 @@ impl<R> Host<R> {
         self.dirty.insert(group);
     }
 
-    /// Takes entries that were read from disk for a follower.
+    /// Handles entries that were read from disk for a follower.
     pub fn entries_fetched(
         &mut self,
         group: GroupId,
@@ -291,7 +288,7 @@ impl<R> Host<R> {
         self.fetches.fetched((group, low), entries, raft, turn);
     }
 
-    /// Takes the heartbeat of a group at rest, and returns the response unless raft-rs gives it.
+    /// Handles an idle group's heartbeat. Returns the response, or `None` if the replica does not exist or the heartbeat was passed to raft-rs.
     pub fn group_heartbeat(
         &mut self,
         from: NodeId,
@@ -315,7 +312,7 @@ impl<R> Host<R> {
         answer
     }
 
-    /// Takes the response to such a heartbeat.
+    /// Handles the response to an idle group's heartbeat.
     pub fn group_heartbeat_answer(
         &mut self,
         from: NodeId,
@@ -330,9 +327,9 @@ impl<R> Host<R> {
         }
     }
 
-    /// Advances the replicas by so many Raft ticks, and looks after those that need it.
+    /// Advances the awake replicas by `ticks` Raft ticks, and runs the periodic checks that are due.
     pub fn tick_replicas(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
-        // A node that was evicted campaigns no more, and soon stops.
+        // An evicted node must not campaign, and stops soon.
         let ticks = if self.is_barred(self.node) { 0 } else { ticks };
         self.ticks = self.ticks.wrapping_add(1);
         self.looked_after.clear();
@@ -350,10 +347,11 @@ impl<R> Host<R> {
         }
     }
 
-    /// Drives each group that waits for it, once.
+    /// Drives each dirty group once.
     ///
     /// # Errors
-    /// The store's error: the node must stop.
+    ///
+    /// Any error is fatal: the node must stop.
     pub fn drive<S: Store>(&mut self, turn: &mut Turn<'_, R>, store: &S) -> Result<(), StoreError> {
         for group in std::mem::take(&mut self.dirty) {
             let Some(replica) = self.replicas.get_mut(group) else { continue };
@@ -366,7 +364,7 @@ impl<R> Host<R> {
         Ok(())
     }
 
-    /// Removes the replicas that have ended in this turn, and reports new leaders. Returns whether any was driven.
+    /// Destroys the replicas that applied their own removal in this turn, and reports leader changes. Returns whether any group was driven.
     pub fn after_drive(&mut self, turn: &mut Turn<'_, R>) -> bool {
         self.driven.sort_unstable();
         self.driven.dedup();
@@ -387,7 +385,7 @@ impl<R> Host<R> {
         !self.driven.is_empty()
     }
 
-    /// Adds the last writes of the driven groups to the batch.
+    /// Adds the final writes of the driven groups to the batch.
     pub fn end_turn(&mut self, turn: &mut Turn<'_, R>) {
         for &group in &self.driven {
             if let Some(replica) = self.replicas.get_mut(group) {
@@ -396,7 +394,7 @@ impl<R> Host<R> {
         }
     }
 
-    /// The turn's batch is written: readers may see it. Tells the disk which groups wait for its syncs.
+    /// Runs after the turn's batch is written. Makes the new applied indexes visible to readers, and registers the groups that wait for a sync.
     pub fn written(&mut self, disk: &mut DiskWatch<R>, effects: &mut Vec<Effect<R>>) {
         self.log_usage.end_turn();
         for group in self.driven.drain(..) {
@@ -419,7 +417,7 @@ impl<R> Host<R> {
         }
     }
 
-    /// A fenced node serves no read and wants no turn.
+    /// Closes all read gates and drops pending work, because the node is fenced.
     pub fn fall_silent(&mut self) {
         self.replicas.iter().for_each(|replica| replica.raft.gate().close());
         self.dirty.clear();

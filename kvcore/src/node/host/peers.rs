@@ -1,4 +1,4 @@
-//! What this node knows of the others, first-hand.
+//! The state of other nodes, as observed directly from their heartbeats.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,15 +10,15 @@ use crate::group::{Rooms, Turn};
 use crate::message::NodeHeartbeat;
 use crate::time::Time;
 
-/// Heartbeat intervals after which a node is not given leaderships. Scaled.
+/// A node counts as unhealthy after this many heartbeat intervals of silence. Scaled with the election timeout.
 const FRESH_INTERVALS: u32 = 3;
-/// For so long after its disk has stalled, a node is no better a leader than another whose disk stalls.
+/// For this long after its disk stalls, a node is not preferred as leader over another node whose disk stalls.
 const STALL_REMEMBERED: Duration = Duration::from_secs(10);
 
-/// The last heartbeat of each other node, and the free space on all disks.
+/// The last heartbeat and the free disk space of each node.
 #[derive(Debug, Default)]
 pub(in crate::node) struct Peers {
-    /// Each with the time until which it is fresh.
+    /// Each node's last heartbeat, with the time until which it is fresh.
     heard: BTreeMap<NodeId, (Time, NodeHeartbeat)>,
     stalled_at: BTreeMap<NodeId, Time>,
     fit_until: BTreeMap<NodeId, Time>,
@@ -26,7 +26,7 @@ pub(in crate::node) struct Peers {
 }
 
 impl Peers {
-    /// Records a heartbeat; this node's own too.
+    /// Records a heartbeat. This node's own heartbeats are recorded too.
     pub fn note<R>(&mut self, node: NodeId, heartbeat: NodeHeartbeat, turn: &Turn<'_, R>) {
         let fresh_for = turn.settings.scaled(turn.settings.node_heartbeat) * FRESH_INTERVALS;
         self.heard.insert(node, (turn.now + fresh_for, heartbeat));
@@ -36,27 +36,26 @@ impl Peers {
         };
     }
 
-    /// The last heartbeat of a node.
     pub fn last_heartbeat(&self, node: NodeId) -> Option<NodeHeartbeat> {
         self.heard.get(&node).map(|(_, heartbeat)| *heartbeat)
     }
 
-    /// Whether a node was heard lately and its disk is well: only such a node is given leaderships.
+    /// Whether a node's last heartbeat is fresh and reported a working disk. Only healthy nodes receive leaderships.
     pub fn is_fit(&self, node: NodeId, now: Time) -> bool {
         self.heard.get(&node).is_some_and(|(until, heartbeat)| heartbeat.disk_ok && now < *until)
     }
 
-    /// Whether a node was fit at any time within the last `period`.
+    /// Whether a node was healthy at any time within the last `period`.
     pub fn was_fit_within(&self, node: NodeId, period: Duration, now: Time) -> bool {
         self.fit_until.get(&node).is_some_and(|until| now < *until + period)
     }
 
-    /// Whether a node has lately reported that its disk stalls.
+    /// Whether a node has recently reported a disk stall.
     pub fn has_stalled(&self, node: NodeId, now: Time) -> bool {
         self.stalled_at.get(&node).is_some_and(|at| now.since(*at) < STALL_REMEMBERED)
     }
 
-    /// The nodes that have.
+    /// Returns the nodes that have recently reported a disk stall.
     pub fn stalled(&self, now: Time) -> impl Iterator<Item = NodeId> {
         self.stalled_at.keys().copied().filter(move |node| self.has_stalled(*node, now))
     }

@@ -1,7 +1,6 @@
-//! Reconciles a host's groups with the view, including group 0.
+//! Reconciles a host's groups, including group 0, with the view.
 //!
-//! On every tick, a group's leader compares the configuration with the view and takes the next step. It depends on no
-//! state that a restart would lose. A leader whose view is older than its group's configuration takes no step.
+//! On every tick, a group's leader compares its configuration with the view and takes the next step. The decision depends on no state that a restart would lose. A leader whose view is older than its group's configuration takes no step.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,16 +23,15 @@ use crate::level::Level;
 use crate::message::{GroupReport, PeerMessage};
 use crate::settings::Settings;
 
-/// Orders to destroy, and questions of replicas without a place, are repeated this often: they are
-/// answered within a round trip, and nobody waits for them.
+/// `Destroy` and `Orphan` messages are resent once in this many heartbeat intervals. A response takes only a round trip, and nothing urgent waits for it.
 const REMINDERS_EVERY_HEARTBEATS: u32 = 1;
-/// Comparisons of digests that a node starts at a time: each scans a partition on every owner.
+/// The maximum number of concurrent digest comparisons that a node starts. Each scans a partition on every owner.
 const VERIFICATIONS_MAX: usize = 16;
 /// How long a checksum gate waits for an old replica that is behind.
 const OLD_REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<R> Host<R> {
-    /// The view changed: replicas get their rank, and what has no place any more is found.
+    /// Applies a new view: updates each replica's election rank, and finds the replicas that the view does not include.
     pub fn follow_view(&mut self, settings: &Settings) {
         let Some(view) = self.view.clone() else { return };
         self.desired.view_changed(&view, self.node, |group| self.scope.has(group));
@@ -54,7 +52,7 @@ impl<R> Host<R> {
         }
     }
 
-    /// What the groups that this tick looks after need of those that are led here. Returns what group 0 should know.
+    /// Creates missing replicas, and reconciles the groups that this host leads and checked in this tick. Returns the reports for group 0.
     pub fn reconcile(&mut self, turn: &mut Turn<'_, R>) -> Vec<GroupReport> {
         let Some(view) = self.view.clone() else { return Vec::new() };
         self.create_wanted(&view, turn);
@@ -93,7 +91,7 @@ impl<R> Host<R> {
         }
     }
 
-    /// Compares one group with the view, takes a step, and returns what group 0 should know.
+    /// Compares one group with the view and takes the next step. Returns a report for group 0, if one is due.
     fn drive_group(
         &mut self,
         view: &Arc<ClusterState>,
@@ -109,7 +107,7 @@ impl<R> Host<R> {
         let is_current = view.revision >= replica.raft.configuration().revision;
         let term = replica.raft.term();
         if is_current {
-            // Of the view's moves only those of the group are looked at: every leader does this at every tick.
+            // Use only this group's moves instead of scanning all plans, because every leader runs this on every tick.
             let desired = match group.partition() {
                 Some(_) => Desired::of(view.members(group), moves.iter().map(|open| &open.moved)),
                 None => view.desired(group),
@@ -131,7 +129,7 @@ impl<R> Host<R> {
             }
         }
         let partition = group.partition()?;
-        // Every write moves some position on, which is no news as long as no move waits for it.
+        // Every write changes some log index. Such changes are reported immediately only if a move waits for them.
         let is_news = self.desired.told.get(&partition).is_none_or(|(told, at)| {
             (!at_leisure && *told != observed)
                 || turn.now.since(*at) >= turn.settings.node_heartbeat
@@ -143,7 +141,7 @@ impl<R> Host<R> {
         Some(GroupReport { partition, term, observed })
     }
 
-    /// The facts of a group that this node leads.
+    /// Returns the observed state of a group that this node leads.
     fn observed(&self, group: GroupId, turn: &Turn<'_, R>) -> Option<Observed> {
         let none = BTreeSet::new();
         let gone = self.desired.gone.get(&group).unwrap_or(&none);
@@ -193,7 +191,7 @@ impl<R> Host<R> {
         );
     }
 
-    /// Whether a test holds this step back.
+    /// Whether a test has paused this step.
     fn is_held(&self, step: &GroupStep, moves: &[OpenMove]) -> bool {
         let at = |wanted: Step| moves.iter().any(|open| open.moved.stage.step() == Some(wanted));
         match (self.held_at(), step) {
@@ -243,8 +241,7 @@ impl<R> Host<R> {
         );
     }
 
-    /// Whether the gate waits for an old replica. One that misses the gate makes a rollback read the whole partition.
-    /// But a plan must also drain a slow or dead node, so the wait is short, and only for a node that was recently fit.
+    /// Whether the checksum gate should wait for a lagging old replica. If that replica misses the gate, a rollback has to read the whole partition. But a plan must also be able to drain a slow or dead node, so the wait is short, and only for a node that was recently healthy.
     fn is_gate_delayed(
         &mut self,
         group: GroupId,
@@ -265,7 +262,7 @@ impl<R> Host<R> {
                 < timeout
     }
 
-    /// Tells the holders of condemned replicas to destroy them, again and again until they have.
+    /// Requests the destruction of condemned replicas. The request is repeated until their nodes confirm it.
     fn order_destruction(
         &mut self,
         view: &ClusterState,
@@ -313,9 +310,9 @@ impl<R> Host<R> {
         }
     }
 
-    /// The index of the committed configuration that shows that a replica has no part in its group
-    /// and never will: this leader has committed in its own term and applied every change, its view is not older than
-    /// the configuration, and neither names the replica.
+    /// Returns the index of the committed configuration that proves that a replica is permanently out of its group.
+    ///
+    /// The proof requires that this leader has committed in its own term and applied every configuration change, that its view is not older than the configuration, and that neither includes the replica.
     fn proof_of_removal(
         &self,
         view: &ClusterState,
@@ -330,11 +327,11 @@ impl<R> Host<R> {
         proven.then_some(now.changed_at)
     }
 
-    /// A replica here that the view gives no place asks its group whether it was removed.
+    /// For each local replica that the view does not include, queries its group whether the replica was removed.
     fn ask_about_places(&mut self, view: &ClusterState, turn: &mut Turn<'_, R>) {
         for group in self.desired.without_place.clone() {
             let Some(replica) = self.replicas.get(group).map(|it| it.raft.id) else { continue };
-            // Where a partition went on from a replica that is to go, that one leads until others can.
+            // If a partition was recovered from a replica that is about to be removed, that replica leads until another can.
             let moves = self.desired.moves_of(group).iter();
             let going = moves.filter_map(|open| open.moved.condemned());
             let others = view.participants(group).into_iter().chain(going);
@@ -345,7 +342,7 @@ impl<R> Host<R> {
         }
     }
 
-    /// A replica elsewhere asks whether it was removed.
+    /// Handles a peer's query whether its replica was removed.
     pub fn orphan(
         &mut self,
         from: NodeId,
@@ -359,7 +356,7 @@ impl<R> Host<R> {
         }
     }
 
-    /// A leader orders a replica here to be destroyed, on the proof of a committed change.
+    /// Handles a leader's request to destroy a local replica that a committed change has removed.
     pub fn destroy(
         &mut self,
         from: NodeId,
@@ -373,7 +370,7 @@ impl<R> Host<R> {
                 && !self.is_given_up(here)
                 && !here.prefix.agrees_with(&here.raft, from, turn)
         };
-        // Whoever is right here will be told again: the order is repeated until it was carried out.
+        // Ignoring a valid request is safe, because the leader repeats it until it is confirmed.
         if self.view.as_ref().is_some_and(|view| view.has_place(group, replica))
             || self.replicas.get(group).is_some_and(is_unchecked)
             || !self.bar_replica(group, replica, turn)
@@ -385,14 +382,13 @@ impl<R> Host<R> {
         turn.after_sync.push(Effect::Send { to: from, message });
     }
 
-    /// A replica's node says that it is barred and its data destroyed.
+    /// Records a node's confirmation that a replica is tombstoned and its data destroyed.
     pub fn replica_destroyed(&mut self, group: GroupId, replica: ReplicaId) {
         self.desired.gone.entry(group).or_default().insert(replica);
     }
 }
 
-/// Whether nothing of a move depends on what its replicas have just now: it waits for the others of
-/// its plan, or for the end of the grace.
+/// Whether a move does not depend on the current log positions of its replicas, because it only waits for the rest of its plan or for the end of the grace period.
 fn is_at_leisure(moved: &Move) -> bool {
     match moved.stage {
         Stage::Running(Step::Verified) => true,
@@ -401,7 +397,7 @@ fn is_at_leisure(moved: &Move) -> bool {
     }
 }
 
-/// The swap that a careful leader would not make yet.
+/// Returns the voter swap without its safety checks. Only for the `publish_unverified` fault.
 fn careless_swap(desired: &Desired, observed: &Observed) -> Option<GroupStep> {
     let promote = desired.voters.iter().map(|it| it.replica);
     let promote = promote.filter(|it| observed.learners.contains(it)).collect();

@@ -1,15 +1,10 @@
-//! Idle partitions sleep: they are not ticked, and one heartbeat between two nodes stands for all that they share.
+//! Idle partitions sleep, like hibernating regions in TiKV: they are not ticked, and one heartbeat between two nodes covers all sleeping groups that the nodes share.
 //!
-//! The leaders' node decides which groups sleep. Its heartbeat carries the changes and a checksum of the whole set. The
-//! followers' node responds with the groups of that set that are awake on its side. Any event wakes a replica before it
-//! is handled. A checksum that differs, as after a lost message or a restart, wakes the whole set, and so does silence.
-//! Groups that are awake use their own heartbeats again, so only they detect failures and outdated disks.
+//! The leader's node decides which groups sleep. Its heartbeat carries the changes to that set and a checksum of the whole set. The follower's node responds with the groups in the set that are awake on its side. Any event wakes a replica before it is handled. A checksum mismatch, as after a lost message or a restart, wakes the whole set, and so does silence. Awake groups use their own heartbeats again, and only awake groups detect failures and outdated disks.
 //!
-//! Where nodes have several shards, all this happens between two shards. The leader works out the follower's shard from
-//! the count in that node's heartbeats. If it is wrong, that shard lacks the groups and reports them as awake.
+//! If nodes have several shards, this protocol runs between pairs of shards. The leader computes the follower's shard from the shard count in that node's heartbeats. If the result is wrong, the addressed shard lacks the groups and reports them as awake.
 //!
-//! These heartbeats grant no lease. They prove freshness as those of a single group do (see `group/freshness.rs`): a
-//! moment counts once every node has confirmed its set after it, and only for groups that were asleep by then.
+//! Sleep heartbeats grant no lease. They prove freshness in the same way as a single group's heartbeats (see `group/freshness.rs`): a time is proven once every follower node has confirmed its set after that time, and only for groups that were already asleep at that time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -31,61 +26,61 @@ use crate::time::Time;
 
 /// Raft ticks of silence after which a set wakes: two missed heartbeats, and well within the election timeout.
 const SILENT_TICKS: usize = 5;
-/// The slot of the shared moment of the groups that are led here. Each node that leads others has one of the rest.
+/// The slot in `SharedFreshness` for the groups that this shard leads. Each peer that leads sleeping groups gets one of the other slots.
 const LED_SLOT: usize = 0;
 const SLOTS: usize = 1024;
-/// Times of a follower that wait for their proof.
+/// The maximum number of a follower's timestamps that wait to be proven.
 const ASKED_MAX: usize = 4;
 
 /// A shard of another node.
 type Peer = (NodeId, ShardId);
 
-/// The groups that sleep on a shard.
+/// The sleep state of one shard.
 #[derive(Debug)]
 pub(super) struct Sleep<R> {
-    /// Those that are led here, each with the time at which it has to wake.
+    /// The sleeping groups that this shard leads, each with its wake-up time.
     led: BTreeMap<GroupId, Time>,
     alarms: BTreeSet<(Time, GroupId)>,
     followers: BTreeMap<Peer, Follower>,
     leaders: BTreeMap<Peer, Leader>,
     moments: SharedMoments,
-    /// Reads that wait for the shared moment to reach their arrival.
+    /// Reads that wait until the proven time reaches their arrival time.
     reads: VecDeque<(Time, R)>,
-    /// How often clocks had shifted at the last tick.
+    /// The value of `Clocks::shifts` at the last tick.
     clock_shifts: u64,
 }
 
-/// The sleeping groups that one node leads and another follows.
+/// The sleeping groups that one shard leads and another follows.
 #[derive(Debug, Default)]
 struct Set {
     hashes: BTreeMap<GroupId, u64>,
     checksum: u64,
 }
 
-/// A node that follows groups which sleep here.
+/// A peer that follows sleeping groups that this shard leads.
 #[derive(Debug, Default)]
 struct Follower {
     set: Set,
-    /// What the next heartbeat reports.
+    /// The changes to send in the next heartbeat.
     woken: Vec<GroupId>,
     asleep: Vec<GroupHeartbeat>,
     contact: Contact,
-    /// When the last heartbeat was sent that it has confirmed.
+    /// The send time of the last heartbeat that the follower has confirmed.
     confirmed: Time,
-    /// Times of its own, each with when it came here, and the last one that is proven.
+    /// The follower's timestamps that wait to be proven, each with its local arrival time. The latest proven timestamp moves to `proven`.
     asked: VecDeque<(Time, Time)>,
     proven: Time,
 }
 
-/// A node that leads groups which it has put to sleep.
+/// A peer that leads sleeping groups that this shard follows.
 #[derive(Debug, Default)]
 struct Leader {
     set: Set,
-    /// Those of the set that do not sleep here.
+    /// The groups in the set that are awake on this shard.
     awake: BTreeSet<GroupId>,
     contact: Contact,
     slot: usize,
-    /// When its last heartbeat was sent, until the response has left.
+    /// The send time of the leader's last heartbeat, until the response is sent.
     unanswered: Option<Time>,
 }
 
@@ -104,7 +99,7 @@ impl<R> Default for Sleep<R> {
 }
 
 impl Set {
-    /// The time tells one sleep of a group from the next.
+    /// Adds a group. The hash includes `sent`, to distinguish successive sleeps of the same group.
     fn insert(&mut self, heartbeat: &GroupHeartbeat, sent: Time) {
         let hash = xxh3_64_with_seed(&codec::encode(heartbeat), sent.as_nanos());
         self.checksum ^= hash ^ self.hashes.insert(heartbeat.group, hash).unwrap_or(0);
@@ -124,7 +119,7 @@ impl Set {
 }
 
 impl Leader {
-    /// Whether a group sleeps here as a part of this set.
+    /// Whether a group is in this set and asleep on this shard.
     fn has_asleep(&self, group: GroupId) -> bool {
         self.set.has(group) && !self.awake.contains(&group)
     }
@@ -145,7 +140,7 @@ impl Leader {
 }
 
 impl<R> Sleep<R> {
-    /// Advances the moment of the groups that are led here, and the times that are returned to their followers.
+    /// Advances the proven time of the groups that this shard leads, and the timestamps that are echoed to their followers. Replies to the reads that the proven time covers.
     fn prove(&mut self, turn: &mut Turn<'_, R>) {
         let sharing = self.followers.values().filter(|it| !it.set.hashes.is_empty());
         let confirmed = sharing.map(|it| it.confirmed).min();
@@ -184,12 +179,12 @@ impl<R> Host<R> {
         self.scope.shard.expect("group 0 never sleeps")
     }
 
-    /// How many groups that are led here sleep.
+    /// Returns the number of sleeping groups that this shard leads.
     pub fn led_asleep(&self) -> usize {
         self.sleep.led.len()
     }
 
-    /// Wakes a replica, if it sleeps.
+    /// Wakes a replica if it is asleep.
     pub(super) fn wake(&mut self, group: GroupId) {
         if !self.replicas.is_asleep(group) {
             return;
@@ -221,7 +216,7 @@ impl<R> Host<R> {
         }
     }
 
-    /// Wakes the replicas for which something holds.
+    /// Wakes the replicas that match a predicate.
     pub(super) fn wake_where(&mut self, holds: impl Fn(&Self, &Replica<R>) -> bool) {
         let asleep = self.replicas.iter().filter(|it| self.replicas.is_asleep(it.raft.group));
         let groups: Vec<_> = asleep.filter(|it| holds(self, it)).map(|it| it.raft.group).collect();
@@ -247,14 +242,14 @@ impl<R> Host<R> {
         self.sleep.leaders.remove(&peer);
     }
 
-    /// Wakes a follower of a node. The group may have another leader by now, and sleep in that one's set.
+    /// Wakes a group only if it sleeps in this peer's set. The group may have moved to another leader's set.
     fn wake_under(&mut self, peer: Peer, group: GroupId) {
         if self.sleep.leaders.get(&peer).is_some_and(|it| it.has_asleep(group)) {
             self.wake(group);
         }
     }
 
-    /// Before the tick of the replicas that are awake: wakes what is due, and sends heartbeats.
+    /// Wakes the groups that are due, puts idle groups to sleep, and sends sleep heartbeats. Runs before the awake replicas are ticked.
     pub fn tick_sleep(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
         let here = self.shard();
         if turn.level < if here == 0 { Level::SLEEPING_PARTITIONS } else { Level::SHARDS } {
@@ -275,12 +270,12 @@ impl<R> Host<R> {
         self.sleep.send_heartbeats(here, turn.now, turn);
     }
 
-    /// Replies once a quorum has confirmed each group that is led here and sleeps on, or has woken.
+    /// Replies once each sleeping group that this shard leads has been confirmed by a quorum or has woken.
     pub fn confirm_sleeping(&mut self, reply: R, turn: &mut Turn<'_, R>) {
         if self.sleep.followers.is_empty()
             || self.sleep.reads.len() >= turn.settings.reads_per_group_max
         {
-            // The gates show no newer moment, so the reader falls back on the groups' own rounds.
+            // The gates will show no newer proven time, so the reader falls back to each group's own heartbeat round.
             return turn.reply(reply, Reply::Done);
         }
         self.sleep.reads.push_back((before_turn(turn), reply));
@@ -289,7 +284,7 @@ impl<R> Host<R> {
 
     fn wake_due(&mut self, ticks: usize, turn: &mut Turn<'_, R>) {
         let is_silent = |contact: &mut Contact| {
-            // Those that wake count this tick themselves.
+            // Groups that wake up count this tick themselves.
             let is_silent = contact.silent_ticks >= SILENT_TICKS;
             contact.silent_ticks += if is_silent { 0 } else { ticks };
             is_silent
@@ -308,7 +303,7 @@ impl<R> Host<R> {
             self.wake(group);
         }
         if turn.muted {
-            // Leaders fall silent now, so that others take over.
+            // The disk hangs, so leaders stop sending heartbeats to let other nodes take over.
             self.wake_where(|_, replica| replica.raft.is_leader());
             self.sleep.followers.clear();
         }
@@ -319,7 +314,7 @@ impl<R> Host<R> {
         }
     }
 
-    /// Until when a leader may sleep. Its group has to be as the view wants it, with all members well.
+    /// Returns until when a leader may sleep. Its group must match the view, and all members must be healthy.
     fn may_sleep_until(&self, replica: &Replica<R>, turn: &Turn<'_, R>) -> Option<Time> {
         let is_well = |node| node == self.node || self.peers.is_fit(node, turn.now);
         let is_settled = self.is_settled(replica)
@@ -328,7 +323,7 @@ impl<R> Host<R> {
         is_settled.then(|| replica.may_sleep_until(turn)).flatten()
     }
 
-    /// Whether a replica's group has the members that the view names, and the primary for its leader.
+    /// Whether a replica's group has the members that the view assigns, and is led by its primary.
     pub(super) fn is_settled(&self, replica: &Replica<R>) -> bool {
         self.view.as_ref().is_some_and(|view| {
             let primary = view.members(replica.raft.group).first().map(|it| it.replica);
@@ -353,7 +348,7 @@ impl<R> Host<R> {
         self.sleep.alarms.insert((alarm, group));
     }
 
-    /// Takes the heartbeat of the sleeping groups that another node leads.
+    /// Handles the heartbeat of the sleeping groups that a peer leads.
     pub fn sleep_heartbeat(&mut self, from: NodeId, beat: &SleepHeartbeat, turn: &mut Turn<'_, R>) {
         let (peer, shards) = ((from, beat.shards.leader), beat.shards);
         if !self.may_speak(from) || shards.follower != self.shard() {
@@ -366,7 +361,7 @@ impl<R> Host<R> {
             let message = PeerMessage::SleepResponse(response);
             return turn.effects.push(Effect::Send { to: from, message });
         };
-        // The leader's pulse may be faster than this node's.
+        // The leader's pulse may be faster than this node's, so respond now if the previous response is still pending.
         let is_overdue = leader.unanswered.replace(beat.sent).is_some();
         if beat.is_urgent || is_overdue {
             leader.respond(peer, shards.follower, turn);
@@ -376,7 +371,7 @@ impl<R> Host<R> {
         }
     }
 
-    /// Applies the changes of a node's set. Returns that node, unless the checksum differs.
+    /// Applies the changes in a heartbeat to a peer's set. Returns that peer's state, or `None` if the checksum differs or no slot is free.
     fn follow_set(
         &mut self,
         from: Peer,
@@ -435,7 +430,7 @@ impl<R> Host<R> {
         }
     }
 
-    /// Takes the response to this node's heartbeat.
+    /// Handles the response to a sleep heartbeat.
     pub fn sleep_response(
         &mut self,
         from: NodeId,
@@ -454,7 +449,7 @@ impl<R> Host<R> {
         if follower.asked.len() < ASKED_MAX {
             follower.asked.push_back((response.sent, turn.now));
         }
-        // Before the proof, which does not hold for them.
+        // Wake these groups first, because the proof does not apply to them.
         awake.into_iter().for_each(|group| self.wake(group));
         self.sleep.prove(turn);
     }
@@ -464,7 +459,7 @@ fn shards_of(node: NodeId) -> RangeInclusive<Peer> {
     (node, 0)..=(node, ShardId::MAX)
 }
 
-/// A moment that proves nothing of a group which falls asleep later in this turn.
+/// Returns a time just before this turn, which proves nothing for a group that falls asleep later in the turn.
 fn before_turn<R>(turn: &Turn<'_, R>) -> Time {
     turn.now - Duration::from_nanos(1)
 }

@@ -7,11 +7,11 @@ use crate::group::Replica;
 use crate::ids::GroupId;
 use crate::shards::Shards;
 
-/// The replicas, in the order of their groups.
+/// The replicas, in group order.
 pub(in crate::node) struct Replicas<R> {
-    /// Boxed: each is kilobytes long.
+    /// Boxed, because a replica takes several kilobytes.
     places: Vec<Option<Box<Replica<R>>>>,
-    /// Beside them, so that a walk over those that are awake touches no others.
+    /// Stored separately, so that iterating over awake replicas does not touch the memory of sleeping replicas.
     asleep: Vec<bool>,
     count: usize,
     shards: u32,
@@ -23,7 +23,7 @@ impl<R> Replicas<R> {
     }
 
     pub fn get(&self, group: GroupId) -> Option<&Replica<R>> {
-        // A peer may name a group of another shard, which has the same slot.
+        // A peer may name another shard's group that maps to the same slot.
         self.places.get(self.place(group))?.as_deref().filter(|it| it.raft.group == group)
     }
 
@@ -32,7 +32,7 @@ impl<R> Replicas<R> {
         self.places.get_mut(place)?.as_deref_mut().filter(|it| it.raft.group == group)
     }
 
-    /// Adds a replica in place of any other of its group.
+    /// Inserts a replica, replacing any other replica of its group.
     pub fn insert(&mut self, replica: Replica<R>) {
         let place = self.place(replica.raft.group);
         if self.places.len() <= place {
@@ -42,7 +42,7 @@ impl<R> Replicas<R> {
         self.count += usize::from(self.places[place].replace(Box::new(replica)).is_none());
     }
 
-    /// Removes a replica that is awake.
+    /// Removes a replica, which must be awake.
     pub(super) fn remove(&mut self, group: GroupId) -> Option<Box<Replica<R>>> {
         let place = self.place(group);
         self.places
@@ -63,7 +63,7 @@ impl<R> Replicas<R> {
         self.places.iter_mut().filter_map(|replica| replica.as_deref_mut())
     }
 
-    /// All of them, first those after `last`: whoever looks at a few at a time comes round.
+    /// Iterates over all replicas, starting after `last` and wrapping around, for round-robin work.
     pub fn iter_after(&self, last: GroupId) -> impl Iterator<Item = &Replica<R>> {
         self.places_after(last).filter_map(|place| self.places[place].as_deref())
     }
@@ -88,7 +88,7 @@ impl<R> Replicas<R> {
         awake.filter_map(|(replica, _)| replica.as_deref_mut())
     }
 
-    /// Those that are awake, in the order of [`Replicas::iter_after`].
+    /// Iterates over the awake replicas, in the order of [`Replicas::iter_after`].
     pub fn awake_after(&self, last: GroupId) -> impl Iterator<Item = &Replica<R>> {
         let awake = self.places_after(last).filter(|place| !self.asleep[*place]);
         awake.filter_map(|place| self.places[place].as_deref())
@@ -100,6 +100,6 @@ impl<R> Replicas<R> {
     }
 
     fn place(&self, group: GroupId) -> usize {
-        usize::try_from(group.get() / self.shards).expect("a pointer has 32 bits at least")
+        usize::try_from(group.get() / self.shards).expect("usize has at least 32 bits")
     }
 }

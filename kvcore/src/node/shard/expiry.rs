@@ -1,17 +1,16 @@
-//! Removing what has expired, from a few partitions at a time: a million keys may expire in the same minute.
+//! Schedules the removal of expired keys, a few partitions at a time, because a million keys may expire in the same minute.
 
 use crate::group::Turn;
 use crate::ids::GroupId;
 use crate::level::Level;
 use crate::node::host::Host;
 
-/// Partitions that are looked into with a tick. Readers do not see what has expired, so removing it must not keep
-/// others waiting.
+/// The number of partitions searched per tick. Expired keys are already invisible to readers, so removing them must not delay other work.
 const LOOKS_PER_TICK: usize = 4;
-/// The same while there are some where removing has fallen behind.
+/// The higher limit for when removal has fallen behind in some partitions.
 const LATE_LOOKS_PER_TICK: usize = 16;
 
-/// Takes the partitions in turn.
+/// A round-robin cursor over the partitions.
 #[derive(Debug)]
 pub(super) struct ExpiryRound {
     /// The partition that was searched last.
@@ -25,7 +24,7 @@ impl Default for ExpiryRound {
 }
 
 impl ExpiryRound {
-    /// Looks for what has expired in the partitions that are led here, one after another.
+    /// Starts a search for expired rows in the next few partitions that this shard leads.
     pub fn tick<R>(&mut self, host: &mut Host<R>, turn: &mut Turn<'_, R>) {
         if turn.level < Level::TTL_AND_BATCHES {
             return;

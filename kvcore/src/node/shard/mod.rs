@@ -1,4 +1,4 @@
-//! The replicas of partitions, and the work that only they need.
+//! A shard: a subset of a node's partition replicas, and the work that only partitions need (expiry, scrubbing and recovery).
 
 mod expiry;
 mod recovery;
@@ -74,8 +74,7 @@ impl<R> Shard<R> {
         self.expiry.tick(&mut self.host, turn);
     }
 
-    /// Advances the replicas by so many ticks, and sends the learners what is due. Returns the bytes of the committed
-    /// entries that wait to be applied.
+    /// Advances the replicas by `ticks` Raft ticks, and sends the deferred messages to learners that are due. Returns the bytes of committed but unapplied entries.
     pub fn tick_replicas(&mut self, ticks: u128, turn: &mut Turn<'_, R>) -> u64 {
         self.host.tick_sleep(ticks, turn);
         self.host.tick_replicas(ticks, turn);
@@ -101,9 +100,9 @@ impl<R> Shard<R> {
         (!reports.is_empty()).then_some(ShardReport::Moves(reports))
     }
 
-    /// How the partitions do that this shard leads.
+    /// Returns the totals over the partitions that this shard leads.
     pub fn led_partitions(&self, now: Time) -> LedPartitions {
-        // A group sleeps only while all of its members are well.
+        // Sleeping groups only add to the count, because a group sleeps only while all of its members are healthy.
         let count = u32::try_from(self.host.led_asleep()).expect("there are thousands of groups");
         let mut led = LedPartitions { count, ..LedPartitions::default() };
         let Some(view) = &self.host.view else { return led };

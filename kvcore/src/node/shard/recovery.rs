@@ -1,4 +1,4 @@
-//! Partitions that continue from this node alone, because their majority is lost for good and an operator said so.
+//! Disaster recovery of partitions, after an operator declared their majority permanently lost. Each partition continues from a single replica.
 
 use std::collections::BTreeSet;
 
@@ -11,12 +11,12 @@ use crate::ids::{GroupId, Version};
 use crate::node::host::Host;
 use crate::storage::WriteOp;
 
-/// The replicas here that are all that is left of their partitions.
+/// The local replicas that recoveries chose as the sole survivors of their partitions.
 #[derive(Debug, Default)]
 pub(super) struct Survivors(Vec<(GroupId, Survivor)>);
 
 impl Survivors {
-    /// Those that a view names on a host.
+    /// Returns the survivors that a view assigns to a host.
     pub fn of<R>(view: &ClusterState, host: &Host<R>) -> Self {
         let recovered = view.recoveries.iter().flat_map(|recovery| recovery.survivors.keys());
         let recovered: BTreeSet<PartitionId> = recovered.copied().collect();
@@ -28,7 +28,7 @@ impl Survivors {
         Self(here.collect())
     }
 
-    /// Partitions that the view has go on from a replica here, and that have not yet.
+    /// Restarts each survivor as the only voter of its partition, unless that was already done.
     pub fn recover<R>(&self, host: &mut Host<R>, view: &ClusterState, turn: &mut Turn<'_, R>) {
         for &(group, survivor) in &self.0 {
             if survivor.was == Survivor::NOTHING {
@@ -49,7 +49,7 @@ impl Survivors {
     }
 }
 
-/// Founds a partition again, without keys, unless that was done before.
+/// Bootstraps a partition again without any keys, unless that was already done.
 fn restart_empty<R>(
     host: &mut Host<R>,
     view: &ClusterState,
@@ -62,7 +62,7 @@ fn restart_empty<R>(
     }
     let configuration =
         Configuration { revision: view.revision, ..Configuration::of_voters(&[member]) };
-    // As in a restore: no partition issues a million versions a second, so none of the lost ones is repeated.
+    // As in a restore, derive the version from the clock. No partition issues a million versions per second, so no lost version is reused.
     let version =
         Version(turn.clocks.own_ms(turn.now).saturating_mul(1000)).min(Version::RAISED_MAX);
     host.create_replica(group, member.replica, 0, Birth::Restart(version, configuration), turn);

@@ -1,8 +1,6 @@
-//! Scrubbing: the copies of every partition are compared from time to time, though nothing moves. What one disk
-//! has lost or changed silently is found while others still have it.
+//! Scrubbing: periodically compares the replicas of every partition, even if nothing moves. This detects silent data loss or corruption on one disk while other replicas still have the data.
 //!
-//! Each leader compares one partition after another. When each was compared last is part of its log, so that the
-//! next leader knows it.
+//! Each node scrubs the partitions that it leads, one at a time. The time of a partition's last scrub is replicated in its log, so it survives a leader change.
 
 use std::time::Duration;
 
@@ -14,23 +12,23 @@ use crate::node::host::Host;
 use crate::shards::Shards;
 use crate::time::Time;
 
-/// When no partition is due it is looked again after this long, or when an operator orders it.
+/// How long to wait before checking again when no partition is due. An operator's scrub command ends the wait.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-/// Where a node is with the partitions that it leads.
+/// A shard's progress in scrubbing the partitions that it leads.
 #[derive(Debug, Default)]
 pub(super) struct Scrubber {
-    /// The partition that was compared last, or is being compared.
+    /// The partition that is being scrubbed, or was scrubbed last.
     last: Option<GroupId>,
     next_look: Time,
-    /// The last order that was seen, in unix milliseconds.
+    /// The time of the last scrub command seen, in unix milliseconds.
     ordered_ms: u64,
-    /// Whether this shard has the node's permit to scrub.
+    /// Whether this shard holds the node's scrub permit.
     has_permit: bool,
 }
 
 impl Scrubber {
-    /// Starts the next comparison that is due, once the last one has ended.
+    /// Starts the next scrub that is due, once the previous scrub has finished.
     pub fn tick<R>(
         &mut self,
         host: &mut Host<R>,
@@ -44,7 +42,7 @@ impl Scrubber {
         let ordered_ms = view.scrub_ordered_ms;
         if ordered_ms != self.ordered_ms {
             (self.ordered_ms, self.next_look) = (ordered_ms, turn.now);
-            // The scrub in progress may wait for a digest that was lost. The requested one must not wait behind it.
+            // The running scrub may be waiting for a lost digest, and must not block the requested scrub.
             if let Some(replica) = self.last.and_then(|last| host.replicas.get_mut(last)) {
                 replica.verifier.abandon_scrub();
             }
@@ -59,7 +57,7 @@ impl Scrubber {
         if std::mem::take(&mut self.has_permit) {
             gauges.end_scrub();
             if host.shards() != Shards::ONE {
-                // The other shards have their chance until the next tick.
+                // Give the other shards until the next tick to take the permit.
                 return;
             }
         }
@@ -75,7 +73,7 @@ impl Scrubber {
         let created_ms = first.map_or(0, |first| first.activated_at_ms);
         let scheduled_ms = Some(now_ms.saturating_sub(every)).filter(|due| *due > created_ms);
         let due_ms = scheduled_ms.unwrap_or(0).max(ordered_ms);
-        // One after another, so that none that cannot be compared keeps the others from it.
+        // Go round-robin, so that a partition that cannot be scrubbed does not starve the others.
         let last = last.unwrap_or(GroupId::CLUSTER);
         let is_fit = |node| node == host.node || host.peers.is_fit(node, turn.now);
         let next = host.replicas.iter_after(last).find(|replica| {

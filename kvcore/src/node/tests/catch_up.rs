@@ -1,4 +1,4 @@
-//! The memory that a returning node takes while it catches up from the log.
+//! The memory that a returning node uses while it catches up from the log.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn partitions() -> impl Iterator<Item = PartitionId> {
     (0..1 << PARTITION_BITS).map(PartitionId::new)
 }
 
-/// A cluster whose third node has just returned, and lacks 4 MiB.
+/// Returns a cluster whose third node has just restarted and is 4 MiB behind.
 fn after_an_outage(settings: Settings) -> Trio {
     let settings =
         Settings { append_bytes_max: VALUE_BYTES as u64, log_cache_bytes: 0, ..settings };
@@ -56,7 +56,7 @@ fn leaders_send_a_returning_node_no_more_at_a_time_than_its_credits() {
     trio.run_until("catching up", |trio| {
         let in_this_turn = trio.bytes_sent[AWAY] - sent;
         sent += in_this_turn;
-        // Each of two leaders has credits for two values, and one more may cross that limit.
+        // Each of the two leaders has credits for two values, and one more value may exceed that limit.
         assert!(in_this_turn < 7 * VALUE_BYTES, "{in_this_turn} bytes");
         has_caught_up(trio).then_some(())
     });
@@ -70,7 +70,7 @@ fn a_follower_that_cannot_apply_takes_entries_only_up_to_its_memory() {
     trio.slow_reads = Some(Vec::new());
     trio.run_for(Duration::from_secs(3));
     let held = trio.log_memory_bytes(AWAY);
-    // The last append may cross the limit.
+    // The last append may exceed the limit.
     let held_max = log_memory_bytes + 2 * VALUE_BYTES as u64;
     assert!((log_memory_bytes / 2..=held_max).contains(&held), "{held}");
     trio.end_slow_reads();

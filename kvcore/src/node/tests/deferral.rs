@@ -1,4 +1,4 @@
-//! When followers apply what is committed, and which steps a write does without.
+//! When followers apply committed entries, and which steps the write path skips.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::event::{Effect, Event};
 use crate::message::PeerMessage;
 use crate::partition::Command;
 
-/// A cluster whose clock stands still, so that no heartbeat is sent.
+/// A cluster whose clock is frozen, so that no heartbeat is sent.
 struct Still {
     trio: Trio,
     leader: usize,
@@ -32,7 +32,7 @@ impl Still {
         assert!(self.trio.answer(request).is_some());
     }
 
-    /// Writes so many values, and returns the most entries that the follower had yet to apply after one of them.
+    /// Writes `writes` values, and returns the follower's largest apply lag after any of them.
     fn lag_after(&mut self, writes: usize, value: &str) -> u64 {
         let write = |_| {
             self.commit(put("k", value));
@@ -65,7 +65,7 @@ fn few_entries_and_bytes_wait() {
 fn a_follower_that_is_read_from_defers_nothing() {
     let mut still = Still::new();
     still.trio.gate(still.follower, group()).note_reader();
-    // It hears of each commit with the next entry.
+    // The follower learns of each commit with the next entry.
     assert_eq!(still.lag_after(8, "v"), 1);
 }
 
@@ -84,7 +84,7 @@ fn a_completed_sync_releases_the_acknowledgement_without_driving_the_group() {
     trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
     trio.step_by(Duration::ZERO);
     let [Effect::Sync { sync }] = trio.lone_turn(follower)[..] else {
-        panic!("nothing leaves before the sync")
+        panic!("nothing is sent before the sync")
     };
     let driven = trio.busy_turns(follower);
     trio.tell(follower, Event::Synced { sync });

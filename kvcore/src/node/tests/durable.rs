@@ -1,4 +1,4 @@
-//! What must be on disk, and what waits until it is. Random crashes seldom hit these moments.
+//! What must be durable, and what must wait for durability. Random crashes rarely hit these windows.
 
 use std::sync::Arc;
 
@@ -17,12 +17,12 @@ use crate::ids::{Revision, Term};
 use crate::message::PeerMessage;
 use crate::outline::Outline;
 
-/// A follower that hears nothing but what a test tells it.
+/// A follower that receives only the events that the test injects.
 struct Follower {
     trio: Trio,
     number: usize,
     leader: usize,
-    /// As it was at the beginning.
+    /// The follower's state at the start of the test.
     was: GroupSummary,
 }
 
@@ -45,7 +45,7 @@ impl Follower {
         self.trio.lone_turn(self.number)
     }
 
-    /// A message of the leader's that goes on from where the log ended at the beginning.
+    /// Delivers a message from the leader that continues from the follower's initial last entry.
     fn hear(&mut self, mut message: Message) -> Vec<Effect<u64>> {
         let leader = self.trio.summary(self.leader, group()).expect("it runs");
         (message.from, message.to) = (leader.replica.get(), self.was.replica.get());
@@ -62,7 +62,7 @@ impl Follower {
         self.tell(Event::Peer { from: node_id(self.leader), messages })
     }
 
-    /// So many empty entries of a term.
+    /// Appends `count` empty entries of `term`.
     fn append(&mut self, count: u64, term: u64) -> Vec<Effect<u64>> {
         let entries = (1..=count).map(|it| entry(self.was.last.get() + it, term, b"")).collect();
         self.hear(message(MessageType::MsgAppend, |it| (it.term, it.entries) = (term, entries)))
@@ -76,10 +76,10 @@ impl Follower {
         (0..count).flat_map(tick).collect()
     }
 
-    /// Completes the last sync that these effects ask for.
+    /// Completes the last sync that these effects request.
     fn sync(&mut self, effects: &[Effect<u64>]) -> Vec<Effect<u64>> {
         let last = effects.iter().rfind(|it| matches!(it, Effect::Sync { .. }));
-        let Some(&Effect::Sync { sync }) = last else { panic!("no sync was asked for") };
+        let Some(&Effect::Sync { sync }) = last else { panic!("no sync was requested") };
         self.tell(Event::Synced { sync })
     }
 
@@ -107,7 +107,7 @@ fn a_sole_voter_sends_its_learners_nothing_before_its_vote_is_durable() {
     let effects = voter.ticks(20);
     assert_eq!(voter.summary().unwrap().role, Role::Leader);
     assert!(!sends(&effects, MessageType::MsgAppend));
-    // A disk that hangs for so long mutes the leader until the turn after it is back.
+    // The sync hung long enough to mute the leader, which resumes in the turn after the sync completes.
     voter.sync(&effects);
     assert!(sends(&voter.ticks(3), MessageType::MsgHeartbeat));
 }
@@ -145,7 +145,7 @@ fn a_replica_that_was_removed_stays_so_although_the_view_still_names_it() {
 #[test]
 fn a_token_that_was_just_revoked_is_not_valid_again_after_a_restart() {
     let mut follower = Follower::new();
-    // So long after the last view, any view is written.
+    // Wait out the write interval, so that the first of the two views is written regardless of its contents.
     follower.ticks(10);
     let mut revoked = (**follower.trio.view(follower.number)).clone();
     let (mut granted, scopes) = (revoked.clone(), Scopes::default());

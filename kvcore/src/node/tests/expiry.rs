@@ -1,4 +1,4 @@
-//! What has expired is removed by the leader, whoever that is.
+//! Removal of expired rows by the current leader, across leader changes and clock steps.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn state(trio: &Trio, number: usize) -> (u64, u64) {
 }
 
 fn until_empty(trio: &mut Trio, nodes: &[usize]) {
-    trio.run_until("the end of all that ends", |trio| {
+    trio.run_until("the removal of all expiring rows", |trio| {
         nodes.iter().all(|&node| state(trio, node) == (0, 0)).then_some(())
     });
     for node in nodes {
@@ -48,7 +48,7 @@ fn what_has_expired_leaves_every_replica_and_readers_know_before() {
         let command = put(&number.to_string(), 20_000, Some(once));
         last = trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
     }
-    trio.run_until("the last answer", |trio| trio.answer(last));
+    trio.run_until("the last reply", |trio| trio.answer(last));
     let record = trio.value(leader, PARTITION, b"0").expect("it has not expired yet");
     let expires_ms = record.expires_at_ms.expect("it expires");
     let gate = |trio: &Trio| trio.gate(leader, group()).clock_ms(trio.now);
@@ -78,7 +78,7 @@ fn a_new_leader_removes_what_expires_and_knows_what_was_written_before() {
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// All wall clocks are so far ahead for so many seconds.
+/// Runs for `seconds` with all wall clocks `ahead_ms` ahead.
 fn set_clocks(trio: &mut Trio, ahead_ms: u64, seconds: u64) {
     for _ in 0..seconds {
         let unix_ms = right_ms(trio) + ahead_ms;
@@ -87,12 +87,12 @@ fn set_clocks(trio: &mut Trio, ahead_ms: u64, seconds: u64) {
     }
 }
 
-/// What a wall clock shows that was never set.
+/// Returns the correct wall clock time.
 fn right_ms(trio: &Trio) -> u64 {
     trio.now.as_nanos() / 1_000_000 - 1000
 }
 
-/// A partition with a key that has expired while all clocks were an hour ahead, for long enough to count.
+/// Returns a partition whose key expired while all clocks were an hour ahead, for long enough that the step was accepted.
 fn after_clocks_were_ahead() -> (Trio, usize) {
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, put("0", 600_000, None));
@@ -179,7 +179,7 @@ fn a_value_that_ends_before_what_was_removed_last_is_removed_too() {
 fn a_new_leader_decides_no_condition_before_it_knows_the_time() {
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, put("0", 60_000, None));
-    // The others wait a while for its clock.
+    // The other nodes wait for this node's clock sample for a while.
     trio.stop((leader + 2) % 3);
     trio.boot_ms = HOUR_MS;
     for number in [leader, (leader + 1) % 3] {

@@ -11,7 +11,7 @@ use crate::rejection::Rejection;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A cluster whose primary leads, with that node and the two others.
+/// Returns a cluster that is led by its primary, the leader, and the two followers.
 fn settled(level: Level) -> (Trio, usize, [usize; 2]) {
     let mut trio = Trio::found_at(level, 0);
     trio.run_for(5 * SECOND);
@@ -69,7 +69,7 @@ fn under_pressure_writes_wait_for_their_turn_before_any_is_rejected() {
     for _ in 0..9 {
         assert!(matches!(write(&mut trio, leader, "k", &value), Reply::Written(_)));
     }
-    // 4 MiB a second.
+    // The rate limit is 4 MiB per second.
     assert!(trio.now.since(began) >= 7 * SECOND / 4, "{:?}", trio.now.since(began));
 }
 

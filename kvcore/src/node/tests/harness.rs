@@ -1,5 +1,4 @@
-//! Three cores over maps in memory, in one thread and without faults: enough to see that the parts
-//! fit. The simulator in `integration-tests` is where they are made to fail.
+//! A single-threaded test cluster of three cores over in-memory stores, without fault injection. It checks that the parts work together. The simulator in `integration-tests` tests them under faults.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -32,28 +31,28 @@ struct Node {
     inbox: Vec<Event<u64>>,
 }
 
-/// Three nodes, a partition or two, and a clock.
+/// A three-node test cluster with a simulated clock.
 pub struct Trio {
     nodes: Vec<Node>,
     stopped: BTreeMap<usize, MemoryStore>,
     pub now: Time,
     replies: BTreeMap<u64, Reply>,
     next_request: u64,
-    /// What nodes start with.
+    /// The settings that nodes start with.
     pub settings: Settings,
-    /// What the wall clock of a node shows when it starts.
+    /// A node's wall clock time when it starts.
     pub boot_ms: u64,
     /// Raft messages sent so far.
     pub raft_messages: usize,
-    /// Messages that were not taken, with who sent them.
+    /// The messages that failed validation, with their senders.
     pub refused: Vec<(NodeId, GroupId, Implausible)>,
-    /// All requests for rows so far, each with its node.
+    /// All prefetch requests so far, each with its node.
     pub prefetches: Vec<(usize, Prefetch)>,
-    /// Rows for which a cache was to be warmed.
+    /// The number of rows in `Effect::Warm` so far.
     pub rows_warmed: usize,
-    /// Answers to them that are held back; none while disks answer at once.
+    /// Prefetch results that are held back. `None` while reads complete immediately.
     pub slow_reads: Option<Vec<(usize, Event<u64>)>>,
-    /// Entries with commands sent to each node so far.
+    /// The number of partition entries sent to each node so far.
     pub entries_sent: [usize; 3],
     /// The bytes of those entries.
     pub bytes_sent: [usize; 3],
@@ -76,13 +75,13 @@ pub fn founding_state(bits: u8, level: Level) -> Arc<ClusterState> {
         cluster: ClusterId(7),
         founders: founders.collect(),
         partition_bits: PartitionBits::new(bits).expect("few bits"),
-        replication_factor: ReplicationFactor::new(3).expect("three copies"),
+        replication_factor: ReplicationFactor::new(3).expect("three replicas"),
         vnodes_per_node: 8,
         policy: TokenPolicy::Balanced,
         now_ms: 0,
         level,
     };
-    Arc::new(found(&founding).expect("three nodes can found a cluster"))
+    Arc::new(found(&founding).expect("three nodes can bootstrap a cluster"))
 }
 
 impl Trio {
@@ -90,7 +89,7 @@ impl Trio {
         Self::found_at(Level::NEWEST, bits)
     }
 
-    /// A cluster in which an upgrade has yet to be finished, unless the level is the newest.
+    /// Bootstraps a cluster at a feature level. A level below the newest simulates an unfinished upgrade.
     pub fn found_at(level: Level, bits: u8) -> Self {
         Self::found_with(Settings::default(), level, bits)
     }
@@ -148,7 +147,7 @@ impl Trio {
         self.nodes[number] = self.boot(number, store);
     }
 
-    /// Takes a node down; what is sent to it is lost.
+    /// Stops a node. Messages to it are lost.
     pub fn stop(&mut self, number: usize) {
         let store = std::mem::take(&mut self.nodes[number].store);
         self.stopped.insert(number, store);
@@ -159,19 +158,19 @@ impl Trio {
         self.nodes[number] = self.boot(number, store);
     }
 
-    /// From now on every read of a node misses its cache.
+    /// Makes every later read on a node miss the cache.
     pub fn evict(&mut self, number: usize) {
         self.nodes[number].store.is_cold = true;
     }
 
-    /// Delivers the rows that were held back; disks answer at once from now on.
+    /// Delivers the prefetch results that were held back. Later reads complete immediately.
     pub fn end_slow_reads(&mut self) {
         for (number, event) in self.slow_reads.take().unwrap_or_default() {
             self.tell(number, event);
         }
     }
 
-    /// Lets so much time go by.
+    /// Runs the cluster for `time`.
     pub fn run_for(&mut self, time: Duration) {
         let until = self.now + time;
         while self.now < until {
@@ -179,27 +178,25 @@ impl Trio {
         }
     }
 
-    /// Ten milliseconds go by.
+    /// Advances the clock by 10 ms, and runs one turn on each node.
     pub fn step(&mut self) {
         self.step_by(Duration::from_millis(10));
     }
 
-    /// How many turns of a node have driven a group.
+    /// Returns the number of turns in which a node has driven a group.
     pub fn busy_turns(&self, number: usize) -> u64 {
         self.nodes[number].core.busy_turns()
     }
 
-    /// Bytes of a node's log entries in memory.
     pub fn log_memory_bytes(&self, number: usize) -> u64 {
         self.nodes[number].core.log_memory_bytes()
     }
 
-    /// Bytes of the log entries on a node's disk.
     pub fn log_disk_bytes(&self, number: usize) -> usize {
         self.nodes[number].store.log.values().map(|entry| entry.data.len()).sum()
     }
 
-    /// Each node makes a turn, after so much time.
+    /// Advances the clock by `time`, and runs one turn on each node.
     pub fn step_by(&mut self, time: Duration) {
         self.now = self.now + time;
         let mut mail: VecDeque<(usize, Event<u64>)> = VecDeque::new();
@@ -222,7 +219,7 @@ impl Trio {
         }
     }
 
-    /// Gives one node a turn whose effects are not carried out: its messages are lost, and its sync hangs.
+    /// Runs a turn on one node without executing its effects: its messages are lost, and its sync never completes.
     pub fn lone_turn(&mut self, number: usize) -> Vec<Effect<u64>> {
         let (node, mut effects) = (&mut self.nodes[number], Vec::new());
         let turn = node.core.turn(self.now, &mut node.inbox, &mut node.store, &mut effects);
@@ -230,16 +227,16 @@ impl Trio {
         effects
     }
 
-    /// What a node's disk says of its replica of a group.
+    /// Returns a replica's record on a node's disk.
     pub fn record_mut(&mut self, number: usize, group: GroupId) -> &mut ReplicaRecord {
         self.nodes[number].store.replicas.get_mut(&group).expect("it has a replica")
     }
 
-    /// Gives a node a turn that ends it.
+    /// Runs a turn that must fail, and returns its error.
     pub fn last_turn(&mut self, number: usize) -> StoreError {
         let (node, mut effects) = (&mut self.nodes[number], Vec::new());
         let ended = node.core.turn(self.now, &mut node.inbox, &mut node.store, &mut effects);
-        ended.expect_err("the node would go on")
+        ended.expect_err("the turn must fail")
     }
 
     fn carry_out(
@@ -264,7 +261,7 @@ impl Trio {
             }
             Effect::Reply { to, reply, steps: _ } => {
                 let twice = self.replies.insert(to, reply);
-                assert!(twice.is_none(), "request {to} was answered twice: {twice:?}");
+                assert!(twice.is_none(), "request {to} got two replies: {twice:?}");
             }
             effect @ (Effect::Sync { .. }
             | Effect::FetchEntries { .. }
@@ -317,7 +314,7 @@ impl Trio {
         }
     }
 
-    /// Lets time go by until something holds.
+    /// Runs the cluster until `find` returns a value, for at most 10 seconds.
     pub fn run_until<T>(&mut self, what: &str, mut find: impl FnMut(&Self) -> Option<T>) -> T {
         let deadline = self.now + Duration::from_secs(10);
         loop {
@@ -352,10 +349,10 @@ impl Trio {
     }
 
     pub fn view(&self, number: usize) -> &Arc<ClusterState> {
-        self.nodes[number].core.view().expect("the cluster was founded")
+        self.nodes[number].core.view().expect("the cluster is bootstrapped")
     }
 
-    /// What time it is for group 0, by what a node knows.
+    /// Returns the cluster time as one node sees it.
     pub fn cluster_ms(&self, number: usize) -> u64 {
         let core = &self.nodes[number].core;
         core.cluster_ms(self.now)
@@ -370,12 +367,12 @@ impl Trio {
         self.nodes[number].store.get(partition, gate.generation(), key)
     }
 
-    /// Bytes of records that the largest batch of a node has written.
+    /// Returns the record bytes in the largest batch that a node has written.
     pub fn most_written(&self, number: usize) -> usize {
         self.nodes[number].store.most_written
     }
 
-    /// A node's disk loses a record, and nobody notices.
+    /// Silently removes a record from a node's disk.
     pub fn lose(&mut self, number: usize, partition: PartitionId, key: &[u8]) {
         let generation = self.gate(number, GroupId::of_partition(partition)).generation();
         let key = (partition, generation, Bytes::copy_from_slice(key));
@@ -389,23 +386,23 @@ impl Trio {
         request
     }
 
-    /// Sends a request and waits for its answer.
+    /// Sends a request and waits for its reply.
     pub fn ask(&mut self, number: usize, event: impl FnOnce(u64) -> Event<u64>) -> Reply {
         let request = self.send(number, event);
-        self.run_until("an answer", |trio| trio.answer(request))
+        self.run_until("a reply", |trio| trio.answer(request))
     }
 
-    /// The answer to a request, if it has come.
+    /// Returns the reply to a request, if it has arrived.
     pub fn answer(&self, request: u64) -> Option<Reply> {
         self.replies.get(&request).cloned()
     }
 
-    /// Tells a node of something that is no request.
+    /// Queues an event that has no reply.
     pub fn tell(&mut self, number: usize, event: Event<u64>) {
         self.nodes[number].inbox.push(event);
     }
 
-    /// Delivers a message as if it had come from a node.
+    /// Delivers a message as if the node `from` had sent it.
     pub fn deliver(&mut self, number: usize, from: usize, message: PeerMessage) {
         let event = Event::Peer { from: node_id(from), messages: vec![message] };
         self.nodes[number].inbox.push(event);

@@ -58,7 +58,7 @@ fn a_leader_whose_followers_take_no_entries_gives_its_writes_up_and_accepts_no_m
     let (mut trio, leader, followers) = settled();
     let term = |trio: &Trio| trio.summary(leader, group()).map(|it| it.term);
     let before = term(&trio);
-    // The write is accepted before the leader hears of the pressure, and arrives after the followers' next tick.
+    // The write is accepted before the leader learns of the pressure, and arrives after the followers' next tick.
     followers.into_iter().for_each(|node| trio.tell(node, Event::StorePressure(Pressure::STALLED)));
     trio.now = trio.now + trio.settings.tick;
     let command = put("k", "v");

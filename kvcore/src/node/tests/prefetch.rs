@@ -1,4 +1,4 @@
-//! Entries that need rows which are not in memory.
+//! Applying entries that need rows that are not cached.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ fn send(trio: &mut Trio, node: usize, command: Command) -> u64 {
     trio.send(node, |reply| Event::Write { partition: PARTITION, command, reply })
 }
 
-/// A cluster in which every read misses the cache, and the leader of the first partition.
+/// Returns a cluster in which every read misses the cache, and the leader of the first partition.
 fn cold(bits: u8) -> (Trio, usize) {
     let (mut trio, _) = with_leader(bits);
     trio.run_for(3 * SECOND);
@@ -76,7 +76,7 @@ fn a_row_that_was_read_ahead_is_void_once_it_is_written() {
     let (mut trio, leader) = cold(0);
     trio.slow_reads = Some(Vec::new());
     send(&mut trio, leader, Command::Write(on("other", INCREMENT)));
-    // The absence of the counter is read once for these. Each is applied in a turn of its own.
+    // One prefetch finds the counter absent for both batches. Each batch is applied in a separate turn.
     for _ in 0..2 {
         trio.run_for(SECOND);
         let long = Action::Put {
@@ -127,7 +127,7 @@ fn an_entry_that_needs_more_than_the_bound_gets_it_in_a_few_rounds() {
         leader,
         Command::Batch(keys.iter().map(|it| on(it, Action::Read)).collect()),
     );
-    trio.run_until("the answer", |trio| trio.answer(reads));
+    trio.run_until("the reply", |trio| trio.answer(reads));
     assert_eq!(trio.prefetches[0].1.bytes_max, 500);
     assert!((4..12).contains(&trio.prefetches.len()), "{} rounds", trio.prefetches.len());
 }
@@ -180,7 +180,7 @@ fn the_cache_is_warmed_for_new_entries_only_after_a_miss() {
     let count = |trio: &mut Trio, times| {
         for _ in 0..times {
             let counted = send(trio, leader, Command::Write(on("n", INCREMENT)));
-            trio.run_until("the answer", |trio| trio.answer(counted));
+            trio.run_until("the reply", |trio| trio.answer(counted));
         }
         trio.rows_warmed
     };

@@ -36,7 +36,7 @@ fn a_lease_ends_when_the_voters_change() {
 #[test]
 fn no_read_passes_what_is_committed_and_not_applied_yet() {
     let (mut trio, _) = with_leader(0);
-    // One entry is applied in a turn.
+    // Apply one entry per turn.
     (trio.settings.entry_bytes_max, trio.settings.turn_bytes_max) = (1, 1);
     (0..3).for_each(|number| trio.restart(number));
     let leader = trio.run_until("a leader", |trio| trio.leader(group()));
@@ -56,7 +56,7 @@ fn no_read_passes_what_is_committed_and_not_applied_yet() {
 #[test]
 fn tiny_rows_count_against_the_size_of_a_turn() {
     let (mut trio, _) = with_leader(0);
-    // All values together are smaller.
+    // The values alone add up to less than this limit.
     (trio.settings.entry_bytes_max, trio.settings.turn_bytes_max) = (1, 1000);
     (0..3).for_each(|number| trio.restart(number));
     let leader = trio.run_until("a leader", |trio| trio.leader(group()));

@@ -1,4 +1,4 @@
-//! Messages that no replica sends, from a member all the same: nothing changes, and it is said who sent them.
+//! Invalid messages from cluster members: they change nothing, and their sender is reported.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ pub(super) fn entry(index: u64, term: u64, data: &[u8]) -> Entry {
     Entry { index, term, data: data.to_vec().into(), ..Entry::default() }
 }
 
-/// Delivers a message between two replicas, in the present term unless it has one.
+/// Delivers a message between two replicas. A message without a term gets the receiver's term.
 fn deliver(trio: &mut Trio, of: GroupId, from: usize, to: usize, mut message: Message) {
     let replica = |trio: &Trio, number| trio.summary(number, of).expect("it runs");
     let (sender, receiver) = (replica(trio, from), replica(trio, to));
@@ -40,7 +40,7 @@ fn deliver(trio: &mut Trio, of: GroupId, from: usize, to: usize, mut message: Me
     trio.step();
 }
 
-/// Expects that a message changes nothing in a group, and why it was refused.
+/// Asserts that a message is rejected without changing the group, and returns the reason.
 fn is_refused(
     trio: &mut Trio,
     of: GroupId,
@@ -54,7 +54,7 @@ fn is_refused(
     let (before, text) = (seen(trio), format!("{message:?}"));
     deliver(trio, of, from, to, message);
     assert_eq!(seen(trio), before, "{text}");
-    let (sender, group, why) = trio.refused.pop().unwrap_or_else(|| panic!("{text} was taken"));
+    let (sender, group, why) = trio.refused.pop().unwrap_or_else(|| panic!("{text} was accepted"));
     assert!(trio.refused.is_empty() && sender == node_id(from) && group == of);
     why
 }
@@ -74,7 +74,7 @@ fn what_no_replica_says_is_not_taken_from_any() {
             })
         };
 
-        // As a leader would take it into its log, and every replica then stumble over it.
+        // A leader would append this to its log, and every replica would then fail to apply it.
         let garbage =
             || message(MessageType::MsgPropose, |it| it.entries = vec![entry(0, 0, b"?")].into());
         let kind = Implausible::Kind(MessageType::MsgPropose);
@@ -103,7 +103,7 @@ fn what_no_replica_says_is_not_taken_from_any() {
         assert_eq!(is_refused(&mut trio, of, down, borrowed), Implausible::OtherNode(stranger));
 
         {
-            // The same among the heartbeats of many groups.
+            // The same forged sender in a coalesced heartbeat.
             let to = here.replica;
             let from = trio.summary(leader, of).expect("it runs").replica;
             let (group, term, commit, returned) = (of, here.term, here.commit, Time::ZERO);
@@ -111,7 +111,7 @@ fn what_no_replica_says_is_not_taken_from_any() {
             let heartbeats = PeerMessage::GroupHeartbeats { sent: Time::ZERO, heartbeats };
             trio.deliver(follower, (leader + 2) % 3, heartbeats);
             trio.step();
-            let (_, _, why) = trio.refused.pop().expect("it is refused");
+            let (_, _, why) = trio.refused.pop().expect("the heartbeat is rejected");
             assert_eq!(why, Implausible::OtherNode(from));
         }
 
@@ -148,7 +148,10 @@ fn what_no_replica_says_is_not_taken_from_any() {
 
         let leader = trio.leader(group()).expect("there is one");
         let reply = write(&mut trio, leader, "k", "v");
-        assert!(matches!(reply, Reply::Written(_)), "the group does not go on: {reply:?}");
+        assert!(
+            matches!(reply, Reply::Written(_)),
+            "the group stopped accepting writes: {reply:?}"
+        );
     }
 }
 
@@ -187,7 +190,7 @@ fn a_snapshot_whose_state_nobody_can_start_from_is_refused() {
             });
             is_refused(&mut trio, of, (leader, follower), message)
         };
-        // raft-rs would not start with it again.
+        // raft-rs could not restart with this configuration.
         let voters = vec![here.replica; 2];
         let torn = Configuration { voters, ..here.configuration.clone() };
         assert_eq!(snapshot(torn, 1), Implausible::Snapshot);
@@ -204,7 +207,7 @@ fn a_change_that_the_configuration_does_not_allow_changes_nothing() {
         let leader = trio.leader(of).expect("there is one");
         let follower = (leader + 1) % 3;
         let here = trio.summary(follower, of).expect("it runs");
-        // It ends a transition that has not begun.
+        // This entry leaves a joint configuration that was never entered.
         let mut change = entry(here.last.get() + 1, here.term.get(), b"");
         change.set_entry_type(EntryType::EntryConfChangeV2);
         let append = message(MessageType::MsgAppend, |it| {
@@ -264,7 +267,7 @@ fn a_node_that_was_given_up_deposes_no_leader() {
     view.departed.insert(node_id(lost), Departure { name, is_lost: true, epoch: view.epoch() });
     view.revision = Revision(1000);
     trio.tell(leader, Event::AdoptView(Arc::new(view)));
-    // A leader's messages would also wait for a comparison of the logs.
+    // Send a response, because a leader's message would also be held until the logs are compared.
     let response = message(MessageType::MsgHeartbeatResponse, |it| it.term = 99);
     deliver(&mut trio, group(), lost, leader, response);
     assert_eq!(trio.leader(group()), Some(leader));

@@ -36,7 +36,7 @@ pub struct MemoryStore {
     cluster: Option<Arc<ClusterState>>,
     view: Option<Arc<ClusterState>>,
     election_timeout: Option<Duration>,
-    /// Bytes of records that the largest batch has written.
+    /// The record bytes in the largest batch written so far.
     pub most_written: usize,
     /// Whether every read misses the cache.
     pub is_cold: bool,

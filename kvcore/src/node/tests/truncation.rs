@@ -46,8 +46,7 @@ fn more_log_is_kept_for_a_node_in_maintenance() {
     }
 }
 
-/// The log that both other nodes store after 4 MiB were written while the third was away. The `small` one has a budget
-/// of 1 MiB.
+/// Writes 4 MiB while one node is down, and returns the largest log size on the other two. `small` selects the node that has a log budget of 1 MiB.
 fn log_after_an_outage(level: Level, small: impl Fn(usize, usize) -> Option<usize>) -> usize {
     let mut trio = Trio::found_at(level, 0);
     trio.run_for(Duration::from_secs(5));

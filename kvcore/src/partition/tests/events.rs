@@ -1,4 +1,4 @@
-//! Events say everything that changed, and do not pile up.
+//! Tests that events cover every change and that their number stays bounded.
 
 use std::collections::BTreeMap;
 
@@ -102,7 +102,7 @@ fn events_go_once_nobody_asks_for_them_any_more() {
     assert!(partition.state.events.are_over(1000));
     partition.apply(Command::ForgetEvents);
     assert_eq!(partition.state.events.kept_after(), None);
-    // Somebody comes back before all of the old ones are gone.
+    // A new watch starts before all old events are removed.
     assert!(partition.state.events.are_over(1000) && !partition.rows.system.is_empty());
     let after = partition.keep(10);
     partition.apply(put_if("again", Condition::Always));
@@ -127,7 +127,7 @@ fn what_happened_while_nobody_watched_is_known_to_be_missing() {
 }
 
 proptest! {
-    /// Whoever has the keys as they were, and hears of all events since, knows what is there now.
+    /// Replaying all events on the earlier keys yields the current keys.
     #[test]
     fn events_tell_all_that_changed(
         before in proptest::collection::vec(any_write(), 0..5),
@@ -155,7 +155,7 @@ proptest! {
             match event.change {
                 Change::Put => { known.insert(event.key, event.version); }
                 Change::Deleted | Change::Expired => { known.remove(&event.key); }
-                Change::Touched | Change::ReadOnly => unreachable!("nobody wants these"),
+                Change::Touched | Change::ReadOnly => unreachable!("these events were not requested"),
             }
         }
         prop_assert_eq!(known, partition.versions());
@@ -168,7 +168,7 @@ fn values_that_are_kept_for_another_time_leave_events_if_somebody_wants_them() {
         let mut partition = Partition::default();
         partition.apply(put_if("k", Condition::Always));
         partition.apply(Command::KeepEvents { millis: 1000, with_touches });
-        // Another watcher, who does not care, takes nothing away.
+        // A second watcher that does not want touches does not disable them.
         let after = partition.keep(1000);
         for lifetime in [Lifetime::Millis(10), Lifetime::Until(7)] {
             let touched = partition.apply(Command::Write(write("k", Action::Touch { lifetime })));

@@ -1,4 +1,4 @@
-//! Other nodes send commands, and entries of logs: whatever they say, a partition goes on, and the same on every node.
+//! Tests malformed input. Commands and entries come from other nodes, and none may crash a partition.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -38,7 +38,7 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// A write that has a name and a content type of so many bytes.
+/// Returns a write whose idempotency key and content type have the given lengths.
 fn labelled(name: usize, content_type: usize) -> EntryPayload {
     let name = "n".repeat(name);
     let once = Once { name, place: 0, taken_ms: 1, window_ms: 1000 };
@@ -61,7 +61,7 @@ fn what_is_too_long_to_be_stored_is_no_entry() {
     assert!(!is_entry(EntryPayload { commands: vec![put], clock_ms: 1, ahead_ms: 0 }));
 }
 
-/// The counts come with copies from other nodes.
+/// The counters may be wrong, because they arrive in snapshots from other nodes.
 #[test]
 fn more_may_expire_than_was_counted() {
     let (mut state, mut rows) = (PartitionState::default(), RecordMap::default());

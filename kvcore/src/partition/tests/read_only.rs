@@ -1,4 +1,4 @@
-//! Partitions that take no writes for a while.
+//! Tests read-only partitions.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! The forecast of reads names all that commands read, and no more of a row is needed than it says.
+//! Tests that the forecast includes every row that commands read, and enough of each row.
 
 use std::convert::Infallible;
 
@@ -13,7 +13,7 @@ use crate::partition::{
     RecordMap, Records, RowKind, RowRead, Write, apply,
 };
 
-/// Rows of which only those that were forecast may be read, and only as far as that said.
+/// Allows reads only of forecast rows, and only of the forecast part of each row.
 struct Foreseen<'a> {
     rows: &'a mut RecordMap,
     forecast: &'a [RowRead],
@@ -48,7 +48,7 @@ impl Records for Foreseen<'_> {
 
     fn memory(&self, row: &[u8]) -> Result<Option<Memory>, Infallible> {
         let row = self.read(RowKind::System, row, Need::Whole);
-        Ok(row.map(|row| Memory::decode(&row).expect("a memory")))
+        Ok(row.map(|row| Memory::decode(&row).expect("an idempotency record")))
     }
 
     fn put(&mut self, key: Bytes, record: Record) {
@@ -68,7 +68,7 @@ impl Records for Foreseen<'_> {
     }
 }
 
-/// Applies commands to both sides, and compares.
+/// Applies commands with and without the forecast's restriction, and compares the results.
 fn check(state: &mut PartitionState, rows: &mut RecordMap, commands: Vec<Command>) {
     let mut forecast = Forecast::new(state);
     commands.iter().for_each(|command| forecast.add(command));

@@ -1,4 +1,4 @@
-//! Records that come back from a backup.
+//! Tests restoring records from a backup.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! Writes that expire, count, append, take effect together, or once.
+//! Tests expiry, increments, appends, atomic batches and idempotency keys.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -11,7 +11,7 @@ use crate::partition::{
     Settled, Write, WriteOutcome, WriteResult,
 };
 
-/// A partition whose clock tests move.
+/// A partition whose clock the test controls.
 #[derive(Default)]
 struct Partition {
     state: PartitionState,
@@ -40,14 +40,14 @@ impl Partition {
         live.then(|| String::from_utf8(record.value.to_vec()).unwrap())
     }
 
-    /// Removes what has expired, as a leader does that has looked at the index.
+    /// Removes expired rows, as a leader does after searching the expiry index.
     fn sweep(&mut self) {
         let (from, to) = Due::range(0, self.state.clock_ms);
         let due = self.rows.system.range(from..to).map(|(row, _)| row.clone()).collect();
         self.apply(Command::Expire { due });
     }
 
-    /// There is a row for each record that expires and for each memory, and none besides.
+    /// Asserts that the expiry index has exactly one row per expiring record and per idempotency record.
     fn index_is_exact(&self) {
         let records = self.rows.records.values().map(|it| Record::decode(it.clone()).unwrap());
         let expiring = records.filter(|record| record.expires_at_ms.is_some()).count();
@@ -89,7 +89,7 @@ fn a_value_is_absent_from_the_moment_on_at_which_it_expires() {
     partition.at(1000).write("k", put("v", Lifetime::Millis(500)));
     assert_eq!(partition.at(1499).value("k").as_deref(), Some("v"));
     assert_eq!(partition.at(1500).value("k"), None);
-    // Conditions see it as everybody does, although it is still there.
+    // Conditions also treat the expired record as absent, although it is still stored.
     let mut created = write("k", put("w", Lifetime::Unlimited));
     created.condition = Condition::Absent;
     assert_eq!(one(partition.apply(Command::Write(created))), WriteResult::Put(Version(2)));
@@ -107,7 +107,7 @@ fn what_has_expired_is_removed_and_what_was_extended_meanwhile_is_not() {
     let due: Vec<_> = partition.rows.system.range(from..to).map(|(row, _)| row.clone()).collect();
     assert_eq!(due.len(), 3);
     partition.at(400).write("b", Action::Touch { lifetime: Lifetime::Millis(500) });
-    // Too early: an order that a fast clock gave changes nothing.
+    // A command that a fast clock triggered too early changes nothing.
     partition.apply(Command::Expire { due: due.clone() });
     assert_eq!(partition.rows.records.len(), 3);
     partition.at(500).apply(Command::Expire { due });
@@ -149,7 +149,7 @@ fn numbers_are_counted_and_what_is_none_is_refused() {
     partition.write("text", put("7 apples", Lifetime::Unlimited));
     assert_eq!(partition.write("text", increment(1)), WriteResult::NotANumber(Version(3)));
 
-    // A lifetime holds only where the call creates the key: one call is a rate limiter.
+    // The lifetime applies only if the increment creates the key, so a single call implements a rate limiter.
     let limited = || Action::Increment { by: 1, lifetime: Lifetime::Millis(1000) };
     assert_eq!(partition.at(5000).write("r", limited()), counted(4, 1));
     assert_eq!(partition.at(5900).write("r", limited()), counted(5, 2));
@@ -232,18 +232,18 @@ fn a_write_that_is_sent_again_gets_the_first_answer() {
     assert_eq!(partition.at(900).apply(count(800)), again);
     assert_eq!(partition.value("n").as_deref(), Some("1"));
 
-    // With another payload it is another write.
+    // The same idempotency key with a different payload is rejected.
     let other = Write { once: once("c1", 900), ..write("n", increment(2)) };
     let refused = WriteOutcome::NotTaken(OnceRefusal::OtherWrite);
     assert_eq!(partition.apply(Command::Write(other)), refused);
 
-    // One that was under way for longer than it is remembered may have taken effect before.
+    // A write that was in flight for longer than its window is rejected, because it may already have taken effect.
     let late = WriteOutcome::NotTaken(OnceRefusal::TooLate);
     assert_eq!(partition.at(1100).apply(count(100)), late);
     partition.sweep();
     assert_eq!((partition.state.remembered, partition.rows.system.len()), (0, 0));
     let WriteOutcome::Settled { is_repeat: false, .. } = partition.apply(count(1100)) else {
-        panic!("it is a new one")
+        panic!("expected a new write")
     };
     assert_eq!(partition.value("n").as_deref(), Some("2"));
 }
@@ -266,7 +266,7 @@ fn nothing_of_a_series_follows_a_write_that_there_was_no_room_to_remember() {
     let named = |name, taken_ms| Write { once: once(name, taken_ms), ..write("n", increment(1)) };
     partition.at(100).apply(Command::Write(named("old", 100)));
     partition.state.remembered = REMEMBERED_MAX;
-    // The second would make room for itself: its name was used before, for what is forgotten by now.
+    // The second write would free a slot for itself, because its idempotency key has an expired record.
     let series = vec![named("new", 2000), named("old", 2000)];
     let full = WriteOutcome::NotTaken(OnceRefusal::Full);
     let outcome = partition.at(2000).apply(Command::Series(series));
@@ -303,7 +303,7 @@ fn a_batch_that_is_sent_again_changes_nothing_and_reads_anew() {
     let WriteOutcome::Settled { settled: Settled::All(results), is_repeat: true } =
         partition.apply(batch())
     else {
-        panic!("it is a repetition")
+        panic!("expected a retry")
     };
     assert_eq!(results[0], WriteResult::Counted { version: Version(1), number: 1 });
     assert!(matches!(results[1], WriteResult::Read(Some(_))));
@@ -328,7 +328,7 @@ fn a_batch_is_known_by_its_tag_and_reads_no_more_than_there_is_room_for() {
     writes.push(write("n", increment(1)));
     let outcome = partition.apply(Command::Batch(writes));
     let WriteOutcome::Settled { settled: Settled::All(results), .. } = outcome else {
-        panic!("it took effect")
+        panic!("expected a successful batch")
     };
     let read = results.iter().filter(|result| matches!(result, WriteResult::Read(_))).count();
     assert_eq!((read, &results[39]), (15, &WriteResult::Unread));
@@ -353,7 +353,7 @@ fn a_batch_and_a_write_to_the_key_that_is_called_like_its_tag_may_have_one_name(
         (batch("{t}n", Once::WHOLE_BATCH), false),
         (single("t"), true),
         (batch("{t}n", Once::WHOLE_BATCH), true),
-        // Sent first, or again, through a node that is not upgraded.
+        // The first attempt or the retry goes through a node that is not upgraded.
         (batch("{t}n", 0), true),
         (batch("{u}n", 0), false),
         (batch("{u}n", Once::WHOLE_BATCH), true),
@@ -400,7 +400,7 @@ fn a_batch_that_is_sent_again_reads_no_more_than_the_first_time() {
     for repeated in [false, true] {
         let outcome = partition.apply(Command::Batch(reads.clone()));
         let WriteOutcome::Settled { settled: Settled::All(results), is_repeat } = outcome else {
-            panic!("it took effect")
+            panic!("expected a successful batch")
         };
         let read = results.iter().filter(|result| matches!(result, WriteResult::Read(_))).count();
         assert_eq!((read, is_repeat), (15, repeated));
@@ -470,7 +470,7 @@ pub(super) fn any_write() -> impl Strategy<Value = Write> {
 }
 
 proptest! {
-    /// Whatever is written, the index names exactly what expires, and in the end nothing is left of it.
+    /// After any writes, the expiry index is exact, and it is empty once everything has expired.
     #[test]
     fn nothing_that_expires_is_forgotten(
         batches in proptest::collection::vec(

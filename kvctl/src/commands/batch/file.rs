@@ -20,15 +20,15 @@ use crate::input::{open, unreadable};
 
 /// The body of `POST /v1/batch`.
 const BODY: Envelope = Envelope { list: "ops", others: &["atomic"] };
-/// Well below what a node takes.
+/// Size limit of one batch, well below the limit that nodes enforce.
 const BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 
-/// Valid operations, in their order.
+/// Validated operations, in file order.
 pub struct Operations {
     pub count: usize,
     pub is_atomic: bool,
     first: Vec<BatchOp>,
-    /// The other batches, one on each line.
+    /// The spooled batches, one per line.
     rest: Option<Lines<BufReader<File>>>,
 }
 
@@ -58,7 +58,7 @@ impl Operations {
         Ok(Self { count, is_atomic, first, rest })
     }
 
-    /// The operations of the next request; none at the end.
+    /// Returns the operations for the next request, or an empty list at the end.
     pub fn next_batch(&mut self) -> Result<Vec<BatchOp>, Failure> {
         let mut ops = std::mem::take(&mut self.first);
         while let Some(rest) = self.rest.as_mut().filter(|_| ops.is_empty() || self.is_atomic) {
@@ -75,7 +75,7 @@ fn no_spool(error: io::Error) -> Failure {
         .with_hint("set TMPDIR to a directory with free space")
 }
 
-/// Cuts operations into as many batches as they need.
+/// Splits operations into batches.
 #[derive(Default)]
 struct Batches {
     last: Vec<BatchOp>,
@@ -117,8 +117,7 @@ impl Batches {
     }
 }
 
-/// Reads an operation as the API does, but also takes whole numbers in quotes or with a decimal point, and values that
-/// are not strings.
+/// Parses an operation as the API does, but also accepts integers that are quoted or have a decimal point, and non-string values.
 fn parse(item: &Item) -> Result<BatchOp, Error> {
     let invalid =
         |error| Error::at(item.line, format!("invalid operation: {}", json::reason(&error)));
@@ -142,7 +141,7 @@ fn parse(item: &Item) -> Result<BatchOp, Error> {
     checked(op).map_err(|reason| Error::at(item.line, format!("invalid operation: {reason}")))
 }
 
-/// Finds what a node would reject, and converts a `ttl` such as `1h` to seconds.
+/// Validates an operation as a node would, and converts a `ttl` such as `1h` to seconds.
 fn checked(mut op: BatchOp) -> Result<BatchOp, String> {
     op.check()?;
     if !op.key_bytes().is_some_and(|key| (1..=KEY_BYTES_MAX).contains(&key.len())) {

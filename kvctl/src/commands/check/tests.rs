@@ -16,7 +16,7 @@ fn ring() -> Ring {
     rules.ring(nodes, None).expect("a ring")
 }
 
-/// A cluster of n1, n2 and n3, all of which hold every partition.
+/// Returns the status of a cluster of n1, n2 and n3, each of which holds every partition.
 fn status(ring: &Ring) -> ClusterStatus {
     let names = ["n1", "n2", "n3"];
     let node = |(name, node): (&str, &placement::NodeSpec)| {
@@ -45,7 +45,7 @@ fn status(ring: &Ring) -> ClusterStatus {
     serde_json::from_value(status).expect("a status")
 }
 
-/// What a node says that votes in these partitions.
+/// Returns the report of a node that is a voter in these partitions.
 fn info(name: &str, node: &placement::NodeSpec, partitions: &[u32]) -> NodeInfo {
     let replica = |number: &u32| ReplicaInfo {
         partition: PartitionId::new(*number),
@@ -64,7 +64,7 @@ fn info(name: &str, node: &placement::NodeSpec, partitions: &[u32]) -> NodeInfo 
         "replicas": replicas, "log_bytes": 0, "data_bytes": 0, "disk_ok": true,
         "disk_available": 50, "disk_total": 100, "version": "1", "unix_ms": 1000,
     });
-    serde_json::from_value(info).expect("an answer")
+    serde_json::from_value(info).expect("a node report")
 }
 
 fn plan(id: u64, phase: &str, moves: serde_json::Value) -> serde_json::Value {
@@ -164,7 +164,7 @@ fn each_copy_is_where_the_ring_has_it_or_the_node_is_named() {
     assert_eq!(seen(&timing::clocks(&status)), (Verdict::Fail, "the clock of n3 is 98 s ahead"));
     assert_eq!(seen(&disks(&status)), (Verdict::Warn, "n3 has only 3 B free (3%)"));
     assert_eq!(seen(&alarms(&status)), (Verdict::Fail, "bad-view: n3: odd"));
-    // While a plan moves copies they may be in two places.
+    // While a plan is moving, extra replicas are expected.
     let mut copied = a_move(9, "copying", false);
     let moving = told(&[plan(1, "moving", json!([copied]))]);
     let line = old_copies(&status, &ring, &moving);
@@ -200,7 +200,7 @@ fn a_grace_passes_a_pause_warns_and_a_blocked_plan_fails() {
         seen(&line),
         (Verdict::Pass, "plan 1 is in effect, old replicas are kept until 2023-11-14T22:13:20Z")
     );
-    // A node is down, and the deletion of old copies waits for it: that the node is down is told elsewhere.
+    // Deleting the old replicas waits for a down node, which another check reports.
     let mut waiting = a_move(3, "blocked", true);
     waiting["step"] = json!("serving");
     grace["moves"] = json!([waiting]);
@@ -217,7 +217,7 @@ fn a_grace_passes_a_pause_warns_and_a_blocked_plan_fails() {
     let line = plans(&status, &paused);
     assert_eq!(seen(&line), (Verdict::Warn, "plan 1 is paused: `kvctl migrate resume`"));
     status.availability.partitions_under_replicated = 4;
-    assert_eq!(plans(&status, &paused).verdict, Verdict::Fail, "copies are missing");
+    assert_eq!(plans(&status, &paused).verdict, Verdict::Fail, "replicas are missing");
     status.availability.partitions_under_replicated = 0;
     let mut slow = plan(1, "moving", moves("copying"));
     slow["copies_paused"] = json!(true);

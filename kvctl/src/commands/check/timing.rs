@@ -1,11 +1,11 @@
-//! The checks of clocks, and of disks and links against the election timeout.
+//! Checks of wall clocks, and of disk and link latency against the election timeout.
 
 use kvapi::ClusterStatus;
 
 use super::{Line, Verdict, answers, on_those_that_answer};
 use crate::output::{count, span};
 
-/// Wall clocks may differ by this much; the survey itself takes some of it.
+/// Tolerated wall clock offset. It includes the time needed to query the nodes.
 const CLOCKS_APART_MS: u64 = 2000;
 
 pub(super) fn timeouts(status: &ClusterStatus) -> Line {
@@ -23,7 +23,7 @@ pub(super) fn timeouts(status: &ClusterStatus) -> Line {
 pub(super) fn clocks(status: &ClusterStatus) -> Line {
     let mut times: Vec<u64> = answers(status).map(|(_, info)| info.unix_ms).collect();
     times.sort_unstable();
-    // Most clocks are right: the one in the middle tells which are wrong.
+    // Assume that most clocks are right, and compare each with the median.
     let median = times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0);
     let complaints = answers(status).filter_map(|(node, info)| {
         let apart = span(info.unix_ms.abs_diff(median));

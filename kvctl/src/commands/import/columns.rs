@@ -15,7 +15,7 @@ use crate::output::count;
 /// A column with one of these words in its name may change what a row means, so it is not ignored.
 const TELLING: [&str; 6] = ["ttl", "expir", "b64", "base64", "encod", "ifmatch"];
 
-/// The rows of a file, and what their columns mean.
+/// The rows of a CSV file and the roles of its columns.
 pub struct Table {
     rows: Rows,
     columns: Vec<(Role, String)>,
@@ -24,7 +24,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// The layout from `--columns` or from the header; none if there is neither.
+    /// Returns the layout from `--columns` or from the header, or `None` if there is neither.
     pub fn layout(text: &Text, args: &Args) -> Option<Layout> {
         if args.columns.is_empty() {
             return Layout::find(text, |names| has_key_and_value(names, args));
@@ -65,7 +65,7 @@ impl Table {
         Ok(Self { rows: Rows::new(text, layout), columns, separator, is_first_row: true })
     }
 
-    /// The next record from `--from-line` on, with its line.
+    /// Returns the next record at or after `--from-line`, with its line number.
     pub fn read(&mut self, args: &Args, sink: &mut Sink) -> Result<Option<(u64, Record)>, Error> {
         while let Some(Row { line, fields }) = self.rows.read()? {
             let is_named = |(field, (_, name)): (&Vec<u8>, &(Role, String))| {
@@ -111,7 +111,7 @@ fn has_key_and_value(names: &[String], args: &Args) -> bool {
     has([Role::Key, Role::KeyBase64]) && has([Role::Value, Role::ValueBase64])
 }
 
-/// Spreadsheets often have columns for notes, so an unknown column is only a warning.
+/// Returns the role of a column. Spreadsheets often have columns for notes, so most unknown columns only cause a warning.
 fn role(name: &str, args: &Args, sink: &mut Sink) -> Result<Role, String> {
     match Role::of(name, args).filter(|role| !role.is_foreign()) {
         Some(role) => Ok(role),

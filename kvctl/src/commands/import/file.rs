@@ -1,4 +1,4 @@
-//! Recognises the format of a file, and turns its records into entries.
+//! Detects the format of a file, and converts its records to entries.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -17,14 +17,14 @@ use crate::exit::Failure;
 use crate::input::unreadable;
 use crate::output;
 
-/// Checking a file of this size takes long enough to mention it.
+/// Checking a file of this size takes long enough to print a notice.
 const LARGE_BYTES: u64 = 64 << 20;
-/// The memory for etcd keys that wait for the first record with a value.
+/// Memory limit for etcd keys that are buffered until the first record with a value.
 const HELD_BYTES_MAX: usize = 64 << 20;
 const KEYS_ONLY: &str = "no record has a value, as in the output of `etcdctl get --keys-only`: export without \
     that flag, or pass --allow-empty-values";
 
-/// Why reading has stopped.
+/// The reason that reading stopped.
 enum Stop {
     Input(Error),
     Other(Failure),
@@ -36,7 +36,7 @@ impl<E: Into<Error>> From<E> for Stop {
     }
 }
 
-/// Reads the file that the arguments name. If it can be read twice, all of it is checked first.
+/// Reads the input file into `sink`. A regular file is validated in full first.
 pub fn read(args: &Args, sink: &mut Sink) -> Result<(), Failure> {
     check_and_read(args, sink).map_err(|stop| match stop {
         Stop::Input(error) => {
@@ -123,7 +123,7 @@ fn read_records(
     Ok(count)
 }
 
-/// The first records of an etcd export, as long as none has a value. Writing them could blank existing values.
+/// The leading records of an etcd export, buffered until a record has a value. Writing a keys-only export would blank existing values.
 #[derive(Default)]
 struct Held {
     entries: Vec<(Entry, u64)>,
@@ -185,7 +185,7 @@ impl Records {
         Ok(Self::Json(Box::new(Json::new(text, args)?)))
     }
 
-    /// The next record from `--from-line` on, with its line.
+    /// Returns the next record at or after `--from-line`, with its line number.
     fn read(&mut self, args: &Args, sink: &mut Sink) -> Result<Option<(u64, Record)>, Error> {
         match self {
             Self::Json(json) => json.read(args, sink),

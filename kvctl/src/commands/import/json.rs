@@ -11,19 +11,19 @@ use super::{Args, Encoding};
 
 /// The output of `etcdctl get -w json`.
 const ETCD: Envelope = Envelope { list: "kvs", others: &["header", "count", "more"] };
-/// The fields of `consul kv export`, in its order.
+/// The fields of `consul kv export`, in output order.
 const CONSUL_FIELDS: [&str; 3] = ["key", "flags", "value"];
 const CONSUL_STARTS: [&[u8]; 2] = [b"[\n\t{\n\t\t\"key\": ", b"[\r\n\t{\r\n\t\t\"key\": "];
 
-/// The records of a file.
+/// A reader of the records in a JSON file.
 pub struct Json {
     items: Items,
     is_array: bool,
-    /// Whether it is indented as `consul kv export` does it.
+    /// Whether the file is indented like the output of `consul kv export`.
     has_tabs: bool,
-    /// The records that have been read.
+    /// Number of records read so far.
     count: u64,
-    /// The rest of an object of keys and values, and its line.
+    /// The line number and the remaining entries of a key-value object.
     entries: (u64, std::vec::IntoIter<(String, String)>),
 }
 
@@ -37,7 +37,7 @@ impl Json {
         Ok(Self { items, is_array, has_tabs, count: 0, entries: Default::default() })
     }
 
-    /// The next record from `--from-line` on, with its line.
+    /// Returns the next record at or after `--from-line`, with its line number.
     pub fn read(&mut self, args: &Args, sink: &mut Sink) -> Result<Option<(u64, Record)>, Error> {
         loop {
             if let (line, Some((key, value))) = (self.entries.0, self.entries.1.next()) {
@@ -69,7 +69,7 @@ impl Json {
         }
     }
 
-    /// Takes the entries of an object that is the whole file, and has no field of a record.
+    /// Treats `item` as a map of keys to values if it is the whole file and has no record fields. Returns whether it did.
     fn take_map(&mut self, item: &Item, args: &Args, sink: &mut Sink) -> Result<bool, Error> {
         let entries = item.entries()?;
         let is_of_record = |(name, value): &(String, &RawValue)| {
@@ -80,7 +80,7 @@ impl Json {
         };
         let is_renamed = args.key_column.is_some() || args.value_column.is_some();
         if is_renamed || entries.iter().any(is_of_record) || self.items.read()?.is_some() {
-            // If an item has been read ahead, this one has no key, and ends the import.
+            // An item that was read ahead can be dropped: `item` then has no key, so the import fails.
             return Ok(false);
         }
         let mut pairs = Vec::with_capacity(entries.len());
@@ -125,7 +125,7 @@ impl Json {
         Ok(record)
     }
 
-    /// Whether a record with `flags` is from Consul, whose values are base64. The field alone does not show that.
+    /// Returns whether a record with `flags` is from Consul, whose values are base64. Other files have that field too.
     fn is_consul(
         &self,
         mut fields: Vec<(String, &RawValue)>,
@@ -157,7 +157,7 @@ impl Json {
     }
 }
 
-/// A string, or the JSON text of any other value; none for null.
+/// Returns the contents of a string, the JSON text of any other value, or `None` for null.
 fn text_of(value: &RawValue) -> Result<Option<String>, String> {
     match value.get() {
         "null" => Ok(None),

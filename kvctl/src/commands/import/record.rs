@@ -1,4 +1,4 @@
-//! What the fields of an imported record mean: ringkv's own, etcd's and Consul's.
+//! Interprets the fields of an imported record in ringkv's, etcd's or Consul's format.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ pub enum Role {
     Ignored,
 }
 
-/// A name without case and separators, so that `contentType` is `content_type`.
+/// Removes case and separators from a name, so that `contentType` matches `content_type`.
 pub fn plain(name: &str) -> String {
     name_of(name).replace('_', "")
 }
@@ -46,7 +46,7 @@ impl Role {
         matches!(self, Self::Etcd | Self::Lease | Self::Consul | Self::Flags | Self::Session)
     }
 
-    /// The role of a field under these flags; none if it is unknown.
+    /// Returns the role of a field given the command's flags, or `None` if the field is unknown.
     pub fn of(name: &str, args: &Args) -> Option<Self> {
         let is_named = |other: &String| plain(other) == plain(name);
         let renamed = [
@@ -85,14 +85,14 @@ impl Role {
             "createindex" | "modifyindex" | "lockindex" => Self::Consul,
             "flags" => Self::Flags,
             "session" => Self::Session,
-            // In listings and in etcd's exports. A cluster assigns its own.
+            // Present in listings and etcd exports. The cluster assigns its own versions.
             "version" => Self::Ignored,
             _ => return None,
         })
     }
 }
 
-/// Why a field without a role is rejected.
+/// Returns the error message for a field without a role.
 pub fn unknown(name: &str) -> String {
     let shown = quoted(name.as_bytes());
     match plain(name).as_str() {
@@ -132,29 +132,29 @@ impl Record {
         }
     }
 
-    /// Whether it is from etcd or Consul.
+    /// Whether the record is from etcd or Consul.
     pub fn is_foreign(&self) -> bool {
         self.has(Role::Etcd) || self.has(Role::Consul)
     }
 
-    /// Whether it is from etcd, which leaves out both empty values and those of `--keys-only`.
+    /// Whether this is an etcd record without a value. etcd omits the value both if it is empty and with `--keys-only`.
     pub fn is_etcd_key_alone(&self) -> bool {
         let lacks = |role| self.0.get(&role).is_none_or(Option::is_none);
         self.has(Role::Etcd) && lacks(Role::Value) && lacks(Role::ValueBase64)
     }
 
-    /// The decoded value, if it has the form in which Consul exports values.
+    /// Returns the decoded value if it is padded base64, as in Consul exports.
     pub fn padded_base64(&self) -> Option<Vec<u8>> {
         let text = self.0.get(&Role::Value)?.as_deref().filter(|text| text.len() % 4 == 0)?;
         decode_base64(std::str::from_utf8(text).ok()?)
     }
 
-    /// Whether a number or an ID is set to something other than its default.
+    /// Whether a numeric or ID field is neither empty nor 0.
     pub fn is_set(&self, role: Role) -> bool {
         matches!(self.0.get(&role), Some(Some(text)) if !text.is_empty() && text != b"0")
     }
 
-    /// Whether the key is taken as text, although it looks like the base64 of other text.
+    /// Whether the key is imported as text although it looks like base64-encoded text.
     pub fn looks_encoded(&self) -> bool {
         let key = self.0.get(&Role::Key).and_then(Option::as_deref);
         let key = key.filter(|key| key.len() % 4 == 0 && !self.has(Role::Etcd));
@@ -174,7 +174,7 @@ impl Record {
         }
         let key = self.bytes([Role::Key, Role::KeyBase64], "key", is_etcd)?;
         let value = self.bytes([Role::Value, Role::ValueBase64], "value", is_encoded)?;
-        // Both leave out empty values.
+        // etcd and Consul omit empty values.
         let value = value.or_else(|| (is_etcd || is_consul).then(Vec::new));
         let ttl = match (self.text(Role::Ttl)?, self.text(Role::ExpiresAt)?) {
             (Some(_), Some(_)) => {
@@ -215,7 +215,7 @@ impl Record {
                 let found = quoted(&text);
                 format!("the {name} {found} is not base64, as --value-encoding base64 and the fields of etcd and Consul require")
             }),
-            // A table has an empty cell beside the base64.
+            // A CSV row has an empty text cell next to the base64 cell.
             [text, Some(encoded)] if text.as_ref().is_none_or(Vec::is_empty) => {
                 decode(&encoded).map(Some).ok_or_else(|| format!("`{name}_b64` is not valid base64"))
             }

@@ -16,12 +16,12 @@ use crate::output;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether an argument names a Redis.
+/// Whether an argument is a Redis URL.
 pub fn is_url(text: &str) -> bool {
     ["redis://", "rediss://", "redis+unix://"].iter().any(|scheme| text.starts_with(scheme))
 }
 
-/// Reads the database that the URL names. No message repeats the URL, which may contain a password.
+/// Reads the database at `url` into `sink`. Messages must not include the URL, which may contain a password.
 pub fn read(url: &str, pattern: Option<&str>, sink: &mut Sink) -> Result<(), Failure> {
     let invalid = |error| Failure::usage(format!("invalid Redis URL: {error}"));
     if !url.starts_with("redis+") && url.contains(['?', '&']) && url.contains("db=") {
@@ -44,7 +44,7 @@ pub fn read(url: &str, pattern: Option<&str>, sink: &mut Sink) -> Result<(), Fai
         connection.set_write_timeout(Some(TIMEOUT)).map(|()| connection)
     };
     let mut redis = connect().map_err(failed)?;
-    // Redis 7.2 has it. Otherwise reading makes every key look recently used.
+    // Requires Redis 7.2. Without it, reading marks every key as recently used.
     let _ = cmd("CLIENT").arg("NO-TOUCH").arg("ON").exec(&mut redis);
     let server = Server::inspect(&mut redis);
     let keys = server.keys(database).or_else(|| cmd("DBSIZE").query(&mut redis).ok());

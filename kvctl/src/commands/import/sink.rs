@@ -1,4 +1,4 @@
-//! Where a source of `import` puts its keys: chunks for the cluster, and counts of what was skipped.
+//! The destination of an import source. It groups keys into chunks for the cluster, and counts skipped keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use crate::exit::Failure;
 use crate::output::count;
 
-/// Bytes of keys and values that are sent at once.
+/// Size of keys and values at which a chunk is sent.
 const CHUNK_BYTES: usize = 2 << 20;
 
 /// A key to write.
@@ -51,16 +51,16 @@ pub struct Chunk {
     pub ops: Vec<BatchOp>,
     /// The line of each operation; 0 if the source has no lines.
     pub lines: Vec<u64>,
-    /// How much of the source has been read, and its size or 0.
+    /// How much of the source has been read, and its total size (0 if unknown).
     pub progress: (u64, u64),
 }
 
-/// What was not imported as it is.
+/// Counts of keys that were skipped or imported with a loss.
 #[derive(Debug, Default)]
 pub struct Tally {
     /// Keys whose expiry time has passed.
     pub expired: u64,
-    /// Whether the source may also have deleted or evicted those.
+    /// Whether `expired` may include keys that the source deleted or evicted.
     pub may_be_deleted: bool,
     /// Redis keys of other types, by type.
     pub other_types: BTreeMap<String, u64>,
@@ -100,7 +100,7 @@ impl Tally {
     }
 }
 
-/// The end of the summary.
+/// Formats the suffix of the summary line.
 impl fmt::Display for Tally {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.expired > 0 {
@@ -113,15 +113,15 @@ impl fmt::Display for Tally {
     }
 }
 
-/// Collects entries into chunks. It blocks while the cluster is behind. The default sink discards them.
+/// Collects entries into chunks, and blocks while the cluster is behind. The default sink discards the entries.
 #[derive(Default)]
 pub struct Sink {
     pub tally: Tally,
-    /// What the next chunk reports as its progress.
+    /// The progress that the next chunk reports.
     pub progress: (u64, u64),
     chunk: Chunk,
     bytes: usize,
-    /// None while the input is only checked.
+    /// `None` while the input is only being validated.
     sender: Option<mpsc::Sender<Chunk>>,
 }
 
@@ -130,12 +130,12 @@ impl Sink {
         Self { sender: Some(sender), ..Self::default() }
     }
 
-    /// Adds a warning, unless there is an equal one.
+    /// Adds a warning, ignoring duplicates.
     pub fn warn(&mut self, warning: impl Into<String>) {
         self.tally.notes.insert(warning.into());
     }
 
-    /// Adds an entry that has passed its check. Fails if the command has ended.
+    /// Adds a validated entry. Fails if the command has stopped receiving chunks.
     pub fn put(&mut self, entry: Entry, line: u64) -> Result<(), Failure> {
         let Entry { key, value, content_type, ttl } = entry;
         if is_marker(&key) {
@@ -167,7 +167,7 @@ impl Sink {
 
     /// Sends the last chunk, also after an invalid record.
     pub fn finish(mut self) -> Tally {
-        // The command has its own reason if it has ended.
+        // If the command has stopped receiving, it reports its own error.
         let _ = self.flush();
         self.tally
     }

@@ -1,4 +1,4 @@
-//! `kvctl migrate ls`: the plans on record.
+//! `kvctl migrate ls`: lists recent plans.
 
 use comfy_table::Cell;
 use kvapi::plans::{MIGRATIONS_PATH, Migrations, MoveRecord, MoveStage, PlanRecord};
@@ -8,7 +8,6 @@ use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format};
 
-/// Runs the command.
 pub async fn run(globals: &Globals) -> Result<(), Failure> {
     let told: Migrations = globals.client().ask(MIGRATIONS_PATH).await?;
     match globals.output {

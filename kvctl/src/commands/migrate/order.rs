@@ -1,4 +1,4 @@
-//! `kvctl migrate pause`, `resume`, `cancel`, `rollback` and `end-grace`: orders to a plan.
+//! `kvctl migrate pause`, `resume`, `cancel`, `rollback` and `end-grace`: commands that act on a plan.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format, confirm, note, require_confirmable};
 
-/// Which plan an order is for.
+/// Arguments of the commands that act on a plan.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Plan ID [default: the last plan].
@@ -24,7 +24,6 @@ pub struct Args {
     yes: bool,
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, order: PlanAction, args: &Args) -> Result<(), Failure> {
     if order == PlanAction::Rollback
         && let Ok(Some(warning)) = old_owners_down(&globals.client(), args.plan).await
@@ -53,7 +52,7 @@ pub async fn run(globals: &Globals, order: PlanAction, args: &Args) -> Result<()
     Ok(())
 }
 
-/// A warning if a rollback would wait for nodes that are down.
+/// Returns a warning if a rollback would wait for nodes that are down.
 async fn old_owners_down(client: &Client, id: Option<u64>) -> Result<Option<String>, Failure> {
     let plan = subject(client, id).await?;
     if plan.phase != PlanPhase::Published {
@@ -64,7 +63,7 @@ async fn old_owners_down(client: &Client, id: Option<u64>) -> Result<Option<Stri
     if down.is_empty() {
         return Ok(None);
     }
-    // The old owners of each moved partition must be up: those that have stayed, and those that come back.
+    // A rollback needs every old owner of each moved partition: the owners that stayed, and the owner that was replaced.
     let ring = client.ring().await.ok().map(|it| Ring::new(Arc::new(it.snapshot)));
     let is_needed = |node: &NodeStatus, moved: &MoveRecord| {
         let name = Some(node.name.as_str());
@@ -79,7 +78,7 @@ async fn old_owners_down(client: &Client, id: Option<u64>) -> Result<Option<Stri
     }))
 }
 
-/// Asks for confirmation if the order needs it, and returns the plan that the user has confirmed it for.
+/// Prompts for confirmation if the action needs it, and returns the ID of the confirmed plan.
 async fn confirmed(
     globals: &Globals,
     order: PlanAction,
@@ -87,7 +86,7 @@ async fn confirmed(
 ) -> Result<Option<u64>, Failure> {
     let name = id.map_or("the last plan".to_owned(), |id| format!("plan {id}"));
     let Some(in_general) = consequence(order, &name) else { return Ok(id) };
-    // A rollback is urgent, so its user should not be sent for `--yes` only to hear that it is impossible.
+    // A rollback is urgent: check that it is possible before demanding `--yes`.
     if order != PlanAction::Rollback {
         require_confirmable(&in_general, false)?;
     }
@@ -101,7 +100,7 @@ async fn confirmed(
     Ok(Some(plan.id))
 }
 
-/// The plan that an order is for. As in the cluster, the default is the last unfinished plan, or else the last plan.
+/// Returns the plan that an action applies to. As on the server, the default is the last unfinished plan, or else the last plan.
 async fn subject(client: &Client, id: Option<u64>) -> Result<PlanRecord, Failure> {
     if id.is_none() {
         let told: Migrations = client.ask(MIGRATIONS_PATH).await?;
@@ -114,7 +113,7 @@ async fn subject(client: &Client, id: Option<u64>) -> Result<PlanRecord, Failure
     find(client, id).await
 }
 
-/// Spares the user a question about an order that the cluster would reject.
+/// Fails before the prompt if the cluster would reject the action in the plan's phase.
 fn check_phase(order: PlanAction, plan: &PlanRecord) -> Result<(), Failure> {
     let (state, hint) = match (plan.phase, order) {
         (PlanPhase::Finished, _) => ("is already finished", "kvctl migrate ls"),
@@ -135,7 +134,7 @@ fn check_phase(order: PlanAction, plan: &PlanRecord) -> Result<(), Failure> {
     Err(Failure::new(Exit::Conflict, message).with_hint(hint))
 }
 
-/// Fails with the error that a rollback would return. Nodes of 0.2.0 cannot check that.
+/// Fails with the error that a rollback would return. Nodes of version 0.2.0 lack this check.
 async fn check_rollback(client: &Client, id: u64) -> Result<(), Failure> {
     match client.ask::<Done>(&format!("{ROLLBACK_CHECK_PATH}?plan={id}")).await {
         Err(error) if error.problem().is_none_or(|it| it.code != ProblemCode::NoSuchRoute) => {
@@ -145,7 +144,7 @@ async fn check_rollback(client: &Client, id: u64) -> Result<(), Failure> {
     }
 }
 
-/// What an order destroys or moves, if it does.
+/// Describes the effect of a destructive action for the prompt. Returns `None` if the action needs no confirmation.
 fn consequence(order: PlanAction, plan: &str) -> Option<String> {
     match order {
         PlanAction::Pause | PlanAction::Resume => None,

@@ -18,7 +18,6 @@ const SIMILAR_MOVES_MAX: usize = 5;
 /// A longer list of node names is replaced by a count.
 const NAMES_WIDTH_MAX: usize = 22;
 
-/// Runs the command.
 pub async fn run(globals: &Globals, id: Option<u64>, lists_all: bool) -> Result<(), Failure> {
     let plan = find(&globals.client(), id).await?;
     if globals.output == Format::Json {
@@ -171,7 +170,7 @@ fn place(it: &MoveRecord) -> [Cell; 4] {
     ]
 }
 
-/// In percent: the amounts have no room beside the names of nodes.
+/// Formats the transfer progress as a percentage, because byte counts do not fit next to the node names.
 fn part_copied(it: &MoveRecord) -> String {
     match it.bytes_total {
         0 => "-".to_owned(),
@@ -187,7 +186,7 @@ fn left(it: &MoveRecord) -> Cell {
     Cell::new(it.eta_ms.map_or("-".to_owned(), span))
 }
 
-/// The first digits of a digest, enough to see that two agree, and the log index that it is of.
+/// Formats a gate as a digest prefix, long enough to compare by eye, and its log index.
 fn gate(gate: Option<&GateRecord>) -> String {
     gate.map_or("-".to_owned(), |it| {
         format!("{}@{}", it.digest.get(..8).unwrap_or(&it.digest), it.index)

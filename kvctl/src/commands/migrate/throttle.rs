@@ -1,4 +1,4 @@
-//! `kvctl migrate throttle`: the limits of copies, and how long old copies are kept.
+//! `kvctl migrate throttle`: shows or changes the transfer limits and the grace period.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::output::{self, Format, bytes, entry, note, span};
 
 /// Arguments of `migrate throttle`. Without any, the settings are shown.
 #[derive(Debug, clap::Args)]
-// `kvctl settings` has these arguments among its own.
+// `kvctl settings` flattens these arguments into its own.
 #[group(skip)]
 pub struct Args {
     /// Transfer rate limit per node and direction, such as 32MiB; 0 pauses the transfers of plans.
@@ -33,14 +33,13 @@ pub struct Args {
 /// Which settings are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown {
-    /// Those of copies.
+    /// The transfer limits and the grace period.
     Copies,
-    /// All of them.
     All,
 }
 
 impl Args {
-    /// What is to be changed.
+    /// Builds the request for the settings that were given.
     pub fn request(&self) -> SettingsRequest {
         SettingsRequest {
             copy_bytes_per_second: self.bytes_per_second,
@@ -51,17 +50,16 @@ impl Args {
     }
 }
 
-/// A duration as the API has it.
+/// Converts a duration to milliseconds for the API, saturating.
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
     change(globals, args, &args.request(), Shown::Copies).await
 }
 
-/// Makes a change, if there is one, and prints the settings.
+/// Applies `change` unless it is empty, and prints the settings.
 pub async fn change(
     globals: &Globals,
     args: &Args,
@@ -91,8 +89,7 @@ pub async fn change(
     }
 }
 
-/// A node gives a request five seconds, and slow disks may need longer. After an unknown outcome, this waits for the
-/// change to show. A second request could undo what another operator has set in the meantime.
+/// Changes settings. A node times out a request after five seconds, and slow disks may need longer. After an unknown outcome, this polls until the change is visible instead of retrying, because a retry could undo another operator's concurrent change.
 async fn set(globals: &Globals, change: &SettingsRequest) -> Result<ClusterSettings, ClientError> {
     const POLL: Duration = Duration::from_millis(200);
     let (client, began) = (globals.client(), Instant::now());
@@ -110,7 +107,7 @@ async fn set(globals: &Globals, change: &SettingsRequest) -> Result<ClusterSetti
     outcome
 }
 
-/// Whether the settings have every value of a change.
+/// Whether `settings` already has every value in `change`.
 fn includes(settings: &ClusterSettings, change: &SettingsRequest) -> bool {
     let SettingsRequest {
         copy_bytes_per_second,
@@ -167,8 +164,7 @@ fn in_words(settings: &ClusterSettings, shown: Shown) -> String {
     text
 }
 
-/// The setting holds for plans that are in their grace, too: a shorter one deletes their old copies
-/// earlier.
+/// Prompts before shortening the grace period while a plan is in it, because that plan's old replicas are then deleted earlier.
 async fn confirm_shorter_grace(client: &Client, grace_ms: u64) -> Result<(), Failure> {
     let settings: ClusterSettings = client.ask(SETTINGS_PATH).await?;
     if grace_ms >= settings.grace_ms {
@@ -188,7 +184,7 @@ async fn confirm_shorter_grace(client: &Client, grace_ms: u64) -> Result<(), Fai
     output::confirm(&consequence, false)
 }
 
-/// Parses a duration that may be none at all.
+/// Parses a duration that may be zero.
 pub fn parse_span(text: &str) -> Result<Duration, String> {
     kvinput::value::duration(text)
 }

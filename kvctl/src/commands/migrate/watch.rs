@@ -1,4 +1,4 @@
-//! `kvctl migrate watch`: follows a plan, with a line that changes on a terminal and several elsewhere.
+//! `kvctl migrate watch`: follows a plan. It redraws one line on a terminal, and prints a line per update elsewhere.
 
 use std::time::{Duration, Instant};
 
@@ -14,17 +14,15 @@ use crate::output::{self, Format, amount, bytes, note, span};
 use crate::progress::bar;
 use crate::terminal;
 
-/// Pause between two looks at a plan that is followed.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Without a terminal, a line is printed this often at the most while the phase stays.
+/// Without a terminal, the minimum interval between progress lines within one phase.
 const TELL_EVERY: Duration = Duration::from_secs(2);
 /// After this long without progress, the cluster is queried for the cause.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
-/// Looks in a row that may fail while a plan is followed: a minute.
+/// Consecutive polls that may fail: one minute's worth.
 const BLIND_LOOKS_MAX: u32 = 240;
 
-/// Follows a plan until its ring is in use, or until nothing of it is left to do. An interrupt ends the
-/// following, not the plan.
+/// Follows a plan until its ring is in use or, with `until_finished`, until it is finished. An interrupt stops following, but the plan continues.
 pub async fn follow(
     globals: &Globals,
     id: u64,
@@ -46,15 +44,14 @@ pub async fn follow(
     }
 }
 
-/// Looks at a plan until it has come to an end; `last` is what was seen last. A node that has not heard of
-/// the plan yet is asked again.
+/// Polls a plan until it reaches an `End`, and keeps the latest record in `last`. Failed polls are retried, because a node may not have learned of the plan yet.
 async fn watch(
     client: Client,
     id: u64,
     to_the_end: bool,
     last: &mut Option<PlanRecord>,
 ) -> Result<(PlanRecord, End), Failure> {
-    // With the ring it knows whom to ask when the endpoints are gone. Without it they are all there is.
+    // Fetch the ring, so that the client can fall back to other nodes if the endpoints leave the cluster.
     let _ = client.refresh().await;
     let is_drawn = terminal::has_last_line();
     let mut last_line = String::new();
@@ -97,7 +94,7 @@ async fn watch(
     }
 }
 
-/// Notices that a plan makes no progress, and reports what an operator can do about it.
+/// Detects that a plan makes no progress, and reports what an operator can do about it.
 struct Stall {
     state: String,
     since: Instant,
@@ -120,7 +117,7 @@ impl Stall {
             return;
         };
         let cause = why.causes.into_iter().find_map(|cause| {
-            // The grace period is no obstacle.
+            // Waiting for the grace period is not a stall.
             let command = cause.command.filter(|it| !it.contains("end-grace"))?;
             Some(format!("plan {} is waiting: {} ({command})", plan.id, cause.reason))
         });
@@ -131,12 +128,12 @@ impl Stall {
     }
 }
 
-/// The moves of a published plan whose new owners are not verified yet.
+/// Counts the moves of a published plan whose new owners are not verified yet.
 fn unverified(plan: &PlanRecord) -> usize {
     plan.moves.iter().filter(|moved| moved.step.is_some() && moved.after_swap.is_none()).count()
 }
 
-/// How far the verification after the cut-over is; none if it is complete or has not begun.
+/// Describes the progress of the verification after the cut-over. Returns `None` if it is complete or has not begun.
 pub fn verification(plan: &PlanRecord) -> Option<String> {
     let (left, all) = (unverified(plan), plan.moves.len());
     let time = plan.eta_ms.map(|left| format!(", {} left", span(left))).unwrap_or_default();
@@ -144,7 +141,7 @@ pub fn verification(plan: &PlanRecord) -> Option<String> {
         .then(|| format!("{} of {all} moves{time}", all - left))
 }
 
-/// What somebody is told who stops following a plan.
+/// Returns the failure for an interrupt, with hints on how to follow or undo the plan.
 fn interrupted(id: u64, last: Option<&PlanRecord>) -> Failure {
     let undo = match last {
         Some(plan) if plan.phase != PlanPhase::Published => {
@@ -159,16 +156,15 @@ fn interrupted(id: u64, last: Option<&PlanRecord>) -> Failure {
     Failure::interrupted(format!("plan {id} continues in the cluster")).with_hint(hint)
 }
 
-/// Steps of a plan's moves that are done, and those that it is followed for: without waiting for the
-/// end, a move is done when its new owner serves.
+/// Returns the completed and total steps of a plan's moves. Without `until_finished`, a move is complete once its new owner serves.
 fn steps(moves: impl Iterator<Item = Option<MoveStage>>, to_the_end: bool) -> (u64, u64) {
     let wanted = if to_the_end { STEPS } else { STEPS_TO_SERVE };
     moves.fold((0, 0), |(done, all), step| (done + steps_done(step).min(wanted), all + wanted))
 }
 
-/// Steps of a move.
+/// Number of steps in a move.
 const STEPS: u64 = 7;
-/// Those until its new owner serves.
+/// Number of steps until the new owner serves.
 const STEPS_TO_SERVE: u64 = 5;
 
 fn steps_done(step: Option<MoveStage>) -> u64 {
@@ -184,7 +180,7 @@ fn steps_done(step: Option<MoveStage>) -> u64 {
     }
 }
 
-/// One line on how far a plan is. What matters most comes first: a terminal may have no room for all of it.
+/// Formats a plan's progress as one line. The most important parts come first, because a terminal may truncate it.
 fn progress(plan: &PlanRecord) -> String {
     let paused = if plan.paused { " (paused)" } else { "" };
     let mut parts = Vec::new();
@@ -214,20 +210,19 @@ fn progress(plan: &PlanRecord) -> String {
     format!("{phase}{paused}; {}", parts.join("; "))
 }
 
-/// How long the old copies are kept.
+/// Formats the remaining grace period as a suffix.
 fn grace(plan: &PlanRecord, now_ms: u64) -> String {
     let left = plan.grace_ends_at.and_then(|at| at.checked_sub(now_ms));
     left.map_or(String::new(), |left| format!("; the grace period ends in {}", span(left)))
 }
 
-/// How following a plan ends.
+/// The state in which following a plan stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
-    /// Every partition has its new replicas; the old ones follow.
+    /// Every partition is served by its new replicas; the old replicas still replicate.
     Serves,
-    /// Nothing is left to do.
     Finished,
-    /// It was cancelled, or failed.
+    /// The plan was canceled or failed.
     Aborted,
 }
 

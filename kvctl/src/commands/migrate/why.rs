@@ -1,4 +1,4 @@
-//! `kvctl migrate why`: what a plan and its moves wait for, and the command that helps.
+//! `kvctl migrate why`: explains what a plan and its moves are waiting for, and suggests a command.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,6 @@ use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, unbroken_entry as entry};
 
-/// Runs the command.
 pub async fn run(
     globals: &Globals,
     partition: Option<u32>,

@@ -1,4 +1,4 @@
-//! `kvctl node wait`: waits until a node counts as redundancy again.
+//! `kvctl node wait`: waits until a node is up and its replicas have caught up.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,17 +23,17 @@ const WAIT_POLL: Duration = Duration::from_millis(500);
 struct Watermark(BTreeMap<PartitionId, u64>);
 
 impl Watermark {
-    /// Adds the partitions that it does not have yet.
+    /// Records the commit index of each partition that has no watermark yet.
     fn extend<'a>(&mut self, replicas: impl Iterator<Item = &'a ReplicaInfo>) {
         let mut leaders: Vec<_> = replicas.filter(|it| it.role == ReplicaRole::Leader).collect();
-        // A deposed leader may not know it yet.
+        // Prefer the highest term, because a deposed leader may still report itself as leader.
         leaders.sort_by_key(|leader| Reverse(leader.term));
         for leader in leaders {
             self.0.entry(leader.partition).or_insert(leader.commit_index);
         }
     }
 
-    /// How many of these replicas vote and are not known to have reached the watermark.
+    /// Counts the voters among `replicas` that are not known to have reached the watermark.
     fn behind(&self, replicas: &[ReplicaInfo]) -> u64 {
         let voters = replicas.iter().filter(|it| it.role != ReplicaRole::Learner);
         voters
@@ -63,7 +63,7 @@ pub(super) async fn wait(
             Ok((Some(obstacle), _)) => obstacle,
             Ok((None, node)) if globals.output == Format::Json => return output::json(&node),
             Ok((None, _)) => return output::text(&format!("{name} is up and has caught up\n")),
-            // The node that restarts may be the only endpoint.
+            // The restarting node may be the only endpoint.
             Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::Unknown) => {
                 "no endpoint responds".to_owned()
             }
@@ -81,7 +81,7 @@ pub(super) async fn wait(
     }
 }
 
-/// Why a node does not count as redundancy yet.
+/// Returns the reason that a node does not provide redundancy yet, if any.
 fn obstacle(status: &ClusterStatus, node: &NodeStatus) -> Option<String> {
     let (name, availability) = (&node.name, &status.availability);
     let leaderless = availability.partitions_without_leader;
@@ -92,7 +92,7 @@ fn obstacle(status: &ClusterStatus, node: &NodeStatus) -> Option<String> {
         (NodeCondition::Up, Some(behind)) => {
             format!("{name} is behind in {}", output::count(*behind, "partition"))
         }
-        // Without a leader, nobody knows how far behind a replica is.
+        // Without a leader, a replica's lag is unknown.
         (NodeCondition::Up, None) if leaderless > 0 => {
             format!("no leader in {}", output::count(leaderless, "partition"))
         }
@@ -105,7 +105,7 @@ fn obstacle(status: &ClusterStatus, node: &NodeStatus) -> Option<String> {
     })
 }
 
-/// Why a node has not reached the watermark.
+/// Returns the reason that a node has not reached the watermark, if any.
 async fn lag(
     client: &Client,
     name: &NodeName,

@@ -1,4 +1,4 @@
-//! `kvctl plan show`: the staged changes, and what they would do to the cluster.
+//! `kvctl plan show`: prints the staged changes and their effect on the cluster.
 
 use comfy_table::Cell;
 use kvapi::plans::{Achieved, DraftAnswer, PlanPreview};
@@ -7,7 +7,7 @@ use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, bytes, entry, two_amounts};
 
-/// Prints a draft and what it leads to.
+/// Prints a draft and the preview of its plan.
 pub fn print(globals: &Globals, draft: &DraftAnswer) -> Result<(), Failure> {
     if globals.output == Format::Json {
         return output::json(draft);

@@ -1,4 +1,4 @@
-//! `kvctl ring diff`: what changes hands between two rings, beside the least that had to.
+//! `kvctl ring diff`: shows what moves between two rings, compared with the minimum.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ pub struct Args {
     moves: bool,
 }
 
-/// Numbers of nodes.
+/// Node counts of the old and the new ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Span {
     from: u32,
@@ -78,7 +78,6 @@ fn parse_span(text: &str) -> Result<Span, String> {
     Ok(Span { from: parse(from)?, to: parse(to)? })
 }
 
-/// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let made_up = match (args.synthetic, args.nodes) {
         (Some(span), _) => Some(span),
@@ -150,16 +149,16 @@ fn made_up_rings(args: &Args, span: Span) -> Result<(Ring, Ring), Failure> {
     Ok((old, new))
 }
 
-/// The difference of two rings, for people and programs.
+/// The difference between two rings, printed as text or JSON.
 #[derive(Debug, Serialize)]
 struct Report {
     nodes_before: usize,
     nodes_after: usize,
     partitions: u32,
     copies_per_partition: u8,
-    /// What nodes joined or left have of the weight of the larger ring: what has to move at least.
+    /// Minimum fraction of the data that must move: the share of the total weight that joined or left.
     share_in_theory: f64,
-    /// Copies moved, of all copies.
+    /// Fraction of all replicas that move.
     share_moved: f64,
     bytes_logical: Option<u64>,
     bytes_moved: Option<u64>,
@@ -189,7 +188,7 @@ impl Report {
         let copies = u64::from(partitions) * new.owners_per_partition() as u64;
         let share_moved = difference.copies_moved as f64 / copies as f64;
         let share_in_theory = share_in_theory(old, new);
-        // Each copy of a partition has its logical bytes.
+        // Each replica stores the full logical size of its partition.
         let part = |share: f64| {
             bytes_logical
                 .map(|bytes| (bytes as f64 * share * new.owners_per_partition() as f64) as u64)
@@ -278,11 +277,10 @@ impl Report {
     }
 }
 
-/// Most rows of the table of nodes, those that change most: a screen.
+/// Maximum rows of the node table, about one screen. The nodes that change most are kept.
 const TABLE_ROWS_MAX: usize = 24;
 
-/// The part of all data that has to move for the weights alone: what the nodes that came, or those that
-/// went, have of all weight.
+/// Returns the fraction of the data that must move by weight alone: the weight share of the added nodes or of the removed nodes, whichever is larger.
 fn share_in_theory(old: &Ring, new: &Ring) -> f64 {
     let weight = |ring: &Ring, other: Option<&Ring>| -> f64 {
         let counts = |node: &&placement::NodeSpec| {

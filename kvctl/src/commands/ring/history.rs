@@ -1,4 +1,4 @@
-//! `kvctl ring history`: the rings that were published, and why.
+//! `kvctl ring history`: lists the published rings and the changes that produced them.
 
 use comfy_table::Cell;
 
@@ -6,7 +6,6 @@ use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format};
 
-/// Runs the command.
 pub async fn run(globals: &Globals) -> Result<(), Failure> {
     let history = globals.client().ring_history().await?;
     if globals.output == Format::Json {

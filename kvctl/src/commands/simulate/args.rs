@@ -68,7 +68,7 @@ pub struct ChangeArgs {
     proof_keys: u64,
 }
 
-/// What happens; one of them.
+/// The change to simulate; exactly one is required.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(required = true, multiple = false)]
 struct EventArgs {
@@ -220,7 +220,7 @@ impl CacheArgs {
     }
 }
 
-/// What describes made-up keys, and has no say beside real ones.
+/// Arguments that describe generated keys, and so conflict with `--input`.
 const MADE_UP: [&str; 4] = ["keys", "dist", "zipf_exponent", "sizes"];
 
 /// The nodes and the key space.
@@ -243,7 +243,7 @@ struct FleetArgs {
     replication_factor: u8,
 }
 
-/// How tokens are handed out.
+/// The token assignment policy.
 #[derive(Clone, Debug, clap::Args)]
 struct PolicyArgs {
     /// Placement policy.
@@ -263,7 +263,7 @@ enum PolicyArg {
     Random,
 }
 
-/// The keys.
+/// The simulated keys.
 #[derive(Clone, Debug, clap::Args)]
 struct WorkloadArgs {
     /// Number of keys to generate.
@@ -301,7 +301,7 @@ struct WorkloadArgs {
     threads: Option<u16>,
 }
 
-/// Keys on the command line.
+/// A key distribution on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Dist {
     /// Random keys with equal request rates.
@@ -312,7 +312,7 @@ enum Dist {
     Zipf,
 }
 
-/// Whether to look at the live cluster.
+/// Whether to use the live cluster.
 #[derive(Clone, Debug, clap::Args)]
 struct LiveArgs {
     /// Use the ring, key counts, sizes and request rates of the cluster at --endpoints.

@@ -12,9 +12,9 @@ use studies::LiveCluster;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 
-/// Asks every node of the cluster for the partitions that it leads.
+/// Queries every node for the statistics of the partitions that it leads.
 pub fn fetch(globals: &Globals) -> Result<LiveCluster, Failure> {
-    // `simulate` is otherwise offline, so endpoints and credentials are not settled yet.
+    // `simulate` is otherwise offline, so endpoints and credentials are not resolved yet.
     let mut globals = globals.clone();
     globals.settle_security()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -62,7 +62,7 @@ async fn query(client: &Client) -> Result<LiveCluster, Failure> {
     Ok(LiveCluster { ring, loads, notes })
 }
 
-/// A partition named twice just changed its leader: the larger entry knows more.
+/// Merges one node's statistics. A partition is reported twice if its leader has just changed; the larger entry is kept as the more complete.
 fn collect(reported: &mut BTreeMap<PartitionId, PartitionStats>, list: &[PartitionStats]) {
     for stats in list {
         let known = reported.entry(stats.partition).or_insert(*stats);

@@ -6,7 +6,7 @@ use crate::exit::Failure;
 use crate::globals::{Form, Globals};
 use crate::output;
 
-/// Longer sheets are not printed among others: they would push them off the screen.
+/// Longer sheets are printed only with `--sheet`, because they would push the other sheets off the screen.
 const ROWS_PRINTED_MAX: usize = 40;
 
 /// Prints a study in the format of `--output`. `sheet` selects one table.
@@ -18,7 +18,7 @@ pub fn print(globals: &Globals, study: &Study, sheet: Option<&str>) -> Result<()
     }
 }
 
-/// Prints tables and remarks, or the named sheet alone. Long sheets are printed only by name.
+/// Prints all sheets and the notes, or only the named sheet. Long sheets are printed only by name.
 fn print_tables(globals: &Globals, study: &Study, name: Option<&str>) -> Result<(), Failure> {
     if let Some(name) = name {
         return output::text(&as_table(globals, study.sheet(name)?));
@@ -49,7 +49,7 @@ fn as_table(globals: &Globals, sheet: &Sheet) -> String {
     globals.table(&columns, sheet.rows.iter().map(row).collect())
 }
 
-/// Prints one sheet: the named one, or the first. A CSV file is one table.
+/// Prints the named sheet, or else the first, because a CSV file holds one table.
 fn print_csv(study: &Study, name: Option<&str>) -> Result<(), Failure> {
     let sheet = match (name, study.sheets.first()) {
         (Some(name), _) => study.sheet(name)?,

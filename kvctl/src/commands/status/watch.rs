@@ -1,7 +1,6 @@
-//! `kvctl status --watch`: the status again and again, in place on a terminal; elsewhere one after another, each
-//! time that it has changed.
+//! `kvctl status --watch`: redraws the status in place on a terminal, and elsewhere prints it whenever it changes.
 //!
-//! What was last seen stays, with its age, while nobody answers.
+//! While no node responds, the terminal keeps the last status and shows its age.
 
 use std::time::{Duration, Instant};
 
@@ -15,17 +14,16 @@ use crate::interrupts::Interrupts;
 use crate::output::{self, Format, entry, note, span};
 use crate::terminal::Screen;
 
-/// Pause between two looks at the cluster.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A status that is older is not shown without saying so.
+/// An older status is shown with a warning.
 const AGE_MAX: Duration = Duration::from_secs(3);
 
-/// What is known.
+/// The latest status and when it was fetched.
 #[derive(Clone, Debug)]
 struct Seen {
     status: Report,
     at: Instant,
-    /// Why the last look has found nothing.
+    /// The error of the last poll, if it failed.
     failure: Option<String>,
 }
 
@@ -34,7 +32,7 @@ impl Seen {
         Self { status, at: Instant::now(), failure: None }
     }
 
-    /// How old it is, and why, if that is worth a complaint.
+    /// Returns a warning with the age and the last error if the status is older than `AGE_MAX`.
     fn complaint(&self) -> Option<String> {
         let age = self.at.elapsed();
         if age < AGE_MAX {
@@ -48,9 +46,9 @@ impl Seen {
     }
 }
 
-/// Watches a cluster that has just had this status, until somebody ends it.
+/// Watches the cluster, starting with the report `first`, until the user quits.
 pub async fn run(globals: &Globals, client: Client, first: Report) -> Result<(), Failure> {
-    // With the ring it knows whom to ask when the endpoints are gone. Without it they are all there is.
+    // Fetch the ring, so that the client can fall back to other nodes if the endpoints become unreachable.
     let _ = client.refresh().await;
     match globals.output == Format::Table && Screen::is_there() {
         true => in_place(globals, client, first).await,
@@ -73,7 +71,7 @@ async fn in_place(globals: &Globals, client: Client, first: Report) -> Result<()
         terminal.draw(&(title + &screen(globals, &now.status))).map_err(failed)?;
         tokio::select! {
             Ok(()) = seen.changed() => {}
-            // It has become older.
+            // Redraw to update the age.
             () = tokio::time::sleep(LOOK_EVERY) => {}
             () = interrupts.next() => break,
             key = terminal.key() => if matches!(key, b'q' | b'Q') { break },
@@ -81,7 +79,7 @@ async fn in_place(globals: &Globals, client: Client, first: Report) -> Result<()
     }
     looking.abort();
     drop(terminal);
-    // So that the next step can be copied.
+    // Print the last status on the normal screen, so that the next step can be copied.
     let last = seen.borrow().clone();
     output::text(&(last.complaint().unwrap_or_default() + &screen(globals, &last.status)))
 }

@@ -37,7 +37,7 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    /// Does not recurse, so that deep nesting cannot overflow the thread's stack.
+    /// Parses one value iteratively, so that deep nesting cannot overflow the thread's stack.
     fn document(&mut self) -> Result<Value> {
         let (mut stack, first) = (Vec::new(), self.token()?);
         let root = self.value(first, &mut stack)?;
@@ -53,7 +53,7 @@ impl Decoder<'_> {
         Ok(root)
     }
 
-    /// The value that starts with a token. A table is still empty, and is pushed on the stack.
+    /// Returns the value that starts with `token`. A table is returned empty and pushed onto the stack.
     fn value(&mut self, token: Token, stack: &mut Vec<Open>) -> Result<Value> {
         let close = match token {
             Token::Scalar(value) => return Ok(value),
@@ -73,7 +73,7 @@ impl Decoder<'_> {
         Ok(Value::Table(table))
     }
 
-    /// After `count` entries: the next key, and the first token of its value.
+    /// Parses the key of the next entry and the first token of its value, given that `count` entries precede it. Returns `None` at the closing bracket.
     fn entry(&mut self, close: u8, count: i64) -> Result<Option<(Value, Token)>> {
         let is_array = close == b']';
         let first = match self.token()? {
@@ -170,7 +170,7 @@ impl Decoder<'_> {
         Ok(Token::Invalid(why))
     }
 
-    /// The character of one `\uXXXX` escape, or of a surrogate pair.
+    /// Decodes one `\uXXXX` escape, or a surrogate pair.
     fn unicode_escape(&self) -> Option<char> {
         let unit = |at: usize| {
             let digits = self.text.get(at..at + 6)?.strip_prefix(b"\\u")?;

@@ -6,7 +6,7 @@ use super::Settings;
 use crate::budget::{Limit, Meter, REPLY_BYTES_MAX};
 use crate::value::{as_number, format_number, type_name};
 
-/// `next` is Lua's function of that name. Does not recurse, so that deep nesting cannot overflow the thread's stack.
+/// Encodes a value iteratively, so that deep nesting cannot overflow the thread's stack. `next` is Lua's `next` function.
 pub(super) fn encode(
     lua: &Lua,
     value: Value,
@@ -100,7 +100,7 @@ impl Encoder<'_> {
         self.put(b":")
     }
 
-    /// The highest index, or 0 if the table is an object.
+    /// Returns the highest index, or 0 if the table is encoded as an object.
     fn array_length(&mut self, table: &Table) -> Result<usize> {
         let (mut length, mut count) = (0, 0_usize);
         for pair in table.pairs::<Value, Value>() {

@@ -1,4 +1,4 @@
-//! Detecting the memory limit, and the defaults that follow the machine.
+//! Tests of memory limit detection and of machine-dependent defaults.
 
 use std::path::Path;
 
@@ -22,7 +22,7 @@ fn v1_mount(root: &str) -> String {
     )
 }
 
-/// The limit on a machine with 16 GiB.
+/// Detects the memory limit on a machine with 16 GiB.
 fn detect(cgroup: &str, mounts: &str, files: &[(&str, &str)]) -> (u64, MemorySource) {
     let process = [
         ("/proc/meminfo", "MemTotal:       16777216 kB\nMemFree:  1 kB\n"),

@@ -1,4 +1,4 @@
-//! Sizes and rates without their unit.
+//! Tests of sizes and rates that are given without their unit.
 
 use super::{Invocation, config, load_from};
 

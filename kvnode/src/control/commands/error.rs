@@ -8,109 +8,76 @@ use thiserror::Error;
 use crate::rpc::error::RequestError;
 use crate::status::draft::DraftRefusal;
 
-/// Why an order was not carried out. Nodes stand in the texts by their identities.
+/// The reason why a command failed. Some messages contain node IDs instead of names.
 #[derive(Clone, Debug, Error)]
 pub enum CommandError {
-    /// It did not get through, or its outcome is not known.
+    /// The command did not reach group 0, or its outcome is unknown.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// Group 0 refused it, by the state in force.
+    /// Group 0 rejected the command, based on its current state.
     #[error(transparent)]
     Cluster(#[from] ClusterRefusal),
-    /// The changes make no plan.
+    /// The changes yield no valid plan.
     #[error(transparent)]
     Draft(#[from] DraftRefusal),
-    /// No node has this name.
     #[error("no node is named {name}")]
-    NoSuchNode {
-        /// The name.
-        name: NodeName,
-    },
-    /// A node cannot join since it is there to replace a member of its name.
+    NoSuchNode { name: NodeName },
+    /// The node cannot join, because it has registered as the replacement for a member with the same name.
     #[error("{name} is down, and a new {name} can replace it")]
-    Replaceable {
-        /// The name.
-        name: NodeName,
-    },
-    /// A member is to be replaced, and nobody has registered for that.
+    Replaceable { name: NodeName },
+    /// No replacement has registered for the member.
     #[error(
         "{name} is down, and no new {name} has registered: start one with the same settings and \
          a new, empty data directory"
     )]
-    NoReplacement {
-        /// The name.
-        name: NodeName,
-    },
-    /// A plan is to be cancelled or paused after its cut-over.
+    NoReplacement { name: NodeName },
+    /// The plan cannot be canceled or paused after its cut-over.
     #[error("it is too late to cancel or pause plan {plan}: its ring is already in use")]
-    AlreadyPublished {
-        /// The plan.
-        plan: migration::PlanId,
-    },
-    /// A node is to be replaced that owns nothing.
+    AlreadyPublished { plan: migration::PlanId },
+    /// The node to replace owns nothing.
     #[error("{name} is not in the ring, so there is nothing to replace")]
-    NothingToReplace {
-        /// The name.
-        name: NodeName,
-    },
-    /// A member is to be replaced by a new node of its name, but is not down.
+    NothingToReplace { name: NodeName },
+    /// The member to be replaced by a new node with the same name is not down.
     #[error(
         "{name} is up, or was until a few seconds ago, so there is no dead {name} to replace; if it \
          was just stopped, try again; if it is a spare, run `kvctl join {name} --now`"
     )]
-    NotLost {
-        /// The name.
-        name: NodeName,
-    },
+    NotLost { name: NodeName },
     /// Not every node supports a newer feature level.
     #[error("not all nodes are upgraded; outdated or not responding: {}", listed(nodes))]
     NotUpgraded {
-        /// Those that do not support it, or do not answer.
+        /// The nodes that do not support it, or do not respond.
         nodes: Vec<NodeId>,
     },
-    /// Partitions would stop with a node, since others of their nodes are missing or behind.
+    /// Partitions would lose their majority without this node, because other owners are unavailable or behind.
     #[error("{} partitions need {name} while these nodes are {}", why.partitions, awaited(why))]
-    Needed {
-        /// The node.
-        name: NodeName,
-        /// What is in the way.
-        why: StillNeeded,
-    },
-    /// There is no plan to do something with.
+    Needed { name: NodeName, why: StillNeeded },
     #[error("there is no plan")]
     NoPlan,
-    /// The plan is not the one that was reviewed.
+    /// The plan differs from the reviewed plan.
     #[error("{0}: review the plan again")]
     Stale(String),
-    /// A recovery would give up other nodes than those that were reviewed.
+    /// The recovery would evict different nodes than were reviewed.
     #[error("the nodes to evict differ from those in the request; they are now {gone:?}")]
     OthersGone {
-        /// Their names.
+        /// The names of the nodes that are missing now.
         gone: Vec<String>,
     },
-    /// A recovery would give up a node that only some others miss.
+    /// The recovery would evict a node that some other node still reaches.
     #[error(
         "{node} is still connected to {witness}, and may be accepting writes that a recovery \
          would lose: fix the network, or restart {node} if it hangs"
     )]
     StillReached {
-        /// The node's name.
         node: String,
-        /// The name of one that reaches it.
+        /// The name of a node that reaches `node`.
         witness: String,
     },
-    /// A value of the order is not legal.
+    /// An argument of the command is invalid.
     #[error("{reason}")]
-    Malformed {
-        /// What is wrong.
-        reason: String,
-    },
-    /// The plan could not be computed.
+    Malformed { reason: String },
     #[error("the plan could not be computed: {reason}")]
-    Interrupted {
-        /// The system's word.
-        reason: String,
-    },
+    Interrupted { reason: String },
 }
 
 fn listed(nodes: &[NodeId]) -> String {

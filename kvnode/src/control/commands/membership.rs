@@ -1,6 +1,6 @@
 //! Reads from and writes to group 0 on behalf of an operator.
 //!
-//! Consecutive commands may reach different nodes, and each must see what the ones before it did.
+//! Consecutive commands may reach different nodes, and each command must see the effects of the earlier commands.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,30 +14,29 @@ use crate::rpc::error::RequestError;
 use crate::service::AdminService;
 use crate::view::View;
 
-/// Time for this node's view to show what group 0 has applied.
+/// Timeout for the local view to reflect a command that group 0 has applied.
 pub(super) const VISIBLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to reach group 0's leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The leader's view if one quick attempt gets it, and otherwise this node's: for reports, which must not wait.
+/// Returns the leader's view if one quick attempt gets it, and otherwise the local view. Used for reports, which must not wait.
 ///
 /// # Errors
-/// [`RequestError::NotInitialised`] before there is a cluster.
+/// [`RequestError::NotInitialised`] before the bootstrap.
 pub async fn newest_view(service: &dyn AdminService) -> Result<Arc<View>, RequestError> {
     service.newest_view().await.ok_or(RequestError::NotInitialised)
 }
 
-/// The view to base a command on. This waits out an election, or the first connections after a restart. If group 0
-/// still has no leader, it is this node's view, which is enough to explain what is wrong.
+/// Returns the view to base a command on. Waits out an election, or the first connections after a restart. If group 0 still has no leader, returns the local view, which is enough to explain what is wrong.
 ///
 /// # Errors
-/// [`RequestError::NotInitialised`] before there is a cluster.
+/// [`RequestError::NotInitialised`] before the bootstrap.
 pub async fn current_view(service: &dyn AdminService) -> Result<Arc<View>, RequestError> {
     let confirmed = confirmed_view(service, Instant::now() + VISIBLE_TIMEOUT).await;
     confirmed.or_else(|error| service.view().ok_or(error))
 }
 
-/// A view that group 0's leader has confirmed since the call began.
+/// Returns a view that group 0's leader has confirmed since the call began.
 pub(super) async fn confirmed_view(
     service: &dyn AdminService,
     deadline: Instant,
@@ -55,7 +54,7 @@ pub(super) async fn confirmed_view(
     }
 }
 
-/// Has group 0 apply a command at most once. From feature level 14, the command is retried while its outcome is unknown.
+/// Submits a command to group 0, which applies it at most once. From feature level 14, the command is retried while its outcome is unknown.
 pub(crate) async fn order(
     service: &dyn AdminService,
     command: ClusterCommand,
@@ -92,7 +91,7 @@ async fn send_with_retries(
     while Instant::now() + RETRY_PAUSE < deadline {
         sleep(RETRY_PAUSE).await;
         match service.cluster(command.clone(), deadline).await {
-            // The retry was not applied, which says nothing about the first attempt.
+            // The retry was not applied, but the first attempt may have been.
             Err(_) | Ok(ClusterOutcome::Refused(ClusterRefusal::LevelTooLow { .. })) => {}
             Ok(outcome) => return Ok(outcome),
         }
@@ -100,8 +99,7 @@ async fn send_with_retries(
     Err(RequestError::OutcomeUnknown)
 }
 
-/// Waits until this node's view shows what was ordered, so that the next call sees it. If that takes too long
-/// the answer goes out all the same: the order was applied.
+/// Waits until the local view reflects an applied command, so that the next call sees it. A timeout is not an error, because the command was applied.
 pub(crate) async fn shown(service: &dyn AdminService, is_shown: impl Fn(&ClusterState) -> bool) {
     let view = service.views().wait_until(|view| is_shown(&view.state));
     let _ = timeout(VISIBLE_TIMEOUT, view).await;

@@ -33,19 +33,16 @@ use membership::{VISIBLE_TIMEOUT, confirmed_view};
 pub use membership::{current_view, newest_view};
 pub(crate) use membership::{order, shown};
 
-/// How often it is looked whether leaderships have left a node.
+/// Interval for checking whether a node's leaderships have been transferred.
 const LEAVE_POLL: Duration = Duration::from_millis(200);
-/// Time for other nodes to tell what they hold.
+/// Timeout for collecting the reports of other nodes.
 pub const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for a node that has just started again to be within reach of all others.
+/// Timeout for a node that has just restarted to become reachable.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often it is looked whether it is.
+/// Interval for checking whether that node is reachable.
 const RETURN_POLL: Duration = Duration::from_millis(200);
 
-/// What is staged, and what it leads to.
-///
-/// # Errors
-/// [`CommandError`]; that a draft makes no plan is none.
+/// Returns the staged changes and the resulting plan. A draft that yields no valid plan is not an error.
 pub async fn draft(service: &dyn AdminService, rule: DiskRule) -> Result<Draft, CommandError> {
     let view = current_view(service).await?;
     let prepared = match view.state.draft.is_empty() {
@@ -55,10 +52,7 @@ pub async fn draft(service: &dyn AdminService, rule: DiskRule) -> Result<Draft, 
     Ok(Draft { view, prepared })
 }
 
-/// What is staged in a view, and what it leads to with what nodes report.
-///
-/// # Errors
-/// [`CommandError::Interrupted`].
+/// Returns the changes staged in `view`, and the resulting plan given `reports`.
 pub async fn draft_in(view: Arc<View>, reports: Reports) -> Result<Draft, CommandError> {
     let prepared = match view.state.draft.is_empty() {
         true => None,
@@ -69,7 +63,7 @@ pub async fn draft_in(view: Arc<View>, reports: Reports) -> Result<Draft, Comman
     Ok(Draft { view, prepared })
 }
 
-/// Makes the plan for a draft with what nodes report now.
+/// Computes the plan for a draft from fresh node reports.
 async fn prepared(
     service: &dyn AdminService,
     view: &Arc<View>,
@@ -80,7 +74,7 @@ async fn prepared(
     prepared_with(view, draft, reports, rule).await
 }
 
-/// Makes the plan for a draft, off the async threads.
+/// Computes the plan for a draft on a blocking thread.
 async fn prepared_with(
     view: &Arc<View>,
     draft: Vec<Change>,
@@ -93,10 +87,10 @@ async fn prepared_with(
     made.map_err(|error| CommandError::Interrupted { reason: error.to_string() })
 }
 
-/// Stages changes, all of them or none. What they lead to, with what is staged already, is refused before.
+/// Stages changes atomically. Rejects them if, together with the changes already staged, they yield no valid plan.
 ///
 /// # Errors
-/// [`CommandError`]; unless the outcome is unknown, nothing was staged.
+/// Nothing was staged, unless the error is an unknown outcome.
 pub async fn stage(
     service: &dyn AdminService,
     changes: &[ChangeRequest],
@@ -117,14 +111,14 @@ pub async fn stage(
     Ok(())
 }
 
-/// The changes that a request adds to those that are staged.
+/// Returns the changes that a request adds to the draft.
 ///
 /// # Errors
-/// [`CommandError`] if it names a node that is unknown, or not in the state that the change needs.
+/// Fails if the request names a node that is unknown, or is not in the state that the change requires.
 pub fn to_stage(view: &View, changes: &[ChangeRequest]) -> Result<Vec<Change>, CommandError> {
     let changes = changes.iter().map(|change| change_of(view, change));
     let mut changes = changes.collect::<Result<Vec<_>, _>>()?;
-    // The same command, now with --now, is no conflict.
+    // Repeating a command with `--now` is not a conflict.
     let is_staged = |change: &Change| view.state.draft.contains(change);
     changes.retain(|change| !matches!(change, Change::ReplaceLost { .. }) || !is_staged(change));
     if let Some(node) = returned(&view.state, &changes) {
@@ -142,7 +136,7 @@ pub fn to_stage(view: &View, changes: &[ChangeRequest]) -> Result<Vec<Change>, C
     Ok(changes)
 }
 
-/// Why a node is not given up: it is not down, or group 0 has no leader that could have noticed.
+/// Returns the reason why a node cannot be evicted: it is not down, or group 0 has no leader that could mark it down.
 async fn not_down(service: &dyn AdminService, node: NodeId, deadline: Instant) -> CommandError {
     match order(service, ClusterCommand::StageAll(Vec::new()), deadline).await {
         Ok(_) => ClusterRefusal::NotDown { node }.into(),
@@ -150,20 +144,17 @@ async fn not_down(service: &dyn AdminService, node: NodeId, deadline: Instant) -
     }
 }
 
-/// Forgets what is staged.
-///
-/// # Errors
-/// [`CommandError`].
+/// Discards the staged changes.
 pub async fn clear(service: &dyn AdminService, deadline: Instant) -> Result<(), CommandError> {
     order(service, ClusterCommand::ClearDraft, deadline).await?;
     shown(service, |state| state.draft.is_empty()).await;
     Ok(())
 }
 
-/// Carries out the plan that was reviewed: a compare-and-set on epoch and digest.
+/// Applies the reviewed plan, with a compare-and-swap on epoch and digest.
 ///
 /// # Errors
-/// [`CommandError::Stale`] if another ring is in force, or something else is staged.
+/// [`CommandError::Stale`] if the ring or the staged changes differ from those reviewed.
 pub async fn apply(
     service: &dyn AdminService,
     base_epoch: Epoch,
@@ -176,8 +167,7 @@ pub async fn apply(
     propose(service, prepared.proposal(level, clock::wall_ms()), deadline).await
 }
 
-/// The staged plan of this name. It may have been looked at on a node whose view was newer than this one's,
-/// so that is waited for.
+/// Returns the staged plan with this base epoch and digest. The plan may have been reviewed on a node with a newer view, so this waits briefly for the local view to catch up.
 async fn reviewed(
     service: &dyn AdminService,
     base_epoch: Epoch,
@@ -187,7 +177,7 @@ async fn reviewed(
     let give_up = Instant::now() + VISIBLE_TIMEOUT;
     loop {
         let view = service.view().ok_or(RequestError::NotInitialised)?;
-        // The epoch only goes up: an older one will not come back.
+        // Epochs only increase, so waiting would not help.
         if view.epoch() > base_epoch {
             let (epoch, base) = (view.epoch(), base_epoch);
             return Err(CommandError::Stale(format!("the current epoch is {epoch}, not {base}")));
@@ -210,10 +200,10 @@ async fn reviewed(
     }
 }
 
-/// Gives up a node that is in no ring: whoever owns nothing needs no plan for that.
+/// Evicts a node that is not in any ring. Such a node owns nothing, so no plan is needed.
 ///
 /// # Errors
-/// [`CommandError`], also for a node that is not down.
+/// Fails if the node is not down.
 pub async fn give_up(
     service: &dyn AdminService,
     name: &NodeName,
@@ -226,10 +216,10 @@ pub async fn give_up(
     Ok(())
 }
 
-/// Does something to a plan, the last one unless one is named; returns the plan that is under way then.
+/// Applies an action to a plan, by default the latest. Returns the ID of that plan, or of the new plan for a rollback.
 ///
 /// # Errors
-/// [`CommandError`], also if the plan's phase does not allow it.
+/// Fails if the plan's phase does not allow the action.
 pub async fn act(
     service: &dyn AdminService,
     action: PlanAction,
@@ -238,7 +228,7 @@ pub async fn act(
 ) -> Result<PlanId, CommandError> {
     let view = match plan {
         Some(_) => current_view(service).await?,
-        // In an outdated view, the last plan is another one.
+        // A stale view could have a different latest plan.
         None => confirmed_view(service, deadline).await?,
     };
     let current = || view.state.current_plan().map(|plan| plan.id);
@@ -249,7 +239,7 @@ pub async fn act(
     if was_published && matches!(action, PlanAction::Cancel | PlanAction::Pause) {
         return Err(CommandError::AlreadyPublished { plan });
     }
-    // Nothing that is left of an ended plan can wait.
+    // A plan that has stopped moving cannot be paused, and an aborted plan cannot be resumed.
     if matches!(action, PlanAction::Pause | PlanAction::Resume)
         && let Some(published) = view.state.plan(plan).filter(|plan| !plan.is_moving())
         && (action == PlanAction::Pause || matches!(published.phase, Phase::Aborted { .. }))
@@ -298,8 +288,7 @@ pub async fn check_rollback(service: &dyn AdminService, plan: PlanId) -> Result<
     }
 }
 
-/// Evicts the nodes that lost their disks while joining, so that each name stands for one node again. If that fails,
-/// they leave when their successors have joined.
+/// Evicts the nodes that lost their disks while joining, so that each name refers to one node again. If that fails, they leave when their successors have joined.
 async fn evict_restarted(service: &dyn AdminService, view: &View, deadline: Instant) {
     for node in view.state.nodes.keys().filter(|it| view.state.restarted_empty(**it).is_some()) {
         if order(service, ClusterCommand::GiveUp(*node), deadline).await.is_ok() {
@@ -308,10 +297,7 @@ async fn evict_restarted(service: &dyn AdminService, view: &View, deadline: Inst
     }
 }
 
-/// Changes settings of the cluster.
-///
-/// # Errors
-/// [`CommandError`].
+/// Changes cluster settings.
 pub async fn configure(
     service: &dyn AdminService,
     change: SettingsChange,
@@ -327,10 +313,10 @@ pub async fn configure(
     Ok(())
 }
 
-/// Puts the newest feature level in force that every node supports. Returns the levels before and after.
+/// Raises the feature level to the newest that every node supports. Returns the old and the new level.
 ///
 /// # Errors
-/// [`CommandError::NotUpgraded`] names the nodes that do not support a newer one, or do not answer.
+/// [`CommandError::NotUpgraded`] lists the nodes that support no newer level, or do not respond.
 pub async fn finish_upgrade(
     service: &dyn AdminService,
     deadline: Instant,
@@ -352,7 +338,7 @@ pub async fn finish_upgrade(
     Ok((before, to))
 }
 
-/// What all nodes support. The last one was restarted a moment ago, and is not asked in vain for that.
+/// Queries the level that each node supports. Retries briefly, because the last node to be upgraded may have just restarted.
 async fn supported_levels(
     service: &dyn AdminService,
     state: &ClusterState,
@@ -368,7 +354,7 @@ async fn supported_levels(
     }
 }
 
-/// The nodes that keep a cluster at its feature level: they support no newer one, or do not answer.
+/// Returns the nodes that block an upgrade: they support no newer feature level, or did not respond.
 #[must_use]
 pub fn not_upgraded(state: &ClusterState, levels: &BTreeMap<NodeId, Level>) -> Vec<NodeId> {
     let supports_more = |node: &NodeId| levels.get(node).is_some_and(|level| *level > state.level);
@@ -377,10 +363,7 @@ pub fn not_upgraded(state: &ClusterState, levels: &BTreeMap<NodeId, Level>) -> V
     waiting.into_iter().map(|(&node, _)| node).collect()
 }
 
-/// Keeps leaderships away from a node, or no longer. Returns how many it leads after they had time to leave.
-///
-/// # Errors
-/// [`CommandError`].
+/// Turns maintenance mode, which keeps leaderships off a node, on or off. Returns how many groups the node still leads after waiting for the transfers.
 pub async fn set_maintenance(
     service: &dyn AdminService,
     name: &NodeName,
@@ -404,7 +387,7 @@ pub async fn set_maintenance(
     }
 }
 
-/// Waits briefly until the partitions can do without a node: one that was restarted before may be just about back.
+/// Waits briefly until no partition needs `node` for its majority. Another node may be just returning from a restart.
 async fn await_others(
     service: &dyn AdminService,
     name: &NodeName,
@@ -424,14 +407,14 @@ async fn await_others(
             Err(_) => sleep(LEAVE_POLL).await,
         }
         latest = reports().await;
-        // A node that was silent at first may know of later commits.
+        // A node that did not respond at first may report later commits.
         for (node, report) in &latest {
             first.entry(*node).or_insert_with(|| report.clone());
         }
     }
 }
 
-/// Has group 0 make a plan; returns once this node's view shows it.
+/// Proposes a plan to group 0, and waits until it is visible in the local view.
 async fn propose(
     service: &dyn AdminService,
     proposal: PlanProposal,
@@ -449,7 +432,7 @@ async fn propose(
     }
 }
 
-/// A change with nodes by their identities.
+/// Resolves the node names in a change request to IDs.
 fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandError> {
     Ok(match change {
         ChangeRequest::Join { node } => {
@@ -480,7 +463,7 @@ fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandError
     })
 }
 
-/// A member that is down gives way to the new node that has registered under its name.
+/// Builds the change that replaces a down member with the new node that has registered under its name.
 fn replace_lost(view: &View, name: &NodeName) -> Result<Change, CommandError> {
     let old = known(view, name)?;
     match view.state.successor(old) {

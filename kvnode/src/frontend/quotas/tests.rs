@@ -69,11 +69,11 @@ fn one_connection_cannot_use_up_what_is_there_for_all() {
     let quotas = quotas();
     let (one, other) = (ConnectionQuotas::default(), ConnectionQuotas::default());
     let (one, other) = (quotas.of_request(&one, None), quotas.of_request(&other, None));
-    // An eighth of twenty is two and a half.
+    // A connection gets an eighth of 20 batches, which is 5 half batches.
     let mut shares = use_up(&one);
     assert_eq!(shares.len(), 5);
     let rest = quotas.whole().bodies.take(BATCH_BYTES_MAX * (BATCHES - 3));
-    assert!(other.bodies.take(BATCH_BYTES_MAX).is_none(), "there is no room for it at all");
+    assert!(other.bodies.take(BATCH_BYTES_MAX).is_none(), "the node quota is full");
     assert_eq!(other.bodies.used(), 0);
     drop(rest);
     shares.clear();
@@ -87,12 +87,12 @@ fn one_token_cannot_use_up_what_is_there_for_all_however_many_connections_it_has
     let connections: Vec<ConnectionQuotas> = (0..BATCHES).map(|_| Default::default()).collect();
     let of_all = connections.iter().map(|it| quotas.of_request(it, greedy));
     let mut shares: Vec<Share> = of_all.flat_map(|it| use_up(&it)).collect();
-    assert_eq!(shares.len(), BATCHES, "half of all");
+    assert_eq!(shares.len(), BATCHES, "a token gets half of the node quota");
     let shared = quotas.of_request(&connections[0], other);
     shares.extend(use_up(&shared));
-    assert_eq!(shares.len(), 2 * BATCHES, "what is left is there for the other");
+    assert_eq!(shares.len(), 2 * BATCHES, "the other token gets the rest");
     assert_eq!(quotas.by_token.lock().unwrap().len(), 2);
     drop((shares, shared, connections));
     quotas.of_request(&ConnectionQuotas::default(), Some(AccessTokenId(3)));
-    assert_eq!(quotas.by_token.lock().unwrap().len(), 1, "nobody uses the others");
+    assert_eq!(quotas.by_token.lock().unwrap().len(), 1, "unused token quotas are removed");
 }

@@ -27,9 +27,9 @@ use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::watchdog::OpenRequest;
 use crate::router::contents::ContentsWanted;
 
-/// Bytes that are read in a second for one partition, unless the caller says otherwise.
+/// Default read rate for one partition.
 const BYTES_PER_SECOND: u64 = 64 << 20;
-/// With less, the longest records would take minutes.
+/// Minimum read rate. At a lower rate, the largest records would take minutes.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
 /// Read a consistent snapshot of a partition from this node's replica.
@@ -73,9 +73,10 @@ pub async fn contents(
         version: contents.version.get(),
         clock_ms: contents.clock_ms,
     };
-    let mut line = serde_json::to_vec(&head).expect("it has only strings and numbers");
+    let mut line =
+        serde_json::to_vec(&head).expect("a partition head has only strings and numbers");
     line.push(b'\n');
-    // The request is under way as long as its answer goes on.
+    // The request counts as open until the response stream ends.
     let open = extensions.get::<Arc<OpenRequest>>().cloned();
     let rest = (Some(Bytes::from(line)), contents.pieces, open);
     let pieces = stream::unfold(rest, async |(first, mut pieces, open)| {
@@ -128,7 +129,7 @@ pub async fn restore(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// The records of a body; none if it is not what it should be.
+/// Parses backup records and their trailer. Returns `None` if the body is malformed or its digest does not match.
 fn records_of(mut bytes: Bytes) -> Option<Vec<Restored>> {
     let (mut records, mut digest) = (Vec::new(), backup::ContentDigest::default());
     loop {

@@ -29,15 +29,15 @@ use crate::status;
 use crate::status::partitions::partitions as describe_partitions;
 use crate::view::View;
 
-/// Time for other nodes to say how they are: all a node costs that hangs. One that is gone costs nothing.
+/// Timeout for collecting reports from other nodes. This is the delay that a hung node causes; a dead node causes none.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pauses before partitions without a leader are checked again. A leadership transfer takes a sync and a round trip.
 const RECHECKS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(200)];
 const RECHECK_TIMEOUT: Duration = Duration::from_millis(250);
-/// Most nodes that found a cluster together; more join afterwards.
+/// Maximum number of initial nodes. Further nodes join after the bootstrap.
 const FOUNDERS_MAX: usize = 1024;
 
-/// Parameters of calls that can tell of replicas one by one.
+/// Parameters of the requests that can include details of each replica.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -77,13 +77,13 @@ pub async fn status(
     Ok(Json(status_of(service, &view, &reports, params.replicas).await))
 }
 
-/// The newest view, and the reports of its nodes.
+/// Returns the newest view and the reports of its nodes.
 pub async fn view_and_reports(
     service: &dyn AdminService,
 ) -> Result<(Arc<View>, Reports), ApiError> {
     let collect = || service.reports(true, Instant::now() + REPORT_TIMEOUT);
     let known = service.view();
-    // Concurrently: without a majority, both wait for their timeouts.
+    // Run concurrently, because without a majority both wait for their timeouts.
     let (view, reports) = tokio::join!(service.newest_view(), collect());
     let view = view.ok_or_else(not_initialised)?;
     let was_asked = |node: &_| known.as_ref().is_some_and(|it| it.state.nodes.contains_key(node));
@@ -120,7 +120,7 @@ pub async fn usage(
     Ok(Json(status::usage(&view, &reports)))
 }
 
-/// The cluster's status by what nodes report. If it is not upgraded, they are asked what they support.
+/// Builds the cluster status from the nodes' reports. Below the newest feature level, also queries the nodes for the levels that they support.
 pub async fn status_of(
     service: &dyn AdminService,
     view: &Arc<View>,

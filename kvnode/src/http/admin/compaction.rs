@@ -18,7 +18,7 @@ use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 
-/// Time for other nodes to respond. A node that hangs must not use up the client's timeout.
+/// Timeout for the other nodes' responses. A hung node must not use up the client's timeout.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Get the progress of the last requested compaction on each node.
@@ -61,7 +61,7 @@ async fn call_nodes(
     deadline: Instant,
 ) -> Result<CompactionStatus, ApiError> {
     if app.require_level(Level::MANUAL_COMPACTION, "").is_err() {
-        // This node may not have heard yet that the upgrade was finished a moment ago.
+        // The upgrade may have just finished, and this node's view may be behind.
         app.admin().newest_view().await;
     }
     app.require_level(Level::MANUAL_COMPACTION, "compacting on demand")?;
@@ -74,7 +74,7 @@ async fn call_nodes(
     Ok(CompactionStatus { nodes: join_all(calls).await })
 }
 
-/// The nodes with these names; without any names, all nodes that are not fenced.
+/// Resolves node names to IDs. An empty list selects all nodes that are not evicted.
 fn select(app: &App, mut names: Vec<NodeName>) -> Result<BTreeMap<NodeName, NodeId>, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
     if names.is_empty() {

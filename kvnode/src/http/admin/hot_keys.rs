@@ -16,9 +16,9 @@ use crate::http::server::extract::{Json, Params};
 use crate::http::server::values::text_or_base64;
 use crate::observability::hot_keys::{HottestKeys, Ranking, Rate, add_up};
 
-/// Time for other nodes to tell.
+/// Timeout for collecting the hot keys of other nodes.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Keys of each kind that are told of at most.
+/// Maximum number of keys of each kind in a response.
 const LIMIT_MAX: usize = 100;
 
 /// Parameters of `GET /v1/admin/hot-keys`.

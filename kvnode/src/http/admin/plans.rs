@@ -27,18 +27,18 @@ use crate::http::server::problem::of_order;
 use crate::status::draft::DiskRule;
 use crate::status::{plans as describe, preview};
 
-/// The longest grace. Whoever wants more has most likely mistaken the unit.
+/// Maximum grace period. A larger value most likely has the wrong unit.
 const GRACE_MS_MAX: u64 = 100 * 365 * 24 * 3_600_000;
 
-/// The lowest transfer rate. A lower one is most likely a number without its unit.
+/// Minimum transfer rate. A lower rate is most likely a number without its unit.
 const COPY_BYTES_PER_SECOND_MIN: u64 = 1 << 10;
-/// The rate that replaces a lower one.
+/// The rate that replaces a rate below the minimum.
 const COPY_BYTES_PER_SECOND_RAISED: u64 = 1 << 20;
 
 type Reply<T> = Result<Json<T>, ApiError>;
 
 impl App {
-    /// Why an order was refused, with nodes by their names.
+    /// Maps the error of an operator's command to a rejection that refers to nodes by name.
     pub(crate) fn refused(&self, error: impl Into<CommandError>) -> ApiError {
         of_order(&error.into(), self.service().view().as_deref())
     }
@@ -157,7 +157,7 @@ pub async fn remove_node(
     responses((status = 200, description = "The plans", body = Migrations))
 )]
 pub async fn migrations(State(app): State<Arc<App>>, _: Params<NoParams>) -> Reply<Migrations> {
-    // Without a leader of group 0 the answer is what is known here.
+    // If group 0 has no leader, this falls back to the local view.
     let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
     Ok(Json(describe::migrations(&view)))
 }
@@ -185,7 +185,7 @@ pub async fn why(
     Params(WhyParams { plan, partition }): Params<WhyParams>,
 ) -> Reply<WhyAnswer> {
     let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
-    // Whether a node is down, or only cut off from others, nodes know themselves.
+    // Only the nodes' reports show whether a node is down or just unreachable from some peers.
     let reports = app.admin().reports(true, Instant::now() + commands::REPORT_TIMEOUT).await;
     let plan = plan.map(PlanId);
     if let Some(plan) = plan.filter(|id| view.state.plan(*id).is_none()) {
@@ -318,7 +318,7 @@ pub async fn configure(
     settings(State(app), none).await
 }
 
-/// Raises a transfer rate at which no plan would ever finish. 0 pauses transfers.
+/// Raises a transfer rate so low that no plan would ever finish. A rate of 0 is kept, and pauses transfers.
 fn usable_rate(rate: u64) -> u64 {
     if !(1..COPY_BYTES_PER_SECOND_MIN).contains(&rate) {
         return rate;

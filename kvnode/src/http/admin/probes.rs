@@ -41,7 +41,7 @@ pub async fn ready(
     match app.admin().ready() {
         Ok(()) => Ok("ready\n"),
         Err(_) if app.admin().epoch() == Epoch::ZERO => Err(not_initialised()),
-        // Strangers need not know who else is there.
+        // Do not reveal the other nodes to unauthorized callers.
         Err(_) if caller.require(Need::View).is_err() => {
             Err(Problem::new(ProblemCode::NoLeader, "the node is not ready").into())
         }

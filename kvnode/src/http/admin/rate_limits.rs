@@ -63,7 +63,7 @@ pub async fn set_rate_limit(
 
 fn described(state: &ClusterState, caller: &Caller) -> RateLimits {
     let limits = state.rate_limits.iter().map(|(prefix, limit)| {
-        // A prefix may be a whole key. The empty one reveals nothing.
+        // A prefix may be a whole key, so it needs read access. The empty prefix reveals nothing.
         let is_shown = prefix.is_empty() || caller.require(Need::Read(prefix)).is_ok();
         let (prefix, prefix_b64) = if is_shown { text_or_base64(prefix) } else { (None, None) };
         RateLimit { prefix, prefix_b64, reads: limit.reads, writes: limit.writes }

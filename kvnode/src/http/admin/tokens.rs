@@ -68,9 +68,9 @@ pub async fn create(
     Ok(Json(CreatedToken { token: secret.reveal(), info }))
 }
 
-/// Removes expired tokens that are in the way of a new one: that with its name, and where there are too many, some more.
+/// Removes expired tokens that would block a new token: the token with the same name, or any expired tokens if the table is full.
 async fn make_room(app: &App, name: &str, now_ms: u64, deadline: Instant) -> Result<(), ApiError> {
-    /// Each is a write: the next new token removes the next ones.
+    /// Each removal is a write to group 0. Creating the next token removes more.
     const AT_ONCE: usize = 10;
     let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
     let tokens = &view.state.access_tokens.by_id;

@@ -30,54 +30,52 @@ use crate::runtime::clock;
 use crate::status::page::Look;
 use crate::status::preview;
 
-/// The page.
+/// Path of the full page.
 pub const PAGE_PATH: &str = "/ui/";
-/// What its script asks for.
+/// Path that the page's script polls for new content.
 pub const LIVE_PATH: &str = "/ui/live";
-/// How it looks.
 pub const STYLE_PATH: &str = "/ui/style.css";
-/// What keeps it up to date.
 pub const SCRIPT_PATH: &str = "/ui/script.js";
 
-/// Time for other nodes to tell how they are.
+/// Timeout for collecting reports from other nodes.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// However many look at the page, the cluster is asked no more often than this.
+/// The cluster is queried at most this often, regardless of the number of viewers.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
-/// The cluster as it was a moment ago.
+/// The most recent description of the cluster, and when it was collected.
 #[derive(Debug, Default)]
 pub struct LastLook(Mutex<Option<(Instant, Arc<Cluster>)>>);
 
 #[cfg(test)]
 impl LastLook {
-    /// Whether the next visitor has the cluster looked at anew.
+    /// Returns whether the next request will query the cluster again.
     pub fn is_old(&self) -> bool {
         let last = self.0.try_lock();
         last.is_ok_and(|last| last.as_ref().is_none_or(|(at, _)| at.elapsed() >= LOOK_EVERY))
     }
 }
 
-/// What a visitor asks.
+/// Query parameters of the page.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Asked {
-    /// A node to show on the ring.
+    /// The node to highlight on the ring.
     node: Option<String>,
-    /// A key to find.
+    /// The key to locate.
     key: Option<String>,
 }
 
-/// What the page names when it asks for its files.
+/// Query parameters of the stylesheet and the script: the version that the page expects.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Version {
     v: Option<String>,
 }
 
-/// What a call under `/ui/` needs. Style and script are no secret, and a browser that was refused needs them as well.
+/// Returns the permission that a request under `/ui/` requires. The stylesheet and the script are public, because error pages need them too.
 pub fn need_of(method: &Method, path: &str) -> Option<Need<'static>> {
     let is_look = matches!(*method, Method::GET | Method::HEAD);
     match path {
@@ -89,7 +87,7 @@ pub fn need_of(method: &Method, path: &str) -> Option<Need<'static>> {
     }
 }
 
-/// Whether a path is one of the page's, where browsers show tokens in their own way.
+/// Returns whether a path belongs to the web UI, where browsers send tokens by Basic authentication.
 pub fn is_page(path: &str) -> bool {
     path == "/ui" || path.starts_with(PAGE_PATH)
 }
@@ -100,12 +98,12 @@ pub async fn root() -> Response {
     (StatusCode::TEMPORARY_REDIRECT, [(LOCATION, PAGE_PATH)], text).into_response()
 }
 
-/// Where people forget the slash.
+/// Redirects `/ui` to `/ui/`.
 pub async fn redirect() -> Redirect {
     Redirect::permanent(PAGE_PATH)
 }
 
-/// The page.
+/// Serves the full page.
 pub async fn page(
     State(app): State<Arc<App>>,
     caller: Caller,
@@ -114,7 +112,7 @@ pub async fn page(
     Ok(answer(seen(&app, &caller, asked).await?.document()))
 }
 
-/// The page as its script wants it.
+/// Serves only the page's content, for the script that refreshes it.
 pub async fn live(
     State(app): State<Arc<App>>,
     caller: Caller,
@@ -123,18 +121,17 @@ pub async fn live(
     Ok(answer(seen(&app, &caller, asked).await?.content()))
 }
 
-/// How it looks.
+/// Serves the stylesheet.
 pub async fn style(Params(Version { v }): Params<Version>) -> Response {
     file(&STYLE, "text/css; charset=utf-8", v)
 }
 
-/// What keeps it up to date.
+/// Serves the script that refreshes the page.
 pub async fn script(Params(Version { v }): Params<Version>) -> Response {
     file(&SCRIPT, "text/javascript; charset=utf-8", v)
 }
 
-/// A file beside the page. While nodes are upgraded one by one, a page may ask an older node for a newer file: what it
-/// gets must not stay.
+/// Serves a static asset. During a rolling upgrade, a page may request a newer asset from an older node, so the response is cacheable only if the version matches.
 fn file(asset: &Asset, content_type: &'static str, version: Option<String>) -> Response {
     let is_lasting = version.is_some_and(|version| version == asset.version());
     let caching = if is_lasting { "public, max-age=31536000, immutable" } else { "no-store" };
@@ -145,7 +142,7 @@ fn file(asset: &Asset, content_type: &'static str, version: Option<String>) -> R
 
 async fn seen(app: &App, caller: &Caller, Asked { node, key }: Asked) -> Result<Page, ApiError> {
     let mut cluster = look(app).await?;
-    // All visitors share the description, so names are hidden in a copy.
+    // All viewers share the cached description, so key names are redacted in a clone.
     if caller.require(Need::Read(b"")).is_err() {
         let keys = &mut Arc::make_mut(&mut cluster).hot_keys;
         for hot in keys.reads.iter_mut().chain(&mut keys.writes) {
@@ -167,7 +164,7 @@ async fn seen(app: &App, caller: &Caller, Asked { node, key }: Asked) -> Result<
     Ok(Page::of(&cluster, &Question { node, key: located }))
 }
 
-/// The cluster as it is, or was a moment ago. Visitors who come together wait for one look.
+/// Returns the cached description of the cluster, and refreshes it if it has expired. Concurrent viewers wait for a single refresh.
 async fn look(app: &App) -> Result<Arc<Cluster>, ApiError> {
     let mut last = app.last_look.0.lock().await;
     if let Some((at, cluster)) = &*last
@@ -207,7 +204,7 @@ async fn look_now(app: &App) -> Result<Cluster, ApiError> {
     Ok(look.cluster())
 }
 
-/// A page, which is never the same twice.
+/// Wraps a page in an HTML response that must not be cached.
 fn answer(page: String) -> Response {
     let mut answer = Response::new(Body::from(page));
     add_headers(answer.headers_mut());
@@ -219,7 +216,7 @@ fn add_headers(headers: &mut HeaderMap) {
         (CONTENT_TYPE, "text/html; charset=utf-8"),
         (CACHE_CONTROL, "no-store"),
         (CONTENT_SECURITY_POLICY, POLICY),
-        // What stands in the address may be a key.
+        // The URL may contain a key.
         (REFERRER_POLICY, "no-referrer"),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
@@ -228,7 +225,7 @@ fn add_headers(headers: &mut HeaderMap) {
     }
 }
 
-/// Makes a page of a refusal.
+/// Renders a rejection as an HTML page. Other responses are returned unchanged.
 pub fn explained(mut answer: Response, path: &str) -> Response {
     let Some(refusal) = answer.extensions_mut().remove::<ApiError>() else { return answer };
     let problem = refusal.into_problem();
@@ -240,7 +237,7 @@ pub fn explained(mut answer: Response, path: &str) -> Response {
     headers.remove(CONTENT_LENGTH);
     add_headers(headers);
     match status {
-        // A browser then asks its user.
+        // Makes the browser show its login prompt.
         StatusCode::UNAUTHORIZED => {
             let scheme = HeaderValue::from_static("Basic realm=\"ringkv\", charset=\"UTF-8\"");
             headers.insert(WWW_AUTHENTICATE, scheme);

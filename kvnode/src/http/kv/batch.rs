@@ -1,4 +1,4 @@
-//! `POST /v1/batch`: runs operations independently, in order for each key, or atomically.
+//! `POST /v1/batch`: runs operations either independently, in order for each key, or atomically.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -40,12 +40,12 @@ use crate::http::server::values::{bytes_of, text_or_base64};
 use crate::router::{RequestOptions, Served};
 use crate::rpc::error::RequestError;
 
-/// A batch, which may be longer than other documents.
+/// The extractor for a batch request, which has a higher size limit than other JSON bodies.
 #[derive(Debug)]
 pub struct Batch {
     request: BatchRequest,
     once: Option<Once>,
-    /// Its share of the request buffer.
+    /// The body's share of the request buffer.
     body: Share,
 }
 
@@ -93,7 +93,7 @@ pub async fn batch(
     extensions: Extensions,
     Batch { request, once, mut body }: Batch,
 ) -> Result<Response, ApiError> {
-    // The time for it runs from here, where it is complete.
+    // The request timeout starts here, after the body has been received.
     let Deadline(deadline) = Deadline::of(&headers, app.limits())?;
     super::claims::require(&app, &headers, deadline).await?;
     let options = RequestOptions { direct: false, deadline };
@@ -139,7 +139,7 @@ pub async fn batch(
     Ok(answer)
 }
 
-/// Reads an operation.
+/// Validates an operation and converts it to a `Write`.
 fn parse(app: &App, op: BatchOp, once: Option<Once>) -> Result<Write, String> {
     op.check()?;
     let BatchOp { op: kind, key, key_b64, value, value_b64, content_type, ttl, by, .. } = op;
@@ -196,8 +196,7 @@ fn condition_of(if_match: Option<VersionField>, must_be_absent: bool) -> Result<
     Ok(Condition::Version(Version(version)))
 }
 
-/// Executes each operation by itself: different keys beside each other, so that those of one partition share an
-/// entry of its log.
+/// Executes the operations of a non-atomic batch. Different keys run concurrently, so that writes to the same partition share a log entry.
 async fn one_by_one(
     app: &App,
     writes: Vec<Write>,
@@ -219,7 +218,7 @@ async fn one_by_one(
     results
 }
 
-/// Executes the operations on one key.
+/// Executes the operations on one key in order.
 async fn in_turn(
     app: &App,
     ops: Vec<(usize, Write)>,
@@ -232,7 +231,7 @@ async fn in_turn(
     let mut open = None;
     loop {
         if open.is_none() && !room.take(0) {
-            // Reads are all answered alike now, and part the writes no more.
+            // The response is full, so all remaining reads fail the same way and need not separate the writes.
             let (reads, writes): (VecDeque<_>, VecDeque<_>) =
                 ops.into_iter().partition(|(_, op)| op.action == Action::Read);
             let unread = |(place, _)| (place, told(WriteResult::Unread, false));
@@ -262,8 +261,7 @@ async fn in_turn(
     }
 }
 
-/// Takes what is executed next at once: a read, or the writes up to the next one, which then are one command if the
-/// cluster knows that.
+/// Pops the operations to execute next: a single read, or consecutive writes. Several writes share one command only if `may_combine` is set, and only up to `WRITE_BYTES_MAX`.
 fn next_run(ops: &mut VecDeque<(usize, Write)>, may_share: bool) -> (Vec<usize>, Vec<Write>) {
     let is_read = |write: &Write| write.action == Action::Read;
     let mut bytes = 0;
@@ -284,11 +282,10 @@ fn supports_write_series(app: &App) -> bool {
     app.service().view().is_some_and(|view| view.state.level >= Level::WRITE_SERIES)
 }
 
-/// Bytes of writes that a batch has under way at a time. Every node takes as many if nobody else writes, however slow
-/// its disk is.
+/// Maximum bytes of writes that one batch has in flight. Every node admits this much if there are no other writes, however slow its disk is.
 const WRITE_BYTES_MAX: usize = 2 << 20;
 
-/// Room for the values that a batch reads, and how much it does at a time.
+/// The limits of one non-atomic batch: the size of its response, and its concurrent reads and writes.
 struct Room<'a> {
     bytes: AtomicUsize,
     reads: ReadTurns,
@@ -309,14 +306,14 @@ impl<'a> Room<'a> {
         }
     }
 
-    /// Releases the memory of finished operations, so that one slow key does not hold that of the whole batch.
+    /// Releases the request memory of finished operations, so that one slow key does not hold the memory of the whole batch.
     fn release(&self, bytes: usize) {
         let mut body = self.body.lock().unwrap_or_else(PoisonError::into_inner);
         let rest = body.count().saturating_sub(bytes);
         body.shrink_to(rest);
     }
 
-    /// Takes room for a value. Once there is too little for one, there is none any more.
+    /// Takes `bytes` of the response budget. Once a value does not fit, the budget is zero and all later calls fail.
     fn take(&self, bytes: usize) -> bool {
         let taken = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
             Some(left.saturating_sub(bytes))
@@ -325,7 +322,7 @@ impl<'a> Room<'a> {
     }
 }
 
-/// What was read, if there is memory for it until the client takes it.
+/// Charges a read's value to the response buffer. Returns an `overloaded` result instead if the value does not fit.
 fn held(read: OpResult, answers: &mut Share) -> OpResult {
     let bytes: usize = [&read.value, &read.value_b64].into_iter().flatten().map(String::len).sum();
     let total = answers.count() + bytes;
@@ -359,7 +356,7 @@ async fn read(app: &App, key: Bytes, options: RequestOptions, room: &Room<'_>) -
     }
 }
 
-/// Executes writes to one key, each by itself and in their order.
+/// Executes a run of writes to one key in order. Each write succeeds or fails independently.
 async fn write(
     app: &App,
     writes: Vec<Write>,
@@ -367,19 +364,21 @@ async fn write(
     room: &Room<'_>,
 ) -> Vec<OpResult> {
     let bytes: usize = writes.iter().map(Write::size).sum();
-    let bytes = u32::try_from(bytes.min(WRITE_BYTES_MAX)).expect("it is a small number");
-    let turn = room.written.acquire_many(bytes).await.expect("it is never closed");
+    let bytes =
+        u32::try_from(bytes.min(WRITE_BYTES_MAX)).expect("the size is capped at WRITE_BYTES_MAX");
+    let turn = room.written.acquire_many(bytes).await.expect("the semaphore is never closed");
     let (count, is_once) = (writes.len(), writes.iter().any(|write| write.once.is_some()));
     let command = command_of(writes);
     if let Err(refusal) = app.require_level(command.since(), "this operation") {
         return vec![failure(refusal.into_problem()); count];
     }
-    // What it leads to only the leader knows: if that is too much beside the rest of the batch, it may pass alone.
+    // Only the leader knows the size of a value that an append or touch rewrites. If the command is rejected as overloaded, it is retried while no other write of the batch is in flight.
     let again = (!command.rewritten_keys().is_empty()).then(|| command.clone());
     let mut served = write_with(turn, app, command, options).await;
     if let (Err(RequestError::Overloaded), Some(command)) = (&served, again) {
         let all = room.written.acquire_many(WRITE_BYTES_MAX as u32).await;
-        served = write_with(all.expect("it is never closed"), app, command, options).await;
+        served =
+            write_with(all.expect("the semaphore is never closed"), app, command, options).await;
     }
     match served.map(|served| served.value) {
         Ok(WriteOutcome::Series(outcomes)) if outcomes.len() == count => {
@@ -390,8 +389,7 @@ async fn write(
     }
 }
 
-/// Executes a write. A large write keeps its turn for at most half of the remaining time, so that a partition without a
-/// leader does not fail the batch's other writes.
+/// Executes a write. A large write holds its permit for at most half of the remaining time, so that a partition without a leader does not fail the batch's other writes.
 async fn write_with(
     turn: SemaphorePermit<'_>,
     app: &App,
@@ -409,7 +407,7 @@ async fn write_with(
     write.await
 }
 
-/// What the first release knows needs no later one.
+/// Builds the command for a run of writes. Plain puts and deletes use the oldest commands, which every feature level supports.
 fn command_of(mut writes: Vec<Write>) -> Command {
     if writes.len() != 1 {
         return Command::Series(writes);
@@ -439,7 +437,7 @@ fn result_of(outcome: WriteOutcome) -> OpResult {
     }
 }
 
-/// Why a command was not executed, or is not known to have been. One that takes effect once can be sent again.
+/// Maps the error of a command that was not applied or has an unknown outcome. A command with an idempotency key can be retried with the same key.
 fn failed(app: &App, error: RequestError, is_once: bool) -> Problem {
     let is_unknown = matches!(error, RequestError::OutcomeUnknown);
     let problem = of_request(error, app.service().view().as_deref()).into_problem();
@@ -449,10 +447,10 @@ fn failed(app: &App, error: RequestError, is_once: bool) -> Problem {
     }
 }
 
-/// The results of all operations, or why there are none; and whether that was so the first time.
+/// The results of an atomic batch or its rejection, and whether the outcome is an idempotent replay.
 type Together = (Result<Vec<OpResult>, ApiError>, bool);
 
-/// Executes all operations or none.
+/// Executes an atomic batch: either all operations are applied or none.
 async fn together(
     app: &App,
     mut writes: Vec<Write>,
@@ -461,7 +459,7 @@ async fn together(
 ) -> Result<Together, ApiError> {
     require_writes(app, "an atomic batch")?;
     let Some(first) = writes.first_mut() else { return Ok((Ok(Vec::new()), false)) };
-    // Older nodes would look for it elsewhere.
+    // Nodes below feature level 4 would look the idempotency record up under another index.
     if let Some(once) = first.once.as_mut().filter(|_| supports_write_series(app)) {
         once.place = Once::WHOLE_BATCH;
     }
@@ -500,7 +498,7 @@ async fn together(
             let mut problem = problem_of(&result).unwrap_or_else(|| nonsense(&result));
             let mut before = keys.iter().take(place as usize).filter(|(_, is_written)| *is_written);
             if keys.get(place as usize).is_some_and(|(key, _)| before.any(|(it, _)| it == key)) {
-                // The version that it met went with the rest of the batch.
+                // The version that this operation saw was discarded with the rest of the batch.
                 problem.etag = None;
                 if problem.code == ProblemCode::PreconditionFailed {
                     "an earlier operation in the batch writes the key"
@@ -563,8 +561,7 @@ fn failure(problem: Problem) -> OpResult {
     OpResult { status, outcome, version, problem: Some(problem), ..OpResult::default() }
 }
 
-/// What becomes of an operation after one on the same key that may still take effect, now or when the batch is sent
-/// again: it would overtake that one.
+/// Returns the result for an operation that is skipped because an earlier operation on its key may still take effect, now or when the batch is retried. Executing the later operation could reorder the two.
 fn left_out(earlier: ProblemCode) -> OpResult {
     let code = match earlier {
         ProblemCode::OutcomeUnknown => ProblemCode::NoLeader,

@@ -10,7 +10,7 @@ use crate::frontend::rejection::{ApiError, of_request, refuse};
 use crate::http::server::app::App;
 use crate::router::{Consistency, RequestOptions};
 
-/// Refuses a write whose claim does not hold. To be called once its body is there, with the deadline of the write.
+/// Rejects a write whose `KV-Claim` does not hold. Call this after the body has been received, with the write's deadline.
 pub async fn require(app: &App, headers: &HeaderMap, deadline: Instant) -> Result<(), ApiError> {
     let Some(header) = headers.get(KV_CLAIM) else { return Ok(()) };
     let malformed =

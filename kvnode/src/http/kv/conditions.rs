@@ -10,15 +10,15 @@ use kvcore::partition::{Command, Condition, Write};
 use crate::frontend::rejection::{ApiError, refuse};
 use crate::http::server::problem::of_condition;
 
-/// A write may be proposed once for each listed version.
+/// Maximum number of versions in `If-Match`. A write may be proposed once for each of them.
 const VERSIONS_MAX: usize = 16;
 
 /// The conditions of a read.
 #[derive(Debug)]
 pub struct ReadConditions {
-    /// Any other version returns 412.
+    /// `If-Match`: any other version returns 412.
     pub required: Option<KnownVersions>,
-    /// These versions return 304.
+    /// `If-None-Match`: these versions return 304.
     pub known: KnownVersions,
 }
 
@@ -30,10 +30,9 @@ impl ReadConditions {
     }
 }
 
-/// The conditions of a write, of which one has to hold.
+/// The conditions of a write, of which one must hold.
 ///
-/// A command has a single condition. With several versions, the write is tried with the lowest. If that fails and names
-/// another listed version as the current one, it is tried with that version.
+/// A command has a single condition. If `If-Match` lists several versions, the write is tried with the lowest. If that fails and the key's current version is also listed, the write is retried with that version.
 #[derive(Debug)]
 pub struct WriteConditions {
     /// The condition of the first attempt.
@@ -43,7 +42,7 @@ pub struct WriteConditions {
 }
 
 impl WriteConditions {
-    /// Reads the headers with a parser for single strong tags, and handles weak tags and lists itself.
+    /// Parses the conditional headers. `parse` handles single strong tags; this function handles weak tags and lists.
     pub fn of(
         headers: &HeaderMap,
         parse: fn(&HeaderMap) -> Result<Precondition, ConditionError>,
@@ -75,17 +74,17 @@ impl WriteConditions {
             let detail = format!("`if-match` may list at most {VERSIONS_MAX} versions");
             return Err(refuse(ProblemCode::MalformedCondition, detail));
         }
-        // Tags that are not ours match nothing, and no key reaches the highest version.
+        // Tags that are not versions match nothing. No key ever reaches `u64::MAX`.
         let first = if others.is_empty() { u64::MAX } else { others.remove(0) };
         Ok(Self { first: Condition::Version(Version(first)), others })
     }
 
-    /// Whether a failed attempt may be followed by another.
+    /// Returns whether several versions are listed, so that a failed attempt may be retried.
     pub fn is_list(&self) -> bool {
         !self.others.is_empty()
     }
 
-    /// The attempt after one that found this version; none if the version is not listed.
+    /// Returns the command for the next attempt, given the key's `current` version. Returns `None` if that version is not listed.
     pub fn retry(&self, mut command: Command, current: Version) -> Option<Command> {
         let index = self.others.binary_search(&current.get()).ok()?;
         let (condition, once) = match &mut command {
@@ -93,12 +92,12 @@ impl WriteConditions {
             Command::Write(Write { condition, once, .. }) => (condition, once.as_mut()),
             _ => return None,
         };
-        // Versions only rise, which also bounds the attempts.
+        // Versions only increase, which also bounds the number of attempts.
         if !matches!(*condition, Condition::Version(tried) if tried < current) {
             return None;
         }
         *condition = Condition::Version(current);
-        // Each attempt is remembered separately, so a repeated request replays them in the same order.
+        // Each attempt has its own idempotency record, so a retried request replays the attempts in the same order.
         if let Some(once) = once {
             once.place = index as u32 + 1;
         }

@@ -24,20 +24,20 @@ pub struct ReadParams {
     pub consistency: Option<Consistency>,
 }
 
-/// Headers of all calls on keys, for the description of the API alone.
+/// Headers of all key requests. Used only for the OpenAPI description.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-#[expect(dead_code, reason = "the headers are read one by one")]
+#[expect(dead_code, reason = "the handlers read the header map")]
 pub struct KeyHeaders {
     /// `direct`: return 421 instead of forwarding the request.
     #[param(rename = "KV-Route", pattern = "^direct$")]
     route: Option<String>,
 }
 
-/// The header of all calls on data, for the description of the API alone.
+/// The timeout header of all data requests. Used only for the OpenAPI description.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-#[expect(dead_code, reason = "the headers are read one by one")]
+#[expect(dead_code, reason = "the handlers read the header map")]
 pub struct TimeoutHeader {
     /// Client timeout in milliseconds. The node returns 503 or 504 before it expires.
     #[param(rename = "KV-Timeout-Ms", minimum = 1)]
@@ -47,7 +47,7 @@ pub struct TimeoutHeader {
 /// Arbitrary bytes.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
-#[expect(dead_code, reason = "it stands in the description of the API alone")]
+#[expect(dead_code, reason = "used only for the OpenAPI description")]
 pub struct Binary(Vec<u8>);
 
 /// Parameters of a write.
@@ -70,7 +70,7 @@ pub enum ChangeOp {
     Touch,
 }
 
-/// Parameters of a change.
+/// Parameters of a `POST` to a key.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -86,10 +86,10 @@ pub struct ChangeParams {
     pub ttl: Option<String>,
 }
 
-/// Headers of all writes, for the description of the API alone.
+/// Headers of all writes. Used only for the OpenAPI description.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-#[expect(dead_code, reason = "the headers are read one by one")]
+#[expect(dead_code, reason = "the handlers read the header map")]
 pub struct WriteHeaders {
     /// Makes the write idempotent: a retry with the same key is not applied again and returns the original response.
     #[param(rename = "Idempotency-Key", pattern = r#"^([!-~]{1,64}|"[!-~]{1,64}")$"#)]
@@ -109,7 +109,7 @@ pub fn options(app: &App, head: &Parts) -> Result<RequestOptions, ApiError> {
     })
 }
 
-/// How the request wants to be routed. Its epoch is only a hint, but no reason to take nonsense.
+/// Parses the routing headers. The client's ring epoch is only a hint, but a malformed epoch is still rejected.
 fn route_of(app: &App, headers: &HeaderMap) -> Result<RouteMode, ApiError> {
     if let Some(epoch) = headers.get(KV_RING_EPOCH) {
         let epoch = epoch.to_str().ok().and_then(|text| text.parse::<u64>().ok());
@@ -123,7 +123,7 @@ fn route_of(app: &App, headers: &HeaderMap) -> Result<RouteMode, ApiError> {
     })
 }
 
-/// What these headers say of a body would be lost, and the value come back as something else.
+/// Rejects `Content-Encoding` and `Content-Range`. These headers are not stored, so a later read would misrepresent the value.
 pub fn refuse_encoded_values(headers: &HeaderMap) -> Result<(), ApiError> {
     for name in [CONTENT_ENCODING, CONTENT_RANGE] {
         if headers.contains_key(&name) {
@@ -136,7 +136,7 @@ pub fn refuse_encoded_values(headers: &HeaderMap) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The type to store; none for the default, which needs no room on disk.
+/// Returns the content type to store. The default type is `None`, so it takes no space on disk.
 pub fn content_type_of(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
     let mut values = headers.get_all(CONTENT_TYPE).iter();
     let Some(value) = values.next() else {

@@ -1,6 +1,8 @@
 //! Single-key requests: `PUT`, `GET`, `HEAD`, `POST` and `DELETE` of `/v1/kv/{key}` and `/v1/kv64/{key}`.
 //!
 //! These requests are on the hot path. They take the key from the raw path and bypass the axum router.
+//!
+//! A put checks the caller's permission, validates the headers, reads the body, and builds a `Command`. It passes the command to `KeyService::write`, and maps the outcome to a response.
 
 use std::time::Instant;
 
@@ -41,10 +43,10 @@ use crate::http::server::values::{decimal, etag};
 use crate::router::Served;
 use crate::rpc::error::RequestError;
 
-/// Headers of the longest data answer, so that the map is allocated once.
+/// The most headers that a key response has. Reserved up front, so that the header map is allocated once.
 const ANSWER_HEADERS_MAX: usize = 11;
 
-/// Answers a call on one key; with the time at which all of its body was there, if it had one.
+/// Handles a single-key request. Returns the response and, for a request with a body, the time when the body was fully received.
 pub async fn answer(
     app: &App,
     head: &Parts,
@@ -75,11 +77,11 @@ pub async fn answer(
     let mut complete_at = None;
     let answer = match head.method {
         Method::GET | Method::HEAD => get(app, head, key.clone()).await,
-        // Boxed: the calls above would carry their room around.
+        // Boxed to keep the future of a get small.
         Method::PUT => Box::pin(put(app, head, body, key.clone(), &mut complete_at)).await,
         Method::POST => Box::pin(change(app, head, body, key.clone(), &mut complete_at)).await,
         Method::DELETE => Box::pin(delete(app, head, key.clone())).await,
-        _ => unreachable!("other methods were refused"),
+        _ => unreachable!("other methods were rejected above"),
     };
     (answer.unwrap_or_else(|refusal| refused(app, refusal, Some(&key))), complete_at)
 }
@@ -182,7 +184,7 @@ async fn put(
     refuse_encoded_values(&head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_put)?;
     let content_type = content_type_of(&head.headers)?;
-    // What is wrong with the headers is said before the body is read.
+    // Reject invalid headers before reading the body.
     options(app, head)?;
     let whole = value_of(app, head, body).await?;
     let (value, condition) = (whole.bytes, conditions.first);
@@ -193,10 +195,10 @@ async fn put(
             Command::Write(Write { key, action, condition, once })
         }
     };
-    // The time for the request runs from here, where its body is complete.
+    // The request's timeout and its measured latency start here, after the body has been received.
     *complete_at = Some(Instant::now());
     let answer = write(app, head, command, &conditions).await;
-    // The bytes count against the limit for as long as the node works on them.
+    // The value counts against the request buffer until the write has finished.
     drop(whole.share);
     answer
 }
@@ -307,7 +309,7 @@ async fn change(
     answer
 }
 
-/// Reads a body that is a value.
+/// Reads the request body as a value, within the size limit and the client's quota.
 async fn value_of(app: &App, head: &Parts, body: &mut RequestBody) -> Result<WholeBody, ApiError> {
     let limits = app.limits();
     let quota = &app.quotas_of(&head.extensions).bodies;
@@ -319,7 +321,7 @@ fn lifetime(ttl: Option<&str>, word: TtlWord) -> Result<Lifetime, ApiError> {
     ttl.map_or(Ok(Lifetime::Unlimited), |text| ttl_of(text, word).map_err(refused))
 }
 
-/// Has a command executed, and says what came of it.
+/// Executes a write and maps its outcome to a response.
 async fn write(
     app: &App,
     head: &Parts,
@@ -393,7 +395,7 @@ async fn write(
     Ok(answer)
 }
 
-/// The version that a key had when a write's condition failed.
+/// Returns the key's current version if the write's condition failed.
 fn version_found(outcome: &WriteOutcome) -> Option<Version> {
     match outcome {
         WriteOutcome::ConditionFailed(current)
@@ -410,7 +412,7 @@ fn placed(problem: Problem, origin: &Served<()>) -> Response {
         .into_response()
 }
 
-/// The answer to a read that found a value.
+/// Builds the response to a read that found a value.
 fn found(
     app: &App,
     head: &Parts,
@@ -419,11 +421,11 @@ fn found(
 ) -> Result<Response, ApiError> {
     let content_type = match record.content_type.map(HeaderValue::try_from) {
         Some(Ok(content_type)) => content_type,
-        // A stored type was a header value once; this is for one that no longer is.
+        // A stored type was a valid header value when it was written, so the `Err` case is only a fallback.
         None | Some(Err(_)) => HeaderValue::from_static(CONTENT_TYPE_DEFAULT),
     };
     let value = match head.method {
-        // Only its length is sent.
+        // Only the length is sent, so the value needs no response memory.
         Method::HEAD => record.value,
         _ => admitted(app, &head.extensions, record.value, memory)?,
     };
@@ -436,7 +438,7 @@ fn found(
         headers.insert(KV_EXPIRES_AT, decimal(at_ms));
     }
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    // A stored page must not act in the name of whoever looks at it.
+    // A stored HTML page must not run with the privileges of the user who views it.
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
     Ok(answer)
 }
@@ -460,7 +462,7 @@ fn failed(app: &App, error: RequestError) -> ApiError {
     of_request(error, app.service().view().as_deref())
 }
 
-/// A refusal as an answer. What is known of the key's place is said here as well.
+/// Converts a rejection to a response, and adds the key's partition if it is known.
 fn refused(app: &App, refusal: ApiError, key: Option<&Bytes>) -> Response {
     let mut problem = refusal.into_problem();
     if problem.partition.is_none()
@@ -479,7 +481,7 @@ fn refused(app: &App, refusal: ApiError, key: Option<&Bytes>) -> Response {
     answer
 }
 
-/// Takes a result apart into the value and where it came from.
+/// Splits a result into its value and its origin: the partition, node and epoch that served it.
 fn taken<T>(served: Served<T>) -> (T, Served<()>) {
     let Served { value, partition, served_by, epoch, staleness_ms, spent } = served;
     (value, Served { value: (), partition, served_by, epoch, staleness_ms, spent })
@@ -487,14 +489,15 @@ fn taken<T>(served: Served<T>) -> (T, Served<()>) {
 
 fn name_origin(app: &App, answer: &mut Response, origin: &Served<()>) {
     if let Some(spent) = origin.spent {
-        // For the log; it does not leave the node.
+        // For the slow request log. Extensions are not sent to the client.
         answer.extensions_mut().insert(spent);
     }
     let headers = answer.headers_mut();
     let served_by = if origin.served_by == *app.service().node_name() {
         app.name_value().clone()
     } else {
-        HeaderValue::from_str(origin.served_by.as_str()).expect("names are legal in headers")
+        HeaderValue::from_str(origin.served_by.as_str())
+            .expect("node names are valid header values")
     };
     headers.insert(KV_RING_EPOCH, decimal(origin.epoch.get()));
     headers.insert(KV_PARTITION, decimal(u64::from(origin.partition.get())));

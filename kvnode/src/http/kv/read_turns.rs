@@ -1,7 +1,6 @@
 //! Limits the concurrent reads of a batch, because each read may hold a value of the maximum size.
 //!
-//! Reads that wait for a leaderless partition must not use up all turns. So one read of each partition goes first, and
-//! releases its turn if it is slow. The partition's other reads wait for that read without holding a turn.
+//! Reads that wait for a leaderless partition must not use up all permits. So one read of each partition goes first as a probe, and releases its permit if it is slow. The partition's other reads wait for the probe without holding a permit.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -12,24 +11,24 @@ use placement::PartitionId;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
 
-/// Reads at a time.
+/// Maximum number of reads that hold a permit.
 const TURNS: usize = 16;
-/// Reads that wait without a turn. They may merely be slow, and bring their values after all.
+/// Maximum number of slow probes that wait without a permit. They are limited too, because they may still return values.
 const ASIDE_MAX: usize = 48;
-/// The first read of a partition keeps its turn for so long.
+/// How long a probe holds its permit.
 const PATIENCE: Duration = Duration::from_millis(100);
 
-/// The turns of one batch.
+/// The read permits of one batch.
 pub(crate) struct ReadTurns {
-    /// None where there is one for each key.
+    /// `None` if the batch has no more keys than permits.
     turns: Option<Semaphore>,
     aside: Semaphore,
-    /// Set once the first read of a partition has ended.
+    /// For each partition, a cell that is set once its probe has finished.
     tried: Mutex<HashMap<Option<PartitionId>, Arc<OnceCell<()>>>>,
 }
 
 impl ReadTurns {
-    /// For a batch about so many keys.
+    /// Creates the permits for a batch with this number of distinct keys.
     pub fn new(keys: usize) -> Self {
         Self {
             turns: (keys > TURNS).then(|| Semaphore::new(TURNS)),
@@ -38,7 +37,7 @@ impl ReadTurns {
         }
     }
 
-    /// Runs a read when it is its turn.
+    /// Runs a read once it has a permit.
     pub async fn take<T>(
         &self,
         partition: Option<PartitionId>,

@@ -28,7 +28,7 @@ use crate::http::server::values::{decimal, etag};
 use crate::status;
 use crate::view::View;
 
-/// The last view that was asked for, as bytes: a large ring is not written out for each client.
+/// A cache of the most recently requested ring in both encodings, so that a large ring is not serialized for each client.
 #[derive(Debug, Default)]
 pub struct RenderedRing {
     current: ArcSwapOption<Rendered>,
@@ -133,7 +133,7 @@ pub async fn ring(
     })
 }
 
-/// The ring in force, or one that a plan still keeps for a way back. The directory is the one of now.
+/// Responds with the ring of `epoch`: the current ring, or a ring that a plan retains for rollback. The list of nodes is always the current one.
 fn kept(app: &App, headers: &HeaderMap, epoch: Epoch) -> Result<Response, ApiError> {
     let view = app.service().view().ok_or_else(not_initialised)?;
     let Some(ring) = status::kept_ring(&view.state, epoch) else {
@@ -184,7 +184,7 @@ pub fn locate(app: &App, head: &Parts, path: KeyPath<'_>) -> Result<Response, Ap
     Ok(answer)
 }
 
-/// A view of a later epoch, now or within the time; a stopping node waits for nothing.
+/// Waits up to `wait` for a view with an epoch greater than `after`. The wait ends immediately if the node is stopping.
 async fn newer_than(
     app: &App,
     extensions: &Extensions,
@@ -220,7 +220,7 @@ fn not_modified(epoch: Epoch) -> Response {
     answer
 }
 
-/// Whether the client asks for the canonical bytes and not for JSON.
+/// Returns whether the `Accept` header selects the canonical binary encoding rather than JSON.
 fn wants_canonical_bytes(headers: &HeaderMap) -> bool {
     let lists = headers.get_all(ACCEPT).iter().filter_map(|list| list.to_str().ok());
     let mut types = lists

@@ -30,7 +30,7 @@ use crate::router::KeyPage;
 use crate::rpc::error::RequestError;
 use crate::rpc::listing::KeyRange;
 
-/// Parameters of a listing.
+/// Parameters of a scan.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -111,7 +111,7 @@ pub async fn scan(
     }
     let skipped = params.skip_partitions.as_deref().map(partitions_of).transpose()?;
     let skipped = skipped.unwrap_or_default();
-    // A tag has one partition, so its bounds are never positions among partitions.
+    // A tag maps to a single partition, so the bounds are plain keys and not positions in partition order.
     let order = if key_tag(&range.prefix).is_some() { ScanOrder::Key } else { params.order };
     let quota = &app.quotas_of(&extensions).answers;
     let memory = ResponseMemory::new(quota, app.limits(), 1, deadline);
@@ -125,7 +125,7 @@ pub async fn scan(
 
 /// Estimates the size of a page as JSON, with keys and values in base64.
 fn json_bytes(listed: &KeyPage) -> usize {
-    /// The field names, the version and the expiry.
+    /// Overhead per item: the field names, the version and the expiry time.
     const ITEM_BYTES: usize = 128;
     let bytes = |(key, record): &(Bytes, Record)| {
         (key.len() + record.value.len()) / 3 * 4
@@ -160,7 +160,7 @@ fn item(key: &[u8], record: Record, keys_only: bool) -> ScanItem {
     ScanItem { key, key_b64, version, value, value_b64, content_type, expires_at_ms }
 }
 
-/// A key or the beginning of one.
+/// Parses a key or prefix that is given as text or base64, and checks its length.
 pub fn key_of(
     text: Option<String>,
     base64: Option<String>,

@@ -41,11 +41,11 @@ use crate::watch::{
     WatchError, Watching, Window, encode_anchor,
 };
 
-/// Longest token in a body: one of 4096 partitions has some 50 KiB at the most.
+/// Maximum size of a resume token in a request body. A token for 4096 partitions takes at most about 50 KiB.
 const TOKEN_BYTES_MAX: usize = 64 << 10;
-/// What readers skip.
+/// A server-sent events comment, which clients ignore.
 const COMMENT: &[u8] = b":\n\n";
-/// The header in which browsers send the token again.
+/// The header in which browsers send the resume token when they reconnect.
 const LAST_EVENT_ID: &str = "last-event-id";
 
 /// Parameters of a watch.
@@ -86,7 +86,7 @@ struct WatchHeaders {
 
 /// One server-sent event.
 #[derive(ToSchema)]
-#[expect(dead_code, reason = "it stands in the description of the API alone")]
+#[expect(dead_code, reason = "used only for the OpenAPI description")]
 struct WatchEvent {
     event: EventKind,
     /// For `progress`: the resume token.
@@ -117,7 +117,7 @@ pub async fn watch(
     extensions: Extensions,
     Params(params): Params<WatchParams>,
 ) -> Result<Response, ApiError> {
-    // Browsers that connect again repeat the path that they were given first.
+    // A reconnecting browser repeats its original URL, so the header takes precedence over `from`.
     let in_header = headers.get(LAST_EVENT_ID).and_then(|token| token.to_str().ok());
     let token = in_header.map(str::to_owned).or_else(|| params.from.clone());
     let mut interest = interest_of(&params, &headers, &caller)?;
@@ -152,7 +152,7 @@ pub async fn watch_from(
         read(&mut body, version, TOKEN_BYTES_MAX, quota, app.limits()).await.map_err(of_body)?;
     let token = std::str::from_utf8(&whole.bytes).map_err(|_| no_token())?;
     let token = Some(token.trim().to_owned()).filter(|token| !token.is_empty());
-    // Clients of 0.2.0 check for a rollback with such a request, and take 200 to mean that there was none.
+    // Clients of version 0.2.0 use such a request to check for a rollback, and treat 200 as proof that there was none.
     let may_be_check = token.is_some() && !params.values && !params.all;
     interest.needs_full_resume =
         !accepts_partial_resume(&headers)? && (may_be_check || has_anchor(token.as_deref()));
@@ -160,7 +160,7 @@ pub async fn watch_from(
     begin(app, deadline, caller, wanted, &extensions).await
 }
 
-/// What is to be watched, by somebody who may read it.
+/// Parses what to watch, and checks that the caller may read the prefix.
 fn interest_of(
     params: &WatchParams,
     headers: &HeaderMap,
@@ -192,13 +192,12 @@ fn accepts_partial_resume(headers: &HeaderMap) -> Result<bool, ApiError> {
     parsed.ok_or_else(|| refuse(ProblemCode::MalformedRequest, detail))
 }
 
-/// A client that sends an anchor skips the events that it has seen since the token. Clients of 0.2.0 do so only until
-/// the first `progress` event.
+/// Returns whether a resume token includes an anchor. A client that sends an anchor skips the events that it has seen since the token. Clients of version 0.2.0 do so only until the first `progress` event.
 fn has_anchor(token: Option<&str>) -> bool {
     token.is_some_and(|token| token.contains('.'))
 }
 
-/// What somebody wants to watch.
+/// A parsed watch request.
 struct Wanted {
     interest: Interest,
     token: Option<String>,
@@ -231,7 +230,7 @@ async fn begin(
     let open = extensions.get::<Arc<OpenRequest>>().cloned();
     let window = watching.window();
     let unchecked = watching.has_unchecked_token().then_some([(KV_TOKEN_UNCHECKED, "true")]);
-    // Boxed, since the stream moves its state for each frame.
+    // Boxed because the stream moves its state for each frame.
     let body = Box::new(EventStream {
         app,
         watching,
@@ -254,7 +253,7 @@ async fn begin(
     let headers = [
         (CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE_EVENTS)),
         (CACHE_CONTROL, HeaderValue::from_static("no-store")),
-        // Without this, nginx holds events back until its buffer is full.
+        // Without this header, nginx buffers events until its buffer is full.
         (http::HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no")),
     ];
     Ok((headers, unchecked, interval, Body::from_stream(events)).into_response())
@@ -289,18 +288,19 @@ fn refusal(app: &App, error: WatchError) -> ApiError {
     }
 }
 
-/// Shows that a client has gone, which only a write does. The pauses grow with the time that it has been there, so that
-/// one that comes and goes holds its connection no longer than it used it.
+/// The timer for keepalive comments. Only a write detects that a client has disconnected.
+///
+/// The pauses grow with the age of the watch, so a short-lived client holds its connection for no longer than it used it.
 struct Beat {
     pause: Duration,
-    /// The longest silence that the client was promised. A resumed watch sends no token until it has caught up.
+    /// The longest silence that the client asked for. Keepalives fill it while a resumed watch catches up and sends no token.
     interval: Option<Duration>,
     sleep: Pin<Box<Sleep>>,
 }
 
 impl Beat {
     const FIRST: Duration = Duration::from_millis(100);
-    /// From then on there are tokens often enough.
+    /// Keepalives stop once the pause exceeds this, because `progress` events are frequent enough by then.
     const LAST: Duration = Duration::from_secs(5);
 
     fn new(interval: Option<Duration>) -> Self {
@@ -317,7 +317,7 @@ impl Beat {
     }
 }
 
-/// The body of a response.
+/// The body of a watch response.
 struct EventStream {
     app: Arc<App>,
     watching: Watching,
@@ -331,12 +331,12 @@ struct EventStream {
     caller: Caller,
     prefix: Bytes,
     _place: Share,
-    /// The request is under way as long as its answer goes on.
+    /// Keeps the request counted as open until the stream ends.
     _open: Option<Arc<OpenRequest>>,
 }
 
 impl EventStream {
-    /// The next frame; none once the node is about to stop, or the watcher has to resume.
+    /// Returns the next frame, or `None` if the node is stopping or the client must resume.
     async fn next(&mut self) -> Option<Bytes> {
         self.window.ready().await;
         if let Some((mut value, tail)) = self.unfinished.take() {
@@ -373,7 +373,7 @@ impl EventStream {
         }
     }
 
-    /// The first frame of an event, which is all of it unless its value is large.
+    /// Returns the first frame of an event, which is the whole event unless its value is large.
     async fn begin_event(&mut self, item: &Item) -> Result<Vec<u8>, Unavailable> {
         let (head, tail) = around_value(item);
         if !self.values || item.event.change != Change::Put {
@@ -389,7 +389,7 @@ impl EventStream {
     }
 }
 
-/// The text of a `progress` event that is sent now.
+/// Formats a `progress` event. Its ages are relative to the current time.
 fn progress_event(
     Progress { token, freshness }: &Progress,
     has_token: bool,
@@ -415,7 +415,7 @@ fn progress_event(
     [&id, "event: ", kind, "\ndata: ", &data, "\n\n"].concat().into_bytes()
 }
 
-/// The text of an event before and after the field with its value.
+/// Formats the parts of an event that precede and follow its value field.
 fn around_value(Item { partition, event, anchor, source: _ }: &Item) -> (Vec<u8>, Vec<u8>) {
     let kind = match event.change {
         Change::Put => EventKind::Put,

@@ -1,4 +1,4 @@
-//! What all write requests share: TTLs, idempotency keys and the response.
+//! Code that all write requests share: TTLs, idempotency keys, and the mapping of results to problems.
 
 use std::str::FromStr;
 
@@ -12,15 +12,15 @@ use kvcore::partition::{Lifetime, Once, OnceRefusal, WriteResult};
 use crate::frontend::rejection::{ApiError, refuse};
 use crate::http::server::app::App;
 
-/// Seconds for which a write is remembered unless its sender says otherwise.
+/// Default retention of an idempotency key, in seconds.
 const WINDOW_SECONDS: u64 = 600;
 
-/// Refuses what older nodes of this cluster could not read.
+/// Requires feature level 3, which added TTLs, idempotency keys and batches. Older nodes cannot decode such writes.
 pub fn require_writes(app: &App, what: &str) -> Result<(), ApiError> {
     app.require_level(Level::TTL_AND_BATCHES, what)
 }
 
-/// What makes a write recognisable, if its sender wants that.
+/// Parses the `Idempotency-Key` and `KV-Idempotency-Window` headers. Returns `None` if the request has no idempotency key.
 pub fn once_of(app: &App, headers: &HeaderMap) -> Result<Option<Once>, ApiError> {
     let Some(name) = text_of(headers, &IDEMPOTENCY_KEY)? else {
         return match headers.contains_key(KV_IDEMPOTENCY_WINDOW) {
@@ -43,7 +43,7 @@ pub fn once_of(app: &App, headers: &HeaderMap) -> Result<Option<Once>, ApiError>
             })?
         }
     };
-    // Earlier releases remember shorter keys with their quotes, and a retry has to find them.
+    // Strip the quotes only from keys that would be too long with them. Earlier releases store shorter keys with their quotes, and a retry must find those records.
     let unquoted = name.strip_prefix('"').and_then(|name| name.strip_suffix('"'));
     let name = unquoted.filter(|_| name.len() > Once::NAME_BYTES_MAX).unwrap_or(name);
     let (name, window_ms) = (name.to_owned(), window * 1000);
@@ -71,21 +71,18 @@ fn text_of<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a s
     })
 }
 
-/// The words that may stand in the place of a number of seconds.
+/// The keyword that an operation accepts as a TTL, besides a number or a timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TtlWord {
     /// `keep`.
     Keep,
     /// `none`.
     None,
-    /// No word.
+    /// No keyword is accepted.
     No,
 }
 
-/// Parses a time to live.
-///
-/// # Errors
-/// What is wrong with it.
+/// Parses a TTL. The error is a message for the client.
 pub fn ttl_of(text: &str, word: TtlWord) -> Result<Lifetime, String> {
     match (text, word) {
         ("keep", TtlWord::Keep) => return Ok(Lifetime::Kept),
@@ -110,7 +107,7 @@ pub fn ttl_of(text: &str, word: TtlWord) -> Result<Lifetime, String> {
     }
 }
 
-/// Why a write had no effect; none if it had.
+/// Returns the problem for a write that had no effect, or `None` if the write succeeded.
 #[must_use]
 pub fn problem_of(result: &WriteResult) -> Option<Problem> {
     let problem = |code, detail: String| Some(Problem::new(code, detail));
@@ -150,7 +147,7 @@ pub fn problem_of(result: &WriteResult) -> Option<Problem> {
     }
 }
 
-/// Why a write that should take effect once was not taken.
+/// Returns the problem for a write that was rejected because of its idempotency key.
 #[must_use]
 pub fn not_taken(refusal: OnceRefusal) -> Problem {
     match refusal {

@@ -21,7 +21,7 @@ use crate::http::admin::ui;
 use crate::http::kv::ring::RenderedRing;
 use crate::service::AdminService;
 
-/// What the requests of one HTTP server share.
+/// The state that all requests of one HTTP server share. Dereferences to the `Frontend`.
 #[derive(Debug)]
 pub struct App {
     frontend: Arc<Frontend>,
@@ -34,14 +34,14 @@ pub struct App {
     pub(super) security: HttpSecurity,
 }
 
-/// By which names clients reach the node, and where admin requests are recorded.
+/// Security settings of the HTTP server: accepted host names, CORS origins and the audit log.
 #[derive(Clone, Debug, Default)]
 pub struct HttpSecurity {
-    /// Names by which clients reach the node, beside those that the directory has.
+    /// Accepted host names, in addition to the nodes' registered client addresses.
     pub host_names: Vec<String>,
-    /// Origins whose pages may call the API.
+    /// Origins that may call the API from a browser.
     pub allowed_origins: Vec<String>,
-    /// Where calls of operators are put on record.
+    /// The audit log for admin requests, if enabled.
     pub audit: Option<AuditLog>,
 }
 
@@ -54,11 +54,11 @@ impl Deref for App {
 }
 
 impl App {
-    /// The state of a server for keys and administration.
+    /// Creates the state with default security settings.
     pub fn new(frontend: Arc<Frontend>, admin: Arc<dyn AdminService>) -> Self {
         let name = admin.node_name().as_str();
         Self {
-            name_value: HeaderValue::from_str(name).expect("names are legal in headers"),
+            name_value: HeaderValue::from_str(name).expect("node names are valid header values"),
             frontend,
             admin,
             rendered_ring: RenderedRing::default(),
@@ -69,34 +69,32 @@ impl App {
         }
     }
 
-    /// The node, for administration.
     pub fn admin(&self) -> &dyn AdminService {
         &*self.admin
     }
 
-    /// The same state with these settings.
+    /// Replaces the security settings.
     #[must_use]
     pub fn with_security(self, security: HttpSecurity) -> Self {
         Self { security, ..self }
     }
 
-    /// Names by which clients reach the node, beside those that the directory has.
+    /// Returns the accepted host names, in addition to the nodes' registered client addresses.
     pub fn host_names(&self) -> &[String] {
         &self.security.host_names
     }
 
-    /// What there is for the sender of a request with these extensions.
+    /// Returns the quotas for a request: its client's if dispatch attached them, otherwise the node's.
     pub fn quotas_of<'a>(&'a self, extensions: &'a Extensions) -> &'a Quotas {
         extensions.get::<Arc<Quotas>>().map_or(self.quotas(), Arc::as_ref)
     }
 
-    /// Name of this node as a header value.
+    /// Returns this node's name as a header value.
     pub fn name_value(&self) -> &HeaderValue {
         &self.name_value
     }
 
-    /// Writes a problem into its answer, with the epoch in force here unless it names another. Headers that
-    /// the answer has already stay.
+    /// Renders a rejection into `response`, and keeps the response's other headers. A problem without an epoch gets this node's current epoch.
     pub fn write_problem(&self, refusal: ApiError, answer: &mut Response) {
         let mut problem = refusal.into_problem();
         if problem.epoch == Epoch::ZERO {

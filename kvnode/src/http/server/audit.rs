@@ -20,41 +20,41 @@ use crate::frontend::rejection::{ApiError, refuse};
 use crate::observability::log_once::LogOnce;
 use crate::runtime::clock;
 
-/// Longest path of a call on record.
+/// Longer paths are truncated in the log.
 const PATH_CHARACTERS_MAX: usize = 200;
-/// A file system that takes longer for one line counts as stuck.
+/// A file system that takes longer than this to write one line is considered stuck.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The file to which calls are written. Opened for each line, so that it may be moved away at any time.
+/// The audit log file. It is reopened for each line, so it can be rotated at any time.
 #[derive(Clone, Debug)]
 pub struct AuditLog {
     file: Arc<PathBuf>,
-    /// Held by the thread that writes, so that a stuck file system takes one thread and not the store's pool.
+    /// Held by the writing thread, so that a stuck file system blocks one thread and not the whole pool that the store uses.
     writing: Arc<Mutex<()>>,
     failures: LogOnce<()>,
 }
 
-/// A call, as it stands on record.
+/// One line of the audit log.
 #[derive(Clone, Debug, Serialize)]
 pub struct AuditedCall {
     time: String,
-    /// Id of the token, in hexadecimal.
+    /// The token's ID in hexadecimal.
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
-    /// Name of the token, or what else the caller has shown.
+    /// The token's name, or the kind of caller if there is no token.
     caller: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     address: Option<SocketAddr>,
     call: String,
-    /// The status of its answer; `begun` before there is one.
+    /// The response status, or `begun` in the line before the request runs.
     outcome: String,
 }
 
 impl AuditedCall {
-    /// A call that begins now.
+    /// Creates the entry for the start of a request.
     pub fn new(head: &Parts, caller: &Caller, address: Option<SocketAddr>) -> Self {
         let token = caller.token();
-        // Without its parameters, where somebody may have written a secret.
+        // Omit the query, which may contain a secret.
         let path: String = head.uri.path().chars().take(PATH_CHARACTERS_MAX).collect();
         let name = match caller {
             Caller::Nobody => "nobody",
@@ -72,7 +72,7 @@ impl AuditedCall {
         }
     }
 
-    /// The same call, once it is answered.
+    /// Returns the entry for the end of the same request.
     #[must_use]
     pub fn answered(self, status: u16) -> Self {
         Self { time: utc(clock::wall_ms()), outcome: status.to_string(), ..self }
@@ -80,21 +80,18 @@ impl AuditedCall {
 }
 
 impl AuditLog {
-    /// Writes to this file.
-    ///
-    /// # Errors
-    /// What the system says, if that is not possible now.
+    /// Opens or creates the audit log, and checks that it is writable.
     pub fn open(file: PathBuf) -> io::Result<Self> {
         append(&file, &[])?;
         Ok(Self { file: Arc::new(file), writing: Arc::default(), failures: LogOnce::default() })
     }
 
-    /// Puts a call on record.
+    /// Appends an entry.
     ///
     /// # Errors
-    /// A refusal of the call, if that fails.
+    /// `not-audited` if the write fails or times out.
     pub async fn write(&self, call: &AuditedCall) -> Result<(), ApiError> {
-        let mut line = serde_json::to_vec(call).expect("a call has only strings");
+        let mut line = serde_json::to_vec(call).expect("an audit entry has only strings");
         line.push(b'\n');
         let file = Arc::clone(&self.file);
         let written = tokio::time::timeout(WRITE_TIMEOUT, async {
@@ -122,7 +119,7 @@ impl AuditLog {
     }
 }
 
-/// In one write, so that lines do not mix. Never waits for the reader of a pipe.
+/// Appends a line with a single write, so that lines do not interleave. Never blocks on the reader of a pipe.
 fn append(file: &PathBuf, line: &[u8]) -> io::Result<()> {
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let mut options = File::options();

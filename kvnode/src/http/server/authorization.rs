@@ -1,4 +1,4 @@
-//! Extracts the token from an HTTP request, and finds the scope that its path requires.
+//! Extracts the token from an HTTP request, and maps its path to the required permission.
 //!
 //! Tokens are checked in [`crate::frontend::auth`].
 
@@ -20,8 +20,7 @@ use crate::frontend::rejection::{ApiError, refuse};
 use crate::http::admin::ui;
 use crate::tls::Entrance;
 
-/// What a call needs that is not on a key; none if there is no such call. Those on several keys need more, which they
-/// find out by themselves.
+/// Returns the permission for any request except a single-key request, or `None` for an unknown path. Handlers of multi-key requests also check the permissions for their keys.
 pub fn need_of(method: &Method, path: &str) -> Option<Need<'static>> {
     let is_look = matches!(*method, Method::GET | Method::HEAD);
     match path {
@@ -30,7 +29,7 @@ pub fn need_of(method: &Method, path: &str) -> Option<Need<'static>> {
         "/version" | "/openapi.json" | "/v1/ring" | "/v1/kv" | "/v1/batch" | "/v1/watch" => {
             Some(Need::Token)
         }
-        // It shows all keys with their values, whoever reads them.
+        // The contents include all keys and values, so the `view` scope is not enough.
         CONTENTS_PATH if is_look => Some(Need::Read(b"")),
         _ if path.starts_with("/v1/admin/") => Some(if is_look { Need::View } else { Need::Admin }),
         _ => ui::need_of(method, path),
@@ -38,10 +37,10 @@ pub fn need_of(method: &Method, path: &str) -> Option<Need<'static>> {
 }
 
 impl Caller {
-    /// Who sent a request that came in this way.
+    /// Authenticates a request by its connection's security and its `Authorization` header.
     ///
     /// # Errors
-    /// A refusal, if a token is shown that is not valid.
+    /// 401 if the request has an invalid token, and `tls-required` if it should have been encrypted.
     pub async fn of(app: &App, entrance: Entrance, head: &Parts) -> Result<Self, ApiError> {
         match entrance {
             Entrance::Open => Ok(Self::Anybody),
@@ -64,7 +63,7 @@ impl Caller {
     }
 }
 
-/// For calls that have to look at their body or parameters to know what they need.
+/// Extracts the caller for handlers whose required permission depends on the body or the parameters.
 impl<S: Sync> FromRequestParts<S> for Caller {
     type Rejection = Infallible;
 
@@ -73,7 +72,7 @@ impl<S: Sync> FromRequestParts<S> for Caller {
     }
 }
 
-/// What a request shows. Of two tokens, others on its way may have looked at the other one.
+/// Returns the only `Authorization` header. Several headers are rejected, because a proxy may have checked a different one.
 fn one_of(headers: &HeaderMap) -> Result<Option<&HeaderValue>, ApiError> {
     let mut shown = headers.get_all(AUTHORIZATION).iter();
     let first = shown.next();
@@ -83,13 +82,13 @@ fn one_of(headers: &HeaderMap) -> Result<Option<&HeaderValue>, ApiError> {
     }
 }
 
-/// The token that a request shows. For the page it may also be what somebody typed whom the browser asked.
+/// Parses the token in an `Authorization` header. The web UI also accepts Basic credentials from the browser's login prompt.
 fn token_in(value: &HeaderValue, head: &Parts) -> Option<Token> {
     let (scheme, shown) = value.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
         return Token::parse(shown.trim());
     }
-    // Browsers send it whoever makes them: only where nothing can be changed.
+    // Browsers attach Basic credentials to requests that any site triggers, so accept them only for reads of the web UI.
     let is_look = matches!(head.method, Method::GET | Method::HEAD);
     if !scheme.eq_ignore_ascii_case("basic") || !is_look || !ui::is_page(head.uri.path()) {
         return None;

@@ -19,28 +19,27 @@ use crate::frontend::limits::{ClientLimits, DRAIN_BYTES_MAX, DRAIN_TIME_MAX};
 use crate::frontend::quotas::{Quota, Share};
 use crate::frontend::reading::{BodyError, Pieces};
 
-/// Memory that a body is given at first, however long it says that it is. It gets more as it arrives.
+/// Initial memory for a body, regardless of its declared length. The body gets more as its bytes arrive.
 const BYTES_AT_FIRST: usize = 16 << 10;
 
-/// A whole body, and its share of the memory for bodies.
+/// A fully received body, and its share of the request buffer.
 #[derive(Debug)]
 pub struct WholeBody {
-    /// The bytes, in memory of exactly their size.
+    /// The body, in an allocation of exactly its size.
     pub bytes: Bytes,
-    /// Held for as long as the bytes are.
+    /// Must be held for as long as the bytes are in use.
     pub share: Share,
 }
 
-/// The body of one request. What is left of it when it is dropped is read and forgotten, within limits.
+/// The body of one request. When it is dropped, any unread part is drained, within limits.
 #[derive(Debug)]
 pub struct RequestBody {
     incoming: Option<Incoming>,
-    /// The client sends nothing before it is asked to, and nobody asked.
+    /// The client sent `Expect` and has not received `100 Continue`, so there is nothing to drain.
     is_held_back: bool,
 }
 
 impl RequestBody {
-    /// The body that belongs to a request's head.
     #[must_use]
     pub fn new(head: &Parts, incoming: Incoming) -> Self {
         Self {
@@ -85,10 +84,7 @@ impl Drop for RequestBody {
     }
 }
 
-/// Reads a body to its end. Over HTTP/1, a large body waits for memory for up to the request timeout.
-///
-/// # Errors
-/// [`BodyError`].
+/// Reads a whole body into memory. Over HTTP/1, a large body waits for memory for up to the request timeout.
 pub async fn read<B: Body<Data = Bytes> + Unpin>(
     body: &mut B,
     version: Version,
@@ -119,14 +115,14 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
             return Err(too_large);
         }
         if length > bytes.capacity() {
-            // Once a good part of it is there, the rest is likely to follow.
+            // Once an eighth has arrived, the rest is likely to follow, so allocate all of it.
             let growth = if length >= length_max / 8 { length_max } else { bytes.capacity() * 2 };
             let capacity = length.max(growth).min(length_max);
             if capacity > share.count() && !share.try_resize(capacity) {
                 // The unread data of a waiting HTTP/2 stream would fill the connection's flow control window, and stall
                 // the streams whose memory it waits for.
                 if version != Version::HTTP_2 {
-                    // Bodies that kept a part while they waited for the rest could deadlock.
+                    // Release the memory first: bodies that hold some memory while waiting for more could deadlock.
                     share.shrink_to(0);
                     share = wait_for_memory(quota, length_max, limits).await?;
                 } else if !share.grow(capacity - share.count()) {
@@ -160,7 +156,7 @@ async fn next_piece<B: Body<Data = Bytes> + Unpin>(
             None => return Err(BodyError::TooSlow),
             Some(None) => return Ok(None),
             Some(Some(Err(_))) => return Err(BodyError::Broken),
-            // Trailers carry nothing that this API knows.
+            // Trailers are ignored.
             Some(Some(Ok(frame))) => {
                 if let Ok(piece) = frame.into_data() {
                     pieces.note(piece.len());

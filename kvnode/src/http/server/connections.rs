@@ -36,16 +36,16 @@ use crate::frontend::rejection::refuse;
 use crate::observability::log_once::LogOnce;
 use crate::observability::metrics::{Closed, Operation};
 
-/// Pings on a silent HTTP/2 connection, and how long their answers may take.
+/// Interval of keepalive pings on a silent HTTP/2 connection, and the timeout for their acknowledgments.
 const HTTP2_PING: Duration = Duration::from_secs(20);
-/// One part in so many of all places is kept free, if need be by ending connections that nobody uses.
+/// The connection limit divided by this is kept free, if necessary by closing unused connections.
 const RESERVE: usize = 16;
-/// Time to tell a client that there are too many connections.
+/// Maximum time spent on sending an error to a connection over the limit.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Serves connections until `stop` holds true, then lets requests under way end, within a bound.
+/// Serves connections until `stop` is true, then gives in-flight requests up to `drain_timeout` to finish.
 ///
-/// Returns when no connection is left.
+/// Returns when all connections are closed.
 pub async fn serve(listener: TcpListener, face: Arc<HttpServer>, stop: watch::Receiver<bool>) {
     let builder = Arc::new(builder());
     let app = Arc::clone(&face.app);
@@ -59,7 +59,7 @@ pub async fn serve(listener: TcpListener, face: Arc<HttpServer>, stop: watch::Re
     let mut admit = |stream: TcpStream, tasks: &mut JoinSet<()>| {
         let builder = Arc::clone(&builder);
         let face = Arc::clone(&face);
-        // Somebody has to leave before there is no place for the next, since that may take a moment.
+        // Closing a connection takes time, so free a slot before the last one is taken.
         let most = app.limits().connections_max;
         if connections.used() + 1 + most / RESERVE >= most {
             places.make_room();
@@ -83,7 +83,7 @@ pub async fn serve(listener: TcpListener, face: Arc<HttpServer>, stop: watch::Re
             app.metrics().http.note_closed(Closed::Refused);
             if let Some(place) = refusals.take(1) {
                 tasks.spawn(async move {
-                    // The time is up for both, whatever comes of it.
+                    // Best effort: the timeout covers both the handshake and the response.
                     let _ = timeout(REFUSAL_TIME_MAX, turn_away(stream, &face, &builder)).await;
                     drop(place);
                 });
@@ -94,7 +94,7 @@ pub async fn serve(listener: TcpListener, face: Arc<HttpServer>, stop: watch::Re
         let accepted = tokio::select! {
             () = &mut farewell => break,
             accepted = listener.accept() => accepted,
-            // Finished connections are let go of as they end.
+            // Reap the tasks of finished connections.
             Some(_) = tasks.join_next() => continue,
         };
         match accepted {
@@ -105,7 +105,7 @@ pub async fn serve(listener: TcpListener, face: Arc<HttpServer>, stop: watch::Re
             Err(error) => pause_after(&error, &accepts).await,
         }
     }
-    // Whoever is sent away now does not come back to a node that is about to go.
+    // Close the listener first, so that disconnected clients cannot reconnect to a node that is stopping.
     waiting(listener).into_iter().for_each(|stream| admit(stream, &mut tasks));
     close.send_replace(true);
     let all_ended = async { while tasks.join_next().await.is_some() {} };
@@ -118,7 +118,7 @@ pub async fn serve(listener: TcpListener, face: Arc<HttpServer>, stop: watch::Re
     }
 }
 
-/// Counts a connection for as long as it is open.
+/// A guard that counts a connection in the metrics while it is open.
 struct Counted<'a>(&'a App);
 
 impl<'a> Counted<'a> {
@@ -134,7 +134,7 @@ impl Drop for Counted<'_> {
     }
 }
 
-/// What a connection is told, and where it says what happens.
+/// The shutdown signals that a connection receives, and the activity that it reports.
 struct Signals {
     stop: watch::Receiver<bool>,
     closing: watch::Receiver<bool>,
@@ -142,8 +142,7 @@ struct Signals {
     activity: Arc<Activity>,
 }
 
-/// Ends listening, and returns who has connected already: they may have sent their requests, and would not know what
-/// became of them.
+/// Closes the listener, and returns the connections in its backlog. Those clients may already have sent requests, and a reset would leave the outcome unknown to them.
 fn waiting(listener: TcpListener) -> Vec<TcpStream> {
     let Ok(listener) = listener.into_std() else { return Vec::new() };
     let accept = || {
@@ -158,12 +157,12 @@ fn builder() -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
-        // A client may close its side after it sent a request and still wait for the answer.
+        // A client may close its write side after sending a request, and still wait for the response.
         .half_close(true)
-        // Gathering the answers to pipelined requests would lose the last one before bad input.
+        // Buffering the responses to pipelined requests would lose the last response before malformed input.
         .pipeline_flush(false)
         .max_buf_size(HEAD_BYTES_MAX)
-        // The watchdog bounds the time for heads; a timer per request would cost more.
+        // The watchdog enforces the header timeout, which is cheaper than a timer per request.
         .header_read_timeout(None);
     builder
         .http2()
@@ -175,14 +174,14 @@ fn builder() -> Builder<TokioExecutor> {
     builder
 }
 
-/// Serves one connection to its end.
+/// Serves one connection until it closes.
 async fn connection(
     stream: TcpStream,
     face: &Arc<HttpServer>,
     builder: &Builder<TokioExecutor>,
     Signals { stop, closing, leave, activity }: Signals,
 ) {
-    // Fails only for a connection that is gone already.
+    // Fails only if the connection is already closed.
     let _ = stream.set_nodelay(true);
     let address = stream.peer_addr().ok();
     let Some((stream, entrance)) = enter(stream, &face.app).await else { return };
@@ -198,7 +197,7 @@ async fn connection(
         let (face, arrival) = (Arc::clone(face), Arc::clone(&arrival));
         let is_last = *stop.borrow() && !is_multiplexed;
         if request.uri().path() == WATCH_PATH {
-            // Its answer goes on when this is done.
+            // A watch's response outlives its handler, so the stream gets its own guard.
             let open = Arc::new(activity.begin(is_multiplexed));
             request.extensions_mut().insert(open);
         }
@@ -227,7 +226,7 @@ async fn connection(
     let mut closing = pin!(async {
         raised(closing).await;
         if activity.is_silent() {
-            // Its first request may be here and not have been read yet.
+            // The connection's first request may have arrived but not been read yet.
             sleep(FAREWELL).await;
         }
     });
@@ -275,8 +274,7 @@ async fn connection(
     }
 }
 
-/// Whether nobody can tell if a body follows: hyper takes it that none does, and a value would be lost. Proxies
-/// send requests without a body in this form, so those that usually have none are exempt.
+/// Returns whether an HTTP/1.0 request needs a body but has no `Content-Length`. hyper assumes an empty body, so the value would be lost. Proxies send bodiless requests in this form, so operations that usually have no body are exempt.
 fn lacks_length(request: &Request<Incoming>) -> bool {
     let needs_body = || {
         let operation = Operation::on_key(request.method(), request.uri().query());
@@ -289,7 +287,7 @@ fn lacks_length(request: &Request<Incoming>) -> bool {
         && needs_body()
 }
 
-/// An answer without a look at the request, after which the connection ends.
+/// Returns an error response that bypasses dispatch and closes the connection.
 fn refused(face: &HttpServer, code: ProblemCode, detail: &str) -> Response {
     let mut answer = Response::default();
     face.app.write_problem(refuse(code, detail), &mut answer);
@@ -297,14 +295,14 @@ fn refused(face: &HttpServer, code: ProblemCode, detail: &str) -> Response {
     answer
 }
 
-/// Tells a client that there are too many connections, whatever it asks.
+/// Responds with `overloaded` to any request on a connection over the limit.
 async fn turn_away(stream: TcpStream, face: &Arc<HttpServer>, builder: &Builder<TokioExecutor>) {
     let service = service_fn(|_: Request<Incoming>| {
         let answer = refused(face, ProblemCode::Overloaded, "too many connections are open");
         async move { Ok::<_, Infallible>(answer) }
     });
     let Some((stream, _)) = enter(stream, &face.app).await else { return };
-    // The client is told or not; there is nobody else to tell.
+    // Best effort: an error here concerns only this client.
     let _ = builder.serve_connection(TokioIo::new(stream), service).await;
 }
 

@@ -12,12 +12,12 @@ use http::header::{
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
-/// The request's origin, if it is one of these.
+/// Returns the request's `Origin` header if it is in `origins`.
 pub fn allowed_origin<'a>(origins: &[String], headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
     headers.get(ORIGIN).filter(|origin| origins.iter().any(|allowed| *origin == allowed))
 }
 
-/// The response to a preflight request from one of these origins. Browsers send it without a token.
+/// Returns the response to a preflight request from an allowed origin. Browsers send preflights without a token.
 pub fn preflight(origins: &[String], head: &Parts) -> Option<Response> {
     if head.method != Method::OPTIONS || !head.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
         return None;
@@ -36,7 +36,7 @@ pub fn preflight(origins: &[String], head: &Parts) -> Option<Response> {
     Some(response)
 }
 
-/// Lets a page from an allowed origin read a response, errors included.
+/// Adds the CORS headers that allow a page from `origin` to read a response, including an error.
 pub fn share(response: &mut Response, origin: Option<HeaderValue>) {
     let headers = response.headers_mut();
     headers.append(VARY, HeaderValue::from_static("origin"));

@@ -13,11 +13,11 @@ use super::app::App;
 use super::cors;
 use crate::frontend::rejection::{ApiError, refuse};
 
-/// Refuses a request that reached the node by a name that is not its own, or that comes from a page of another site.
+/// Rejects a request for an unknown host name, or from a page of another site.
 pub fn check(app: &App, head: &Parts) -> Result<(), ApiError> {
     let authority = head.uri.authority().map(|authority| authority.as_str());
     let host = authority.or_else(|| text(head.headers.get(HOST)));
-    // Browsers always send one.
+    // Browsers always send a host, so this client is not a browser.
     let Some(host) = host else { return Ok(()) };
     if !is_own(app, host_of(host)) {
         let detail =
@@ -31,7 +31,7 @@ pub fn check(app: &App, head: &Parts) -> Result<(), ApiError> {
         ))
     };
     let Some(origin) = head.headers.get(ORIGIN) else {
-        // Pictures and scripts have none. A link that somebody follows is no request of the page.
+        // Requests for images and scripts have no `Origin`. Following a link is the user's action, not the page's, and is allowed.
         let says = |name: &str, word: &str| text(head.headers.get(name)) == Some(word);
         let is_foreign =
             says("sec-fetch-site", "cross-site") && !says("sec-fetch-mode", "navigate");
@@ -47,11 +47,11 @@ pub fn check(app: &App, head: &Parts) -> Result<(), ApiError> {
 }
 
 fn text(value: Option<&HeaderValue>) -> Option<&str> {
-    // What is no text is nobody's name.
+    // A value that is not text must match no name.
     value.map(|value| value.to_str().unwrap_or("?"))
 }
 
-/// An authority without its port.
+/// Strips the port from a URI authority.
 fn host_of(authority: &str) -> &str {
     match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
@@ -59,8 +59,7 @@ fn host_of(authority: &str) -> &str {
     }
 }
 
-/// Whether a node may be reached by this name. Nobody else can have an address, nor `localhost`; any other name may lead
-/// here by the word of whoever owns it.
+/// Returns whether the node accepts a host name. IP addresses and `localhost` are always safe. The owner of any other name could point it at this node (DNS rebinding), so other names must be known.
 fn is_own(app: &App, host: &str) -> bool {
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     if bare.parse::<IpAddr>().is_ok() || host.eq_ignore_ascii_case("localhost") {

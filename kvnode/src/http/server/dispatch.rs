@@ -1,9 +1,6 @@
 //! Dispatches an HTTP request, from its headers to its response.
 //!
-//! Key requests are recognised by their raw path, before anything can rewrite it, and handled directly. All other
-//! requests go through the [`routes`](super::routes). An unauthorised request is rejected before its body is read.
-//! Every response leaves through [`HttpServer::answer`], which alone renders problems, adds the common headers and
-//! counts responses.
+//! Key requests are recognized by their raw path, before anything can rewrite it, and handled directly. All other requests go through the [`routes`](super::routes). An unauthorized request is rejected before its body is read. Every response leaves through [`HttpServer::handle`], the only place that renders problems, adds the common headers and records request metrics.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -36,33 +33,30 @@ use crate::http::kv::{keys, ring};
 use crate::observability::metrics::Operation;
 use crate::tls::Entrance;
 
-/// How a request came to the node: on which connection.
+/// The connection that a request arrived on.
 #[derive(Debug)]
 pub struct Arrival {
-    /// Through which door.
+    /// Whether the connection is encrypted, and whether it has an operator's certificate.
     pub entrance: Entrance,
-    /// From where.
+    /// The client's address.
     pub address: Option<SocketAddr>,
-    /// What there is for its requests.
     pub quotas: ConnectionQuotas,
 }
 
-/// Answers requests.
+/// The handler of all HTTP requests.
 #[derive(Debug)]
 pub struct HttpServer {
-    /// What its requests share.
     pub app: Arc<App>,
     router: axum::Router,
 }
 
 impl HttpServer {
-    /// The calls of the API over this state.
     #[must_use]
     pub fn new(app: Arc<App>) -> Arc<Self> {
         Arc::new(Self { router: routes::router(Arc::clone(&app)), app })
     }
 
-    /// Answers one request.
+    /// Handles one request.
     pub async fn answer(&self, request: Request<Incoming>, arrival: &Arrival) -> Response {
         let origins = &self.app.security.allowed_origins;
         let origin = (!origins.is_empty())
@@ -86,7 +80,7 @@ impl HttpServer {
             Err(refusal) => Err(refusal),
         };
         let token = caller.as_ref().ok().and_then(Caller::token_id);
-        // Where all may do everything and a connection has one request at a time, the limits for all hold.
+        // An HTTP/1 connection has one request at a time, so without a token it needs only the node's quotas.
         if token.is_some() || head.version == Version::HTTP_2 {
             head.extensions.insert(app.quotas_of_client(&arrival.quotas, token));
         }
@@ -101,7 +95,7 @@ impl HttpServer {
         let Some(key) = KeyPath::split(head.uri.path()) else {
             let (method, operation) = (head.method.clone(), operation_of(&head));
             let page = ui::is_page(head.uri.path()).then(|| head.uri.path().to_owned());
-            // Boxed: the calls on keys would carry its room around.
+            // Boxed to keep the future of key requests small.
             let answer = Box::pin(self.answer_other(head, body, caller, arrival.address)).await;
             let answer = answer.unwrap_or_else(ApiError::into_response);
             let answer = match page {
@@ -132,7 +126,7 @@ impl HttpServer {
             return self.finished(located.into_response(), &head.method, operation, started);
         }
         let (answer, complete_at) = keys::answer(app, &head, &mut body, key, &caller).await;
-        // A client may send its value as slowly as it likes.
+        // The time that a client takes to send its value does not count as latency.
         let started = complete_at.unwrap_or(started);
         let took = started.elapsed();
         let answer = self.finished(answer, &head.method, operation, started);
@@ -142,7 +136,7 @@ impl HttpServer {
         answer
     }
 
-    /// Answers a call that is not on one key.
+    /// Handles any request except a single-key request: authorizes it, audits it and passes it to the router.
     async fn answer_other(
         &self,
         mut head: Parts,
@@ -150,10 +144,10 @@ impl HttpServer {
         caller: Result<Caller, ApiError>,
         address: Option<SocketAddr>,
     ) -> Result<Response, ApiError> {
-        // Where there is no such call, there is nothing to protect but that.
+        // An unknown path needs any token, because only the fact that it does not exist needs protection.
         let need = need_of(&head.method, head.uri.path()).unwrap_or(Need::Token);
         let caller = match caller {
-            // Who only asks whether the node lives needs no token, and so none that is valid.
+            // Public endpoints need no token, so they ignore an invalid one.
             Err(refusal)
                 if need == Need::Nothing && refusal.code == ProblemCode::Unauthenticated =>
             {
@@ -165,7 +159,7 @@ impl HttpServer {
         let audit = self.app.security.audit.as_ref().filter(|_| is_audited);
         let audit = audit.map(|log| (log, AuditedCall::new(&head, &caller, address)));
         if let Err(refusal) = caller.require(need) {
-            // What strangers try is not worth a line.
+            // Unauthenticated requests are not audited.
             if refusal.code == ProblemCode::Forbidden
                 && let Some((log, call)) = audit
             {
@@ -173,7 +167,7 @@ impl HttpServer {
             }
             return Err(refusal);
         }
-        // Callers without a token need not learn the cluster's ID.
+        // Do not reveal the cluster's ID to callers without a token.
         let names_cluster = need != Need::Nothing;
         if names_cluster {
             history::require(&self.app, &head.headers)?;
@@ -185,9 +179,11 @@ impl HttpServer {
         let request = Request::from_parts(head, Body::new(body));
         let Ok(mut answer) = self.router.clone().call(request).await;
         if let Some(Ok(methods)) = answer.headers().get(ALLOW).map(HeaderValue::to_str) {
-            // axum leaves no space between them.
+            // axum separates the methods without a space.
             let methods = HeaderValue::try_from(methods.replace(',', ", "));
-            answer.headers_mut().insert(ALLOW, methods.expect("it was legal before"));
+            answer
+                .headers_mut()
+                .insert(ALLOW, methods.expect("adding spaces keeps the header valid"));
         }
         if let Some(history) = history::current(&self.app).filter(|_| names_cluster) {
             answer.headers_mut().insert(KV_CLUSTER, history.header());
@@ -195,13 +191,13 @@ impl HttpServer {
         if let Some((log, call)) = audit {
             let refusal = answer.extensions().get::<ApiError>();
             let status = refusal.map_or(answer.status().as_u16(), |refusal| refusal.status);
-            // It is done: that this line is missing shows that nobody knows how it ended.
+            // The request has already run, so ignore a failure. The missing line shows that the outcome was not recorded.
             let _ = log.write(&call.answered(status)).await;
         }
         Ok(answer)
     }
 
-    /// Writes a problem out, adds what all answers carry, and counts.
+    /// Renders a rejection, adds the headers that all responses have, and records the request in the metrics.
     fn finished(
         &self,
         mut answer: Response,
@@ -224,7 +220,7 @@ impl HttpServer {
     }
 }
 
-/// Takes a share of the memory for requests where one client may have hundreds under way: over HTTP/2.
+/// Limits the number of headers. Over HTTP/2, where one client can have hundreds of requests in flight, also charges the headers to the request buffer.
 fn memory_for_headers(app: &App, head: &Parts) -> Result<Option<Share>, ApiError> {
     if head.headers.len() > HEADERS_MAX {
         let detail = format!("too many headers: the limit is {HEADERS_MAX}");
@@ -238,7 +234,7 @@ fn memory_for_headers(app: &App, head: &Parts) -> Result<Option<Share>, ApiError
     share.map(Some).ok_or_else(|| of_body(BodyError::Overloaded))
 }
 
-/// What `GET` would answer, without its body but with its length.
+/// Turns a response into a `HEAD` response: drops the body, and keeps its length.
 fn leave_out_body(answer: &mut Response) {
     let has_no_length =
         matches!(answer.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
@@ -251,7 +247,7 @@ fn leave_out_body(answer: &mut Response) {
     *answer.body_mut() = Body::empty();
 }
 
-/// What a call asks for that is not on a key.
+/// Returns the metrics label for any request except a single-key request.
 fn operation_of(head: &Parts) -> Operation {
     let path = head.uri.path();
     let is_under = |prefix: &str| {

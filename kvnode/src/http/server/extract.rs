@@ -25,14 +25,14 @@ use crate::frontend::quotas::Share;
 use crate::frontend::rejection::{ApiError, of_body, refuse};
 use crate::runtime::clock::parse_duration;
 
-/// Time for an answer to reach its client.
+/// Time reserved for the response to reach the client.
 const ON_THE_WAY: Duration = Duration::from_millis(20);
 
-/// The parameters of a call. One that the call does not have is refused, never ignored.
+/// The query parameters of a request. Unknown parameters are rejected, never ignored.
 #[derive(Debug)]
 pub struct Params<T>(pub T);
 
-/// The parameters of a call that has none.
+/// The query parameters of a request that takes none.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NoParams {}
@@ -45,7 +45,7 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Params<T> {
     }
 }
 
-/// Reads the query of a request.
+/// Parses the query string.
 pub fn parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
     if !uri.query().is_none_or(is_encoded_text) {
         let detail = "query parameters must be percent-encoded UTF-8; use the `_b64` parameters \
@@ -63,7 +63,7 @@ pub fn parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
     }
 }
 
-/// A parameter such as `30s`.
+/// Deserializes a duration parameter such as `30s`.
 pub fn duration<'de, D: Deserializer<'de>>(text: D) -> Result<Option<Duration>, D::Error> {
     let text = String::deserialize(text)?;
     let parsed = parse_duration(&text);
@@ -72,19 +72,18 @@ pub fn duration<'de, D: Deserializer<'de>>(text: D) -> Result<Option<Duration>, 
     })
 }
 
-/// When a request that is complete now must be answered: within the time that its sender waits, and the time
-/// that this node takes at the most.
+/// The time by which a request must have its response. It is based on the client's timeout or the node's request timeout, whichever is shorter.
 #[derive(Clone, Copy, Debug)]
 pub struct Deadline(pub Instant);
 
 impl Deadline {
-    /// The deadline of a request with these headers.
+    /// Computes the deadline from `KV-Timeout-Ms`, starting now.
     pub fn of(headers: &HeaderMap, limits: &ClientLimits) -> Result<Self, ApiError> {
         let patience = kvapi::headers::timeout(headers).map_err(|_| {
             let detail = format!("`{KV_TIMEOUT_MS}` must be a positive number of milliseconds");
             refuse(ProblemCode::MalformedRequest, detail)
         })?;
-        // The answer has to reach its client before that gives up.
+        // The response must arrive before the client times out.
         let in_time = |patience: Duration| patience - (patience / 10).min(ON_THE_WAY);
         let longest = limits.request_timeout;
         Ok(Self(Instant::now() + patience.map_or(longest, |it| in_time(it).min(longest))))
@@ -99,7 +98,7 @@ impl FromRequestParts<Arc<App>> for Deadline {
     }
 }
 
-/// A document in a request or an answer.
+/// A JSON request or response body.
 #[derive(Debug)]
 pub struct Json<T>(pub T);
 
@@ -111,7 +110,7 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<Arc<App>> for Json<T> {
     }
 }
 
-/// The body of an order that has nothing to say: an empty document, or none under the same content type.
+/// The body of a command without arguments: `{}`, or an empty body with the JSON content type.
 #[derive(Debug)]
 pub struct EmptyJson;
 
@@ -126,7 +125,7 @@ impl FromRequest<Arc<App>> for EmptyJson {
     }
 }
 
-/// Reads a document of a bounded length.
+/// Reads and parses a JSON body of at most `bytes_max` bytes.
 pub async fn json<T: DeserializeOwned + Send + 'static>(
     request: Request,
     app: &App,
@@ -135,14 +134,13 @@ pub async fn json<T: DeserializeOwned + Send + 'static>(
     Ok(json_with_share(request, app, bytes_max).await?.0)
 }
 
-/// As [`json`], with the document's share of the request buffer.
+/// Like [`json`], but also returns the body's share of the request buffer.
 pub async fn json_with_share<T: DeserializeOwned + Send + 'static>(
     request: Request,
     app: &App,
     bytes_max: usize,
 ) -> Result<(T, Share), ApiError> {
-    // Pages of other sites can send any other type without being asked who they are. So every `POST` of an operator takes
-    // a document, if only an empty one.
+    // Pages of other sites can send any other content type without a CORS preflight. That is why every admin `POST` requires JSON, even if the body is empty.
     if !is_json(request.headers()) {
         let detail = "the body must be JSON, with `Content-Type: application/json`";
         return Err(refuse(ProblemCode::UnsupportedMediaType, detail));
@@ -157,7 +155,7 @@ pub async fn json_with_share<T: DeserializeOwned + Send + 'static>(
 }
 
 fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
-    // serde takes an array as well, for the fields in their order.
+    // serde would also accept an array of the fields in order.
     let is_object = bytes.trim_ascii_start().starts_with(b"{");
     if !is_object {
         return Err(refuse(ProblemCode::MalformedRequest, "the body must be a JSON object"));
@@ -169,8 +167,7 @@ fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     })
 }
 
-/// Where in a document the first thing is that the call does not take, such as `ops[3].by`. Looked for only where there
-/// is one, since it takes longer than to read the document.
+/// Returns the path of the first invalid field, such as `ops[3].by`. Tracking the path slows parsing down, so this is a second pass that runs only after an error.
 fn place_of_error<T: DeserializeOwned>(document: &[u8]) -> String {
     let mut reader = serde_json::Deserializer::from_slice(document);
     match serde_path_to_error::deserialize::<_, T>(&mut reader) {
@@ -186,7 +183,7 @@ impl<T: Serialize> IntoResponse for Json<T> {
     }
 }
 
-/// Whether a request says that its body is JSON.
+/// Returns whether the request's `Content-Type` is JSON.
 fn is_json(headers: &HeaderMap) -> bool {
     let Some(text) = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()) else {
         return false;

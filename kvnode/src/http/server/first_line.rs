@@ -8,26 +8,26 @@ use std::sync::{Mutex, PoisonError};
 
 use http::Request;
 
-/// Longer lines are no requests: hyper refuses their heads.
+/// Longer lines are not tracked, because hyper rejects such requests.
 const BYTES_MAX: usize = 1 << 16;
 
-/// The first line of the request that a connection reads.
+/// The first line of the request that a connection is reading.
 #[derive(Debug, Default)]
 pub struct FirstLine(Mutex<Line>);
 
 #[derive(Debug, Default)]
 enum Line {
-    /// Nothing to look for before the next request.
+    /// Nothing to check until the next request.
     #[default]
     Read,
-    /// So much of it has come.
+    /// The part of the line that has arrived so far.
     Begun(Vec<u8>),
-    /// It ends here, with a `#`.
+    /// The part of the line before a `#`.
     Cut(Vec<u8>),
 }
 
 impl FirstLine {
-    /// Looks at bytes that came; `is_new` if a request begins with them.
+    /// Inspects bytes read from the connection. `is_new` is true if they start a request.
     pub fn look_at(&self, bytes: &[u8], is_new: bool) {
         let mut line = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut begun = match std::mem::take(&mut *line) {
@@ -53,7 +53,7 @@ impl FirstLine {
         };
     }
 
-    /// Whether this request's target was cut off.
+    /// Returns whether hyper truncated this request's target at a `#`.
     pub fn was_cut<B>(&self, request: &Request<B>) -> bool {
         let mut line = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match std::mem::take(&mut *line) {

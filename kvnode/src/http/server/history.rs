@@ -9,18 +9,18 @@ use kvcore::cluster::ClusterState;
 use super::app::App;
 use crate::frontend::rejection::{ApiError, not_initialised, refuse};
 
-/// This node's cluster and history, if it has any.
+/// Returns this node's cluster and history, or `None` before the bootstrap.
 pub fn current(app: &App) -> Option<History> {
     let view = app.service().view()?;
     Some(History::new(view.state.cluster.0, Some(recoveries(&view.state))))
 }
 
-/// A recovery of the membership service alone loses no key.
+/// Counts the recoveries that may have lost keys. A recovery of only the membership service loses none.
 fn recoveries(state: &ClusterState) -> u64 {
     state.recoveries.iter().filter(|recovery| !recovery.survivors.is_empty()).count() as u64
 }
 
-/// Rejects a request that names another cluster or history.
+/// Rejects a request whose `KV-Cluster` header is for another cluster or history.
 pub fn require(app: &App, headers: &HeaderMap) -> Result<(), ApiError> {
     let Some(header) = headers.get(KV_CLUSTER) else { return Ok(()) };
     let malformed = "`KV-Cluster` must be a cluster ID, optionally followed by `.RECOVERIES`";

@@ -1,4 +1,4 @@
-//! What every HTTP request passes through: connections, routes, bodies and problems.
+//! The layers that every HTTP request passes through: connections, dispatch, authorization, bodies and error responses.
 
 pub mod app;
 pub mod audit;

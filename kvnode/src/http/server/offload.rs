@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-/// A smaller document takes about as long as the hop to another thread.
+/// Processing a smaller document takes about as long as the hop to another thread.
 const INLINE_BYTES_MAX: usize = 32 << 10;
 
 /// Limits how many large documents are processed at a time.
@@ -20,7 +20,7 @@ pub struct Offload {
 }
 
 impl Offload {
-    /// Processes as many documents at a time as the runtime has network threads.
+    /// Allows as many concurrent documents as the runtime has network threads.
     pub fn new() -> Self {
         let threads = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
         Self { permits: Arc::new(Semaphore::new(threads)) }

@@ -1,4 +1,4 @@
-//! The problem codes of the errors that only the HTTP frontend returns.
+//! Maps the errors that only the HTTP frontend returns to problem codes.
 
 use axum::response::{IntoResponse, Response};
 use http::Uri;
@@ -18,13 +18,13 @@ use crate::status::plans::{name_of, with_names};
 use crate::status::possible::{can_cancel, can_drain, can_remove, can_roll_back, is_staged};
 use crate::view::View;
 
-/// Seconds after which a client that was told to come back should.
+/// The value of `Retry-After`.
 pub const RETRY_AFTER_SECONDS: u32 = 1;
 
-/// Characters of an unknown path that are repeated.
+/// Maximum number of characters of an unknown path that the error repeats.
 const PATH_SHOWN_MAX: usize = 128;
 
-/// As a response it only carries its problem: [`HttpServer`](super::dispatch::HttpServer) writes all of them out.
+/// The response only carries the rejection as an extension. [`HttpServer`](super::dispatch::HttpServer) renders it.
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut answer = Response::default();
@@ -33,22 +33,22 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// For a path that the API does not have.
+/// The fallback handler for unknown paths.
 pub async fn no_such_path(uri: Uri) -> ApiError {
     let shown: String = uri.path().chars().take(PATH_SHOWN_MAX).collect();
     refuse(ProblemCode::NoSuchRoute, format!("unknown API path `{shown}`"))
 }
 
-/// For a method that a path does not have; `Allow` names those that it has.
+/// Returns the rejection for an unsupported method. The response's `Allow` header lists the supported ones.
 #[must_use]
 pub fn method_not_allowed() -> ApiError {
     refuse(ProblemCode::MethodNotAllowed, "method not allowed for this path")
 }
 
-/// What to do about an empty node whose seed belongs to a cluster.
+/// The hint for an empty node whose seed belongs to a cluster.
 pub const SEED_HINT: &str = "run `kvctl status` on the seed's node, and `kvctl recover` there if its cluster has lost its majority";
 
-/// Maps the errors of founding a cluster.
+/// Maps an error from bootstrapping a cluster.
 #[must_use]
 pub fn of_init(error: InitError) -> ApiError {
     let detail = chain(&error);
@@ -83,7 +83,7 @@ pub fn of_init(error: InitError) -> ApiError {
     })
 }
 
-/// Maps the errors of moving a leadership.
+/// Maps an error of a leadership transfer.
 #[must_use]
 pub fn of_transfer(error: TransferError, view: Option<&View>) -> ApiError {
     let detail = error.to_string();
@@ -98,7 +98,7 @@ pub fn of_transfer(error: TransferError, view: Option<&View>) -> ApiError {
         TransferError::NotAnOwner { name: _, partition } => {
             problem(ProblemCode::Conflict).with_partition(partition).with_hint("kvctl ring show")
         }
-        // A leadership that moves twice is no harm.
+        // Repeating a leadership transfer is harmless.
         TransferError::Request(RequestError::OutcomeUnknown) => {
             problem(ProblemCode::OutcomeUnknown).with_outcome(Outcome::Unknown, Retry::Safe)
         }
@@ -106,7 +106,7 @@ pub fn of_transfer(error: TransferError, view: Option<&View>) -> ApiError {
     })
 }
 
-/// Maps the errors of operators' orders. The view puts names to the nodes.
+/// Maps an error of an operator's command. The view resolves node IDs to names.
 #[must_use]
 pub fn of_order(error: &CommandError, view: Option<&View>) -> ApiError {
     let detail = view.map_or_else(|| error.to_string(), |view| with_names(error, view));
@@ -180,7 +180,7 @@ pub fn of_order(error: &CommandError, view: Option<&View>) -> ApiError {
     })
 }
 
-/// Maps the refusals of group 0.
+/// Maps a rejection by group 0.
 fn of_cluster(refusal: &ClusterRefusal, detail: &str, view: Option<&View>) -> ApiError {
     let problem = |code| Problem::new(code, detail);
     let broken = |rule: &str| {
@@ -250,7 +250,7 @@ fn of_cluster(refusal: &ClusterRefusal, detail: &str, view: Option<&View>) -> Ap
     })
 }
 
-/// Maps the errors of key paths.
+/// Maps an error in a key path.
 #[must_use]
 pub fn of_key(error: KeyPathError) -> ApiError {
     let code = match error {
@@ -261,7 +261,7 @@ pub fn of_key(error: KeyPathError) -> ApiError {
     refuse(code, error.to_string())
 }
 
-/// Maps the errors of condition headers.
+/// Maps an error in a conditional header.
 #[must_use]
 pub fn of_condition(error: ConditionError) -> ApiError {
     refuse(ProblemCode::MalformedCondition, error.to_string())

@@ -25,12 +25,12 @@ pub struct ReadLimiter {
 }
 
 impl ReadLimiter {
-    /// A limiter that takes its permit from `pool`.
+    /// Creates a limiter that takes its permit from `pool`.
     pub fn new(pool: Pool) -> Self {
         Self { pool, permit: None }
     }
 
-    /// Reads from `stream`, and asks for a permit if a small read was not enough.
+    /// Reads from `stream`, and tries to get a permit if a small read was not enough.
     pub fn poll_read(
         &mut self,
         stream: &mut (impl AsyncRead + Unpin),

@@ -1,4 +1,4 @@
-//! Response bodies that hold values until the client has read them, however slowly.
+//! Response bodies that count against the response buffer until the client has read them.
 
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -12,8 +12,7 @@ use crate::frontend::quotas::{Quotas, Share};
 use crate::frontend::rejection::{ApiError, too_many};
 use crate::frontend::response_memory::ResponseMemory;
 
-/// A value that counts against the memory for answers until its client took it. Small ones do not, where a connection has
-/// one at a time.
+/// Charges a value to the response buffer until the client has read it. Small values are exempt if the request has no client quotas, because its connection then has one response at a time.
 pub fn counted(app: &App, extensions: &Extensions, value: Bytes) -> Result<Bytes, ApiError> {
     if value.len() < LARGE_ANSWER_BYTES && extensions.get::<std::sync::Arc<Quotas>>().is_none() {
         return Ok(value);
@@ -22,7 +21,7 @@ pub fn counted(app: &App, extensions: &Extensions, value: Bytes) -> Result<Bytes
     Ok(held(value, share))
 }
 
-/// As [`counted`], for a value that was read through `memory`.
+/// Like [`charge`], for a value that was read through `memory`.
 pub fn admitted(
     app: &App,
     extensions: &Extensions,
@@ -35,7 +34,7 @@ pub fn admitted(
     }
 }
 
-/// A document with values that were counted before.
+/// Encodes a JSON response whose values are already charged to `share`.
 pub async fn document(
     app: &App,
     document: impl Serialize + Send + 'static,
@@ -47,8 +46,7 @@ pub async fn document(
     json_response(held(json, share))
 }
 
-/// A document that `build` makes from values that were read through `memory`. It is rejected if its encoding does not
-/// fit, so the request must have had no effect.
+/// Encodes the JSON response that `build` creates from values read through `memory`. The response is rejected if its encoding does not fit, so the request must have had no effect.
 pub async fn read_only_document<T: Serialize>(
     app: &App,
     extensions: &Extensions,
@@ -78,7 +76,7 @@ fn json_response(json: Bytes) -> Response {
     ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], json).into_response()
 }
 
-/// Bytes that give a share back when they are gone.
+/// Attaches a share to bytes, so that dropping the bytes releases the share.
 fn held(bytes: Bytes, share: Share) -> Bytes {
     struct Held {
         bytes: Bytes,

@@ -32,14 +32,14 @@ use crate::http::admin::{
 };
 use crate::http::kv::{batch, keys, ring, scan, watch};
 
-/// The paths that end in a key, each with its twin for keys in base64url.
+/// The paths that end in a key, each paired with its base64url variant.
 const KEY_PATHS: [(&str, &str); 2] =
     [("/v1/kv/{key}", "/v1/kv64/{key}"), ("/v1/locate/{key}", "/v1/locate64/{key}")];
 /// Canonical base64url: the spare bits of the last character are zero.
 const BASE64_URL: &str =
     "^([A-Za-z0-9_-]{4})*([A-Za-z0-9_-][AQgw]|[A-Za-z0-9_-]{2}[AEIMQUYcgkosw048])?$";
 
-/// The calls on a key, which no router sees, and what problems and the parts of streams look like.
+/// The OpenAPI description of the key requests, which bypass the router, and the schemas of problems and stream elements.
 #[derive(OpenApi)]
 #[openapi(
     paths(keys::get, keys::put, keys::change, keys::delete, ring::locate),
@@ -47,7 +47,7 @@ const BASE64_URL: &str =
 )]
 struct KeyCalls;
 
-/// The calls over this state.
+/// Builds the router for all requests except key requests.
 pub fn router(app: Arc<App>) -> Router {
     let (router, api) = calls(Arc::clone(&app));
     let page = Router::new()
@@ -62,7 +62,6 @@ pub fn router(app: Arc<App>) -> Router {
     let document = async move |_: Params<NoParams>| {
         ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], description.clone())
     };
-    // What the contract has and this version does not.
     router
         .merge(page)
         .route("/openapi.json", get(document))
@@ -70,7 +69,7 @@ pub fn router(app: Arc<App>) -> Router {
         .method_not_allowed_fallback(async || method_not_allowed())
 }
 
-/// The calls that this version has, and their description.
+/// Builds the API routes and their OpenAPI description.
 fn calls(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
     OpenApiRouter::with_openapi(KeyCalls::openapi())
         .routes(routes!(ring::ring))
@@ -114,7 +113,7 @@ fn calls(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .split_for_parts()
 }
 
-/// The description as JSON, with what holds for all calls.
+/// Completes the OpenAPI description with what all operations have in common, and encodes it as JSON.
 fn described(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
     api.info = InfoBuilder::new()
         .title("ringkv")
@@ -129,7 +128,7 @@ fn described(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
         )))
         .build();
     for (raw, base64) in KEY_PATHS {
-        let item = api.paths.paths.get(raw).cloned().expect("the calls on keys are described");
+        let item = api.paths.paths.get(raw).cloned().expect("the key paths are described");
         api.paths.paths.insert(base64.to_owned(), item);
     }
     for (path, item) in &mut api.paths.paths {
@@ -139,7 +138,7 @@ fn described(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
             if need_of(&Method::GET, path) == Some(Need::Nothing) {
                 operation.security = Some(Vec::new());
             }
-            // Handlers serve several methods and paths, and generated clients want a name for each.
+            // A handler can serve several methods and paths, but generated clients need a unique ID for each operation.
             let name = operation.operation_id.take().unwrap_or_default();
             operation.operation_id = Some(format!("{method}{name}{encoding}"));
         }
@@ -152,16 +151,16 @@ fn described(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
     }});
     api["security"] = json!([{"token": []}, {}]);
     for (_, base64) in KEY_PATHS {
-        let item = api["paths"][base64].as_object_mut().expect("it was added above");
+        let item = api["paths"][base64].as_object_mut().expect("the base64 path was added above");
         for operation in item.values_mut() {
-            // The key comes first.
+            // The key is the first parameter.
             operation["parameters"][0]["schema"] =
                 json!({"type": "string", "minLength": 2, "pattern": BASE64_URL});
         }
     }
     // utoipa does not pass `deny_unknown_fields` on to the variants of an enum.
     let changes = api["components"]["schemas"]["RingChange"]["oneOf"].as_array_mut();
-    for change in changes.expect("it is an enum") {
+    for change in changes.expect("RingChange is an enum") {
         change["additionalProperties"] = json!(false);
     }
     for (path, item) in api["paths"].as_object_mut().expect("there are paths") {
@@ -182,7 +181,7 @@ fn described(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
     api.to_string().into_bytes()
 }
 
-/// Declares the headers of an operation's responses. Generated clients return only those.
+/// Declares the headers of an operation's responses. Generated clients expose only declared headers.
 fn describe_headers(path: &str, method: &str, operation: &mut Value) {
     let header = |kind: &str, description: &str| {
         let format = (kind == "integer").then_some(("format".to_owned(), json!("int64")));
@@ -219,9 +218,9 @@ fn describe_headers(path: &str, method: &str, operation: &mut Value) {
     }
 }
 
-/// utoipa describes an unsigned number as a signed one with a minimum, which halves its range, and a parameter or
-/// body that may be left out as one that may be `null`. Generators know no unsigned formats and fall back to 32 bits,
-/// so all these numbers are `int64`.
+/// Corrects the types that utoipa generates.
+///
+/// utoipa describes an unsigned integer as a signed one with a minimum, which halves its range, and an optional parameter or body as nullable. Generators support no unsigned formats and fall back to 32 bits, so all these integers become `int64`.
 fn correct_types(part: &mut Value) {
     if part["format"] == "int32" && part["minimum"].is_u64() && part["maximum"].is_null() {
         (part["format"], part["maximum"]) = (json!("int64"), json!(u32::MAX));
@@ -244,7 +243,7 @@ fn correct_types(part: &mut Value) {
     }
 }
 
-/// The operations of a path, with what tells a `HEAD` from the `GET` of the same handler.
+/// Returns the operations of a path, each with the ID prefix that distinguishes `HEAD` from the `GET` of the same handler.
 fn operations(item: &mut PathItem) -> impl Iterator<Item = (&'static str, &mut Operation)> {
     let PathItem { get, head, put, post, delete, .. } = item;
     let all = [("", get), ("head_", head), ("", put), ("", post), ("", delete)];

@@ -1,4 +1,4 @@
-//! Connection slots: which open connection is closed when few slots are free.
+//! Connection slots: chooses which open connection to close when few slots are free.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,19 +9,16 @@ use tokio::task::AbortHandle;
 
 use super::watchdog::Activity;
 
-/// In this time clients send their first request.
+/// The time within which a client is expected to send its first request.
 const TIME_TO_ASK: Duration = Duration::from_millis(500);
 
 /// An open connection.
 #[derive(Debug)]
 pub struct Place {
-    /// Since when it is open.
     pub since: Instant,
-    /// Its task.
     pub task: AbortHandle,
-    /// What happens on it.
     pub activity: Arc<Activity>,
-    /// Tells it to end as soon as no request is under way.
+    /// Notified to close the connection as soon as no request is in progress.
     pub leave: Arc<Notify>,
 }
 
@@ -30,17 +27,15 @@ pub struct Place {
 pub struct Slots(VecDeque<Place>);
 
 impl Slots {
-    /// Adds a connection.
     pub fn add(&mut self, place: Place) {
         if self.0.len() == self.0.capacity() {
-            // It grows only if that was not enough.
+            // Prune finished connections first, so that the queue grows only if that frees nothing.
             self.0.retain(|place| !place.task.is_finished());
         }
         self.0.push_back(place);
     }
 
-    /// Has a connection give way: one that does not ask for anything, or else one that has been idle for a while. Only if
-    /// there is none of them, it is one that has just come.
+    /// Closes one connection to free its slot. Prefers a connection that has sent no request within `FIRST_REQUEST_WAIT`, then an idle one, and last one that has just opened.
     pub fn make_room(&mut self) {
         let is_new = |place: &Place| !place.activity.has_asked();
         if let Some(silent) = self.take(|it| is_new(it) && it.since.elapsed() > TIME_TO_ASK) {

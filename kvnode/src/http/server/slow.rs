@@ -12,10 +12,10 @@ use kvapi::headers::{KV_PARTITION, KV_SERVED_BY};
 
 use crate::rpc::timings::WriteTimings;
 
-/// Lines in one second; more would cost what they complain of.
+/// Maximum number of log lines per second. More logging would itself slow requests down.
 const LINES_PER_SECOND_MAX: u32 = 10;
 
-/// Counts the lines of a second.
+/// The rate-limited log of slow requests.
 #[derive(Debug, Default)]
 pub struct SlowRequests {
     second: Mutex<Option<Second>>,
@@ -28,7 +28,7 @@ struct Second {
 }
 
 impl SlowRequests {
-    /// Tells of a request that took this long since it was complete, unless too many were told lately.
+    /// Logs a slow request, subject to the rate limit. `took` is measured from when the request was fully received.
     pub fn tell(&self, head: &Parts, answer: &Response, took: Duration) {
         let Some(untold) = self.admit(Instant::now()) else { return };
         let header = |name| answer.headers().get(name).and_then(|value| value.to_str().ok());
@@ -45,8 +45,7 @@ impl SlowRequests {
         );
     }
 
-    /// Whether there is room for one more line now: then how many requests of the last second with
-    /// any had none.
+    /// Applies the rate limit. Returns `None` to suppress the line, otherwise the number of suppressed lines to report. Only the first line of a second reports those of the previous second that had slow requests.
     fn admit(&self, now: Instant) -> Option<u32> {
         let mut second = self.second.lock().unwrap_or_else(PoisonError::into_inner);
         match second.as_mut() {
@@ -63,7 +62,7 @@ impl SlowRequests {
     }
 }
 
-/// Where a write's time went: what the leader did not spend on it, it spent on its way there.
+/// Formats the breakdown of a write's latency. Time that the leader did not measure is reported as queueing.
 fn parts(spent: &WriteTimings, took: Duration) -> String {
     let seconds = |millis: u32| f64::from(millis) / 1000.0;
     format!(
@@ -75,7 +74,7 @@ fn parts(spent: &WriteTimings, took: Duration) -> String {
     )
 }
 
-/// The length of the value that was sent or asked for.
+/// Returns the size of the value that was written or read.
 fn bytes_of(head: &Parts, answer: &Response) -> Option<u64> {
     match head.method {
         Method::PUT => head.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok(),

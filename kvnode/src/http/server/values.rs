@@ -1,7 +1,6 @@
 //! Encodes numbers for response headers, and bytes for JSON bodies.
 //!
-//! A number takes one small allocation, because every response has some. Plain text is sent as text, and other bytes
-//! as base64.
+//! Every response has numeric headers, so each takes only one small allocation. Plain text is sent as text, and other bytes as base64.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -11,26 +10,27 @@ use http::HeaderValue;
 /// Digits of the largest `u64`.
 const DIGITS_MAX: usize = 20;
 
-/// A number in decimal.
+/// Formats a number as a decimal header value.
 #[must_use]
 pub fn decimal(number: u64) -> HeaderValue {
     let mut buffer = [0; DIGITS_MAX];
-    HeaderValue::from_bytes(digits(number, &mut buffer)).expect("digits are legal in headers")
+    HeaderValue::from_bytes(digits(number, &mut buffer)).expect("digits are valid in headers")
 }
 
-/// The tag of a version: `"V"`.
+/// Formats a version as an ETag: `"V"`.
 #[must_use]
 pub fn etag(version: u64) -> HeaderValue {
     let mut buffer = [0; DIGITS_MAX];
     let digits = digits(version, &mut buffer);
     let mut quoted = [b'"'; DIGITS_MAX + 2];
     quoted[1..=digits.len()].copy_from_slice(digits);
-    HeaderValue::from_bytes(&quoted[..digits.len() + 2]).expect("a quoted number is legal")
+    HeaderValue::from_bytes(&quoted[..digits.len() + 2])
+        .expect("a quoted number is valid in headers")
 }
 
-/// Bytes as a document has them: as text, or in base64 if they are none.
+/// Encodes bytes for JSON. Returns `(text, None)` for plain text, and `(None, base64)` otherwise.
 pub fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
-    // JSON has six characters for each control character.
+    // JSON escapes a control character as six characters.
     let is_plain = |text: &&str| text.chars().all(|it| !it.is_control() || it.is_whitespace());
     match std::str::from_utf8(bytes).ok().filter(is_plain) {
         Some(text) => (Some(text.to_owned()), None),
@@ -38,10 +38,7 @@ pub fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     }
 }
 
-/// The bytes that a request has in a field `name`, or in base64 in the one beside it.
-///
-/// # Errors
-/// What is wrong with them.
+/// Decodes bytes that a request sends either as text in the field `name` or as base64 in `name_b64`. The error is a message for the client.
 pub fn bytes_of(
     text: Option<String>,
     base64: Option<String>,

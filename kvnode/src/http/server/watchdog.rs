@@ -1,7 +1,6 @@
 //! Detects a silent, idle or stalled connection without a timer per request.
 //!
-//! The connection records its activity in a few counters, and [`Watchdog::judge`] periodically compares them with their
-//! previous values. A timeout is therefore accurate to one [`Watchdog::interval`].
+//! The connection records its activity in a few counters, and [`Watchdog::check`] periodically compares them with their previous values. A timeout is therefore accurate to one [`Watchdog::interval`].
 
 use std::io;
 use std::pin::Pin;
@@ -23,7 +22,7 @@ use crate::runtime::memory::Pool;
 /// Copying a response of up to this size for `send` costs less than the kernel's longer path for `writev`.
 const JOINED_BYTES_MAX: usize = 2048;
 
-/// What happened on a connection so far.
+/// The activity counters of a connection.
 #[derive(Debug, Default)]
 pub struct Activity {
     bytes_read: AtomicU64,
@@ -31,24 +30,24 @@ pub struct Activity {
     is_write_blocked: AtomicBool,
     requests_begun: AtomicU64,
     requests_open: AtomicU32,
-    /// `bytes_read` when the last request ended: more than that is the start of another.
+    /// `bytes_read` when the last request ended. Any further bytes are the start of the next request.
     bytes_at_end: AtomicU64,
     is_multiplexed: AtomicBool,
-    /// Whether nothing was under way the last two times that somebody looked.
+    /// Whether the last two watchdog checks both found the connection idle.
     is_idle: AtomicBool,
     first_line: FirstLine,
     /// Notified when a response takes memory from the response buffer.
     pub(super) large_response: Notify,
 }
 
-/// A request under way on a connection; it ends when this is dropped.
+/// A guard that counts a request as in progress until it is dropped.
 #[derive(Debug)]
 pub struct OpenRequest {
     activity: Arc<Activity>,
 }
 
 impl Activity {
-    /// Notes the start of a request. On a multiplexed connection bytes also arrive between requests.
+    /// Records the start of a request. On a multiplexed connection, bytes also arrive between requests.
     #[must_use]
     pub fn begin(self: &Arc<Self>, is_multiplexed: bool) -> OpenRequest {
         self.requests_open.fetch_add(1, Ordering::Relaxed);
@@ -59,37 +58,35 @@ impl Activity {
         OpenRequest { activity: Arc::clone(self) }
     }
 
-    /// Whether nothing has been read.
+    /// Returns whether nothing has been read yet.
     pub fn is_silent(&self) -> bool {
         self.bytes_read.load(Ordering::Relaxed) == 0
     }
 
-    /// Whether there ever was a request.
+    /// Returns whether the connection has received any request.
     pub fn has_asked(&self) -> bool {
         self.requests_begun.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether there has been no request for a while.
+    /// Returns whether the connection has had no request for at least one watchdog interval.
     pub fn is_idle(&self) -> bool {
         self.is_idle.load(Ordering::Relaxed) && self.requests_open.load(Ordering::Relaxed) == 0
     }
 
-    /// Whether a request is in progress.
     pub fn has_open_requests(&self) -> bool {
         self.requests_open.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether the last write found the socket's buffer full.
+    /// Returns whether the last write found the socket's buffer full.
     pub fn is_write_blocked(&self) -> bool {
         self.is_write_blocked.load(Ordering::Relaxed)
     }
 
-    /// The bytes that have been sent.
     pub fn bytes_written(&self) -> u64 {
         self.bytes_written.load(Ordering::Relaxed)
     }
 
-    /// The first line of the request that was read last.
+    /// Returns the first line of the most recent request.
     pub fn first_line(&self) -> &FirstLine {
         &self.first_line
     }
@@ -108,7 +105,7 @@ impl Activity {
 }
 
 impl OpenRequest {
-    /// Notes that the response takes memory from the response buffer.
+    /// Records that the response takes memory from the response buffer.
     pub fn note_large_response(&self) {
         self.activity.large_response.notify_one();
     }
@@ -122,7 +119,7 @@ impl Drop for OpenRequest {
     }
 }
 
-/// A connection's stream that notes its activity.
+/// A connection's stream, wrapped to record its activity.
 #[derive(Debug)]
 pub struct Watched {
     stream: Stream,
@@ -131,13 +128,13 @@ pub struct Watched {
 }
 
 impl Watched {
-    /// Notes what happens on `stream` in `activity`. A large read buffer counts against `read_buffers`.
+    /// Wraps `stream` to record its reads and writes in `activity`. A large read buffer counts against `read_buffers`.
     #[must_use]
     pub fn new(stream: Stream, activity: Arc<Activity>, read_buffers: Pool) -> Self {
         Self { stream, activity, reads: ReadLimiter::new(read_buffers) }
     }
 
-    /// TLS would otherwise copy up to 64 KiB for each client that reads nothing. Plain TCP has nothing to flush.
+    /// Flushes before writing. TLS would otherwise buffer up to 64 KiB for each client that reads nothing. Plain TCP has nothing to flush.
     fn write_after_flush(
         &mut self,
         context: &mut Context<'_>,
@@ -214,16 +211,14 @@ impl AsyncWrite for Watched {
     }
 }
 
-/// What is to become of a connection.
+/// The watchdog's decision about a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Leave it open.
     Keep,
-    /// Close it.
     Close(Closed),
 }
 
-/// Judges one connection.
+/// Enforces the timeouts of one connection.
 #[derive(Debug)]
 pub struct Watchdog {
     activity: Arc<Activity>,
@@ -231,25 +226,25 @@ pub struct Watchdog {
     idle_timeout: Duration,
     stall_timeout: Duration,
     seen: Seen,
-    /// When the connection last was in another state than now.
+    /// When the connection entered its current state.
     since: Instant,
 }
 
-/// What the connection was doing when it was last looked at.
+/// The state of a connection at a watchdog check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Seen {
-    /// Requests are under way.
+    /// At least one request is in progress.
     Busy,
-    /// The client takes no bytes; it had taken so many.
+    /// The client is not reading. Any change of `bytes_written` restarts the timeout.
     WriteBlocked { bytes_written: u64 },
-    /// Part of a request is there, or a new connection waits for its first.
+    /// Part of a request has arrived, or a new connection has not sent its first request.
     HeadExpected { requests_begun: u64 },
-    /// Nothing is under way.
+    /// No request is in progress.
     Idle { requests_begun: u64 },
 }
 
 impl Watchdog {
-    /// A watchdog of a connection that was opened now.
+    /// Creates the watchdog for a connection that opened at `now`.
     #[must_use]
     pub fn new(activity: Arc<Activity>, limits: &ClientLimits, now: Instant) -> Self {
         Self {
@@ -262,19 +257,19 @@ impl Watchdog {
         }
     }
 
-    /// How often to judge: a quarter of the shortest limit.
+    /// Returns the interval between checks: a quarter of the shortest timeout.
     #[must_use]
     pub fn interval(&self) -> Duration {
         let shortest = self.head_timeout.min(self.idle_timeout).min(self.stall_timeout);
         (shortest / 4).max(Duration::from_millis(5))
     }
 
-    /// From now on the connection has no more than this much time between two requests.
+    /// Sets a shorter limit on the time between two requests.
     pub fn shorten_idle_timeout(&mut self, timeout: Duration) {
         self.idle_timeout = timeout;
     }
 
-    /// What is to become of the connection now.
+    /// Checks the connection against its timeouts.
     pub fn judge(&mut self, now: Instant) -> Verdict {
         let seen = self.look();
         let is_idle = seen == self.seen && matches!(seen, Seen::Idle { .. });

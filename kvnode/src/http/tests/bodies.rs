@@ -130,7 +130,7 @@ async fn a_client_that_asks_before_it_sends_is_told_to_go_on_or_not() {
     connection.send(format!("{ask}{}\r\n\r\n", MIB + 1)).await;
     let answer = connection.answer(false).await;
     assert_eq!((answer.status, answer.code().as_str()), (413, "value-too-large"));
-    assert!(connection.rest().await.is_empty(), "nothing follows the refusal");
+    assert!(connection.rest().await.is_empty(), "nothing follows the rejection");
 }
 
 #[tokio::test]
@@ -230,7 +230,7 @@ async fn a_stalled_body_loses_its_memory_to_a_waiting_one() {
     assert_eq!(stalled.answer(false).await.status, 408);
 }
 
-/// Limits under which no timeout ends a test's requests.
+/// Returns limits whose timeouts are too long to fire during a test.
 fn patient() -> ClientLimits {
     let long = Duration::from_secs(60);
     ClientLimits { request_timeout: long, body_pause_max: long, ..ClientLimits::default() }
@@ -284,5 +284,6 @@ async fn values_that_a_batch_reads_take_memory_until_their_client_has_them() {
     let statuses: Vec<u16> = results.results.iter().map(|result| result.status).collect();
     assert_eq!(statuses, [200, 204], "the stalled clients have kept their memory");
     drop(slow);
-    super::raw::wait_for("the values to go", || server.app.quotas().answers.used() == 0).await;
+    super::raw::wait_for("the values to be released", || server.app.quotas().answers.used() == 0)
+        .await;
 }

@@ -17,7 +17,7 @@ use crate::frontend::limits::HEADERS_MAX;
 /// Type of the first frame that a server sends.
 const HTTP2_SETTINGS: u8 = 4;
 
-/// Limits short enough for a test to meet them.
+/// Returns timeouts that are short enough to fire during a test.
 fn short() -> ClientLimits {
     ClientLimits {
         head_timeout: Duration::from_millis(200),
@@ -53,7 +53,7 @@ async fn a_raw_fragment_in_a_target_is_refused_and_never_another_key() {
     let server = TestServer::founded().await;
     let mut connection = server.connect().await;
     connection.send("PUT /v1/kv/order HTTP/1.1\r\nHost: t\r\nContent-Length: 3\r\n\r\n#17").await;
-    assert_eq!(connection.answer(false).await.status, 204, "a `#` in a value is none");
+    assert_eq!(connection.answer(false).await.status, 204, "a `#` in a value is not a fragment");
     for parts in
         [&["PUT /v1/kv/order#17 HTTP/1.1\r\n"][..], &["PUT /v1/kv/or", "der#17 HTTP/1.1\r\n"]]
     {
@@ -220,7 +220,7 @@ async fn idle_connections_give_way_when_there_are_too_many() {
         idle.push(connection);
     }
     tokio::time::sleep(short().head_timeout).await;
-    // The first attempt may find no place yet; it makes one.
+    // The first attempt may find no free slot, but it causes one to be freed.
     let mut statuses = Vec::new();
     for _ in 0..4 {
         statuses.push(server.connect().await.ask("GET /livez", "", b"").await.status);
@@ -248,7 +248,7 @@ async fn connections_over_the_limit_are_told_so() {
         metrics.render(&[]).contains("ringkv_http_connections 1\n")
     })
     .await;
-    // The slot may be released a moment after the gauge drops.
+    // The slot may be released shortly after the gauge drops.
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         let status = server.connect().await.ask("GET /livez", "", b"").await.status;
@@ -272,7 +272,7 @@ async fn stopping_lets_requests_end_and_takes_no_more() {
     polling.send("GET /v1/ring?after_epoch=1&wait=30s HTTP/1.1\r\nHost: t\r\n\r\n").await;
     let mut busy = server.connect().await;
     busy.send("PUT /v1/kv/a HTTP/1.1\r\nHost: t\r\nContent-Length: 1\r\n\r\nv").await;
-    wait_for("the requests to be under way", || {
+    wait_for("the requests to be in flight", || {
         let writes = server.backend().writes.load(std::sync::atomic::Ordering::SeqCst);
         writes == 1 && server.app.quotas().waiters.used() == 1
     })
@@ -282,8 +282,8 @@ async fn stopping_lets_requests_end_and_takes_no_more() {
     assert_eq!(polling.answer(false).await.status, 304);
     assert!(idle.rest().await.is_empty());
     let answer = fresh.ask("GET /v1/kv/a", "", b"").await;
-    assert_eq!(answer.status, 404, "it had connected, and its request was on its way");
-    assert!(TcpStream::connect(server.address).await.is_err(), "it still listens");
+    assert_eq!(answer.status, 404, "a client that had already connected is served");
+    assert!(TcpStream::connect(server.address).await.is_err(), "the listener is still open");
     server.backend().held.send_replace(false);
     assert_eq!(busy.answer(false).await.status, 204);
     server.task.await.unwrap();
@@ -295,7 +295,7 @@ async fn stopping_does_not_wait_for_ever() {
     server.backend().held.send_replace(true);
     let mut busy = server.connect().await;
     busy.send("PUT /v1/kv/a HTTP/1.1\r\nHost: t\r\nContent-Length: 1\r\n\r\nv").await;
-    wait_for("the write to be under way", || {
+    wait_for("the write to be in flight", || {
         server.backend().writes.load(std::sync::atomic::Ordering::SeqCst) == 1
     })
     .await;
@@ -335,7 +335,7 @@ async fn both_protocols_share_a_port() {
     let (got, _) = ask("GET", "/v1/kv/a", Bytes::new()).await;
     assert_eq!(got.status, StatusCode::NOT_FOUND);
 
-    // They cost a client one byte each, and the node much more.
+    // Each header costs the client about one byte, and the node much more.
     let mut many = Request::get("http://t/v1/kv/a");
     for _ in 0..=HEADERS_MAX {
         many = many.header("x", "");

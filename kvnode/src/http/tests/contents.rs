@@ -1,4 +1,4 @@
-//! Tests of backup and restore requests: one node accepts what a client has read from another.
+//! Tests of backup and restore requests: one node can restore what a client has read from another.
 
 use backup::{ContentDigest, Piece};
 use bytes::{Bytes, BytesMut};

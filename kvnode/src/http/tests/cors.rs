@@ -1,4 +1,4 @@
-//! Tests of requests from pages of other origins.
+//! Tests of cross-origin requests.
 
 use super::fake::Fake;
 use super::{ClientLimits, HttpSecurity, TestServer};

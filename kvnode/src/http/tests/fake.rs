@@ -1,4 +1,4 @@
-//! A fake node that stores keys in a map. The name of a key selects the error of its request.
+//! A fake node that stores keys in a map. Special keys, such as `!overloaded`, make a request fail with that error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,23 +41,23 @@ pub struct Fake {
     name: NodeName,
     views: ViewHandle,
     store: Mutex<Store>,
-    /// Writes that reached the node.
+    /// Number of writes that reached the node.
     pub writes: AtomicUsize,
-    /// What the nodes tell of themselves; without any, all are well.
+    /// The nodes' reports. If empty, all nodes report as healthy.
     pub reports: Mutex<BTreeMap<NodeId, NodeReport>>,
-    /// Data that was ordered to be replaced.
+    /// The arguments of each `replace_data` call.
     pub replaced: Mutex<Vec<(NodeId, Vec<PartitionId>)>>,
-    /// Calls wait while this holds true, and an order to be read-only misses a partition.
+    /// While true, writes block, and `set_read_only` fails for one partition.
     pub held: watch::Sender<bool>,
-    /// How many more times n3 is asked in vain for what it supports.
+    /// Number of remaining `supported_levels` calls to which n3 does not respond.
     pub asked_in_vain: AtomicUsize,
-    /// Who answers at the addresses of the seeds.
+    /// The nodes that respond at the seed addresses.
     pub at_seeds: BTreeSet<NodeId>,
-    /// How many more attempts to confirm the view fail.
+    /// Number of remaining `confirm_view` calls that fail.
     pub unconfirmed: AtomicUsize,
     /// A command that group 0 has applied, and that this node sees once its view is confirmed.
     pub unseen: Mutex<Option<ClusterCommand>>,
-    /// How many more commands are applied without a response.
+    /// Number of remaining commands that are applied but whose response is lost.
     pub lost_responses: AtomicUsize,
 }
 
@@ -68,7 +68,7 @@ struct Store {
 }
 
 impl Fake {
-    /// A node that was started and not yet founded.
+    /// Returns a node whose cluster is not bootstrapped.
     pub fn uninitialised() -> Self {
         Self {
             name: name("n1"),
@@ -86,24 +86,24 @@ impl Fake {
         }
     }
 
-    /// A node of a cluster of three in three zones.
+    /// Returns a node of a cluster with three nodes in three zones.
     pub fn founded() -> Self {
         let fake = Self::uninitialised();
         fake.publish();
         fake
     }
 
-    /// Puts the first ring in force.
+    /// Publishes the initial ring.
     pub fn publish(&self) {
         self.publish_state(first_view().state);
     }
 
-    /// Puts a state in force.
+    /// Publishes a cluster state as the current view.
     pub fn publish_state(&self, state: Arc<ClusterState>) {
         self.views.publish(state);
     }
 
-    /// The stored record of a key.
+    /// Returns the live record of a key.
     pub fn record(&self, key: &[u8]) -> Option<Record> {
         let store = self.store.lock().unwrap();
         let record = store.rows.records.get(key).cloned().map(Record::decode);
@@ -111,7 +111,7 @@ impl Fake {
         record.filter(|record| record.head().is_live(store.state.clock_ms))
     }
 
-    /// Lets time go by for the partitions.
+    /// Advances the partitions' clock.
     pub fn wait(&self, millis: u64) {
         let mut store = self.store.lock().unwrap();
         let now_ms = store.state.clock_ms + millis;
@@ -123,7 +123,7 @@ impl Fake {
         Ok(view.ring.partition_of(key))
     }
 
-    /// The error that a key asks for.
+    /// Returns the error that a special key selects.
     fn fail(&self, key: &[u8], options: RequestOptions) -> Result<(), RequestError> {
         let partition = self.partition(key)?;
         Err(match key {
@@ -178,7 +178,7 @@ impl KeyService for Fake {
         Box::pin(async move {
             self.writes.fetch_add(1, Ordering::SeqCst);
             let mut held = self.held.subscribe();
-            held.wait_for(|held| !held).await.expect("the fake lives");
+            held.wait_for(|held| !held).await.expect("the fake node owns the sender");
             let key = command.key().cloned().unwrap_or_default();
             self.fail(&key, options)?;
             let outcome = {
@@ -260,7 +260,7 @@ impl KeyService for Fake {
     }
 }
 
-/// Takes one from a counter; returns whether there was one.
+/// Decrements a counter unless it is zero. Returns whether it was decremented.
 fn count_down(times: &AtomicUsize) -> bool {
     times.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
 }
@@ -542,7 +542,7 @@ impl AdminService for Fake {
     }
 }
 
-/// What the nodes tell that are not down: each group is led by its first voter that lives.
+/// Returns the reports of the nodes that are not `down`. Each group with a majority is led by its first live voter.
 pub fn reports(view: &View, down: &[u128]) -> BTreeMap<NodeId, NodeReport> {
     let is_live = |node: &NodeId| !down.contains(&node.as_u128());
     let raft = |group: GroupId, here: NodeId| {
@@ -574,12 +574,12 @@ pub fn reports(view: &View, down: &[u128]) -> BTreeMap<NodeId, NodeReport> {
     view.state.nodes.keys().filter(|it| is_live(it)).map(|it| (*it, report(*it))).collect()
 }
 
-/// A legal name.
+/// Parses a node name.
 pub fn name(text: &str) -> NodeName {
     NodeName::parse(text).unwrap()
 }
 
-/// The view of a cluster of three nodes in three zones, in epoch 1.
+/// Returns the view of a cluster with three nodes in three zones, at epoch 1.
 pub fn first_view() -> View {
     let founder = |number: u16| Founder {
         id: NodeId::from_u128(u128::from(number)),

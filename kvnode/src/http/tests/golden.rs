@@ -11,7 +11,7 @@ use super::fake::Fake;
 use super::raw::{Raw, RawAnswer};
 use super::{ClientLimits, TestServer};
 
-/// A body that is longer stands in the file as a word.
+/// A longer body is written to the file as `...`.
 const BODY_SHOWN_MAX: usize = 1000;
 
 #[tokio::test]
@@ -20,7 +20,7 @@ async fn conversations_go_as_written() {
     let mut names: Vec<_> =
         std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
     names.sort();
-    assert!(!names.is_empty(), "no conversations in {}", folder.display());
+    assert!(!names.is_empty(), "no golden files in {}", folder.display());
     for path in names {
         let text = std::fs::read_to_string(&path).unwrap();
         let fake = if path.ends_with("uninitialised.txt") {
@@ -37,11 +37,11 @@ async fn conversations_go_as_written() {
         for (number, (got, want)) in got.lines().zip(text.lines()).enumerate() {
             assert_eq!(got, want, "{}:{}", path.display(), number + 1);
         }
-        assert_eq!(got, text, "{} has another length", path.display());
+        assert_eq!(got, text, "{} has a different length", path.display());
     }
 }
 
-/// The text with the answers that came.
+/// Runs the requests in `text`, and returns the text with the actual responses.
 async fn converse(server: &TestServer, text: &str) -> String {
     let mut out = String::new();
     let mut request: Vec<&str> = Vec::new();
@@ -105,7 +105,7 @@ fn expand(line: &str) -> Vec<u8> {
     bytes
 }
 
-/// `{text*count}` at the start.
+/// Parses a leading `{text*count}`.
 fn repetition(rest: &str) -> Option<(&str, usize, &str)> {
     let (inside, after) = rest.strip_prefix('{')?.split_once('}')?;
     let (text, count) = inside.split_once('*')?;

@@ -32,7 +32,7 @@ use crate::tls::Credentials;
 use fake::Fake;
 use raw::Raw;
 
-/// A server in this process.
+/// An in-process HTTP server on a fake node.
 struct TestServer {
     app: Arc<App>,
     fake: Arc<Fake>,
@@ -52,7 +52,7 @@ impl TestServer {
         credentials: Option<Credentials>,
         audit: Option<AuditLog>,
     ) -> Self {
-        // The name that these tests give it.
+        // The host name that these tests send.
         let security =
             HttpSecurity { host_names: vec!["t".to_owned()], audit, ..HttpSecurity::default() };
         Self::start_secured(fake, limits, credentials, security).await

@@ -34,11 +34,9 @@ async fn the_page_says_what_the_calls_say() {
     operator.post(PLAN_STAGE_PATH, changes).await;
     let draft = operator.get(PLAN_PATH).await;
     let copies = draft["preview"]["copies_moved"].to_string();
-    // Whoever looks at the same time is shown the same.
-    super::raw::wait_for("an older look to be forgotten", || {
-        operator.server.app.last_look.is_old()
-    })
-    .await;
+    // The page is cached briefly, so wait for the cache to expire.
+    super::raw::wait_for("the cached page to expire", || operator.server.app.last_look.is_old())
+        .await;
     let staged = page("/ui/live").await;
     assert!(staged.contains("join n4 in zone z1"), "{staged}");
     assert!(staged.contains(&format!("{copies} replicas to transfer")), "{staged}");

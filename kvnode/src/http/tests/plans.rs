@@ -48,7 +48,7 @@ impl Operator {
         self.server.backend()
     }
 
-    /// Has group 0 do something that no call of an operator does.
+    /// Applies a command directly to group 0, for changes that the admin API cannot make.
     async fn order(&self, command: ClusterCommand) -> ClusterOutcome {
         let outcome = self.fake().cluster(command, std::time::Instant::now()).await.unwrap();
         assert!(!matches!(outcome, ClusterOutcome::Refused(_)), "{outcome:?}");
@@ -78,7 +78,7 @@ impl Operator {
         serde_json::from_slice(&answer.body).unwrap()
     }
 
-    /// Posts, and is refused with this status, code and rule.
+    /// Posts a request, and asserts that it is rejected with this status, code and rule.
     async fn refused(&self, path: &str, body: Value, want: (u16, &str, Option<&str>)) -> Value {
         let answer = self.send(&format!("POST {path}"), Some(body.clone())).await;
         let problem: Value = serde_json::from_slice(&answer.body).unwrap();
@@ -106,7 +106,7 @@ impl Operator {
         answer["plan"].as_u64().unwrap()
     }
 
-    /// Takes all moves that are in a step on.
+    /// Advances all moves that are at the step `from`.
     async fn advance(&self, from: Step, advance: Advance) {
         let view = self.fake().view().unwrap();
         let plan = view.state.last_plan().unwrap();
@@ -117,7 +117,7 @@ impl Operator {
         self.order(ClusterCommand::Advance { moves, epoch, at_ms: 1_700_000_002_000 }).await;
     }
 
-    /// Up to the publication, the swap included.
+    /// Advances the last plan through publication and the voter swap.
     async fn serve(&self) {
         self.advance(Step::Pending, Advance::to(Transition::Admit)).await;
         self.advance(Step::Copying, Advance::to(Transition::Installed)).await;
@@ -131,7 +131,7 @@ impl Operator {
     }
 }
 
-/// Copies are made by other nodes, and their sizes told by them.
+/// Other nodes run the transfers and report their sizes, so any value is possible.
 #[tokio::test]
 async fn no_size_is_too_large_to_be_told() {
     let operator = Operator::new().await;
@@ -194,7 +194,7 @@ async fn what_is_staged_is_shown_with_its_price_and_forgotten_on_request() {
     assert_eq!((&preview["base_epoch"], &preview["copies_moved"]), (&json!(1), &json!(8)));
     assert_eq!(preview["copies_moved_min"], 8);
     assert_eq!(preview["bytes_moved"], 8 << 20);
-    assert_eq!(preview["silent"], json!(["n4"]), "it told nothing of its disk");
+    assert_eq!(preview["silent"], json!(["n4"]), "n4 sent no disk report");
     let flows = preview["flows"].as_array().unwrap();
     assert_eq!(flows.len(), 1, "{flows:?}");
     let flow = json!({ "source": "n1", "target": "n4", "copies": 8, "bytes": 8 << 20 });
@@ -251,14 +251,14 @@ async fn a_change_that_breaks_a_rule_is_refused_by_its_name_and_not_staged() {
 
     operator.stage(json!([join("n4")])).await;
     operator.stage_refused(join("n4"), refused("duplicate-change")).await;
-    // With n4 in its zone, n1 may go: the draft counts as a whole.
+    // The draft is validated as a whole: with n4 joining its zone, n1 can be drained.
     let draft = operator.stage(json!([drain("n1")])).await;
     assert_eq!(draft["changes"], json!(["join n4 in zone z1", "drain n1"]));
 
     let health = vec![(NodeId::from_u128(2), Health::Down)];
     operator.order(ClusterCommand::SetHealth(health)).await;
     operator.post("/v1/admin/plan/clear", json!({})).await;
-    // Its copies are lost already, so that nothing is lowered by giving it up.
+    // The replicas on n2 are already lost, so evicting it does not reduce redundancy.
     let draft = operator.stage(json!([{ "change": "remove", "node": "n2" }])).await;
     let risk = draft["preview"]["risks"][0].as_str().unwrap();
     assert_eq!(
@@ -336,7 +336,7 @@ async fn what_does_not_fit_on_a_disk_is_refused_at_every_stage() {
         reports.insert(NodeId::from_u128(4), spare);
     };
     let join = json!({ "change": "join", "node": "n4" });
-    // Eight copies of one MiB each, and one MiB that stays free.
+    // Eight replicas of 1 MiB each, plus the reserve of 1 MiB.
     set((9 << 20) - 1);
     let refused = (409, "plan-refused", Some("disk-space"));
     let problem = operator.stage_refused(join.clone(), refused).await;
@@ -347,7 +347,7 @@ async fn what_does_not_fit_on_a_disk_is_refused_at_every_stage() {
     let node = draft["preview"]["nodes"].as_array().unwrap().iter().find(|it| it["node"] == "n4");
     let disk = &node.unwrap()["disk"];
     assert_eq!((&disk["available"], &disk["available_after"]), (&json!(9 << 20), &json!(1 << 20)));
-    // The disk fills up between the look and the order.
+    // The disk fills up between the review and the apply.
     set(1 << 20);
     assert_eq!(operator.get("/v1/admin/plan").await["refusal"]["code"], "disk-space");
     operator.refused("/v1/admin/plan/apply", applying(&draft), refused).await;
@@ -450,7 +450,7 @@ async fn of_two_who_apply_one_plan_one_wins_and_no_other_epoch_or_digest_does() 
     assert_eq!(statuses, [200, 412]);
     assert_eq!(operator.fake().view().unwrap().state.plans.len(), 1);
 
-    // The next plan has to wait until this one serves.
+    // The next plan must wait until this plan is serving.
     operator.register(5, "z2").await;
     let next = operator.stage(json!([{ "change": "join", "node": "n5" }])).await;
     let under_way = (409, "plan-under-way", None);
@@ -520,7 +520,7 @@ async fn a_draft_tells_what_becomes_of_the_plan_before_it() {
 
     operator.serve().await;
     let join = operator.stage(json!([{ "change": "join", "node": "n5" }])).await;
-    // It was published in 2023: its grace is over, and old copies are deleted anyway.
+    // The plan was published in 2023, so its grace period is over and its old replicas are deleted anyway.
     assert_eq!(ends(&join), (Value::Null, Value::Null));
     operator.post("/v1/admin/settings", json!({ "grace_ms": 3_153_600_000_000_u64 })).await;
     assert_eq!(ends(&operator.get("/v1/admin/plan").await), (json!(first), Value::Null));
@@ -535,7 +535,7 @@ async fn a_grace_is_told_with_its_end_and_a_plan_that_gives_up_a_node_has_none()
     let why = async || operator.get("/v1/admin/migrations/why").await;
     operator.join_n4().await;
     operator.serve().await;
-    // It was published in 2023, and old copies are kept for an hour.
+    // The plan was published in 2023, and old replicas are kept for an hour.
     assert!(hint().await.contains("is finishing"), "{}", hint().await);
     let century_ms = 3_153_600_000_000_u64;
     operator.post("/v1/admin/settings", json!({ "grace_ms": century_ms })).await;
@@ -559,7 +559,7 @@ async fn a_grace_is_told_with_its_end_and_a_plan_that_gives_up_a_node_has_none()
 
 #[tokio::test]
 async fn a_node_that_lost_its_disk_while_joining_joins_again() {
-    // Whichever of the two nodes of that name has the lower ID.
+    // Test with both orders of the IDs of the two nodes with that name.
     for (old, new) in [(5, 6), (6, 5)] {
         let operator = Operator::new().await;
         let join = json!([{ "change": "join", "node": "x" }]);
@@ -841,7 +841,7 @@ async fn settings_change_one_by_one() {
     operator.refused(path, json!({ "membership_voters": 4 }), malformed).await;
     assert_eq!(after["repair_after_ms"], 600_000);
     assert_eq!(operator.post(path, json!({ "repair_after_ms": 0 })).await["repair_after_ms"], 0);
-    // With nothing to copy at, a plan never ends, and says so.
+    // At a transfer rate of 0, the plan never finishes, so the preview has no estimate.
     let draft = operator.stage(json!([{ "change": "join", "node": "n4" }])).await;
     assert_eq!(draft["preview"]["seconds_at_throttle"], Value::Null);
 }

@@ -7,20 +7,20 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Longest time any answer may take in these tests.
+/// Timeout for any response or condition in these tests.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// One connection.
+/// A client connection.
 pub struct Raw {
     pub stream: TcpStream,
     buffer: Vec<u8>,
 }
 
-/// An answer off the wire.
+/// A response as read from the socket.
 #[derive(Debug)]
 pub struct RawAnswer {
     pub status: u16,
-    /// Names in lower case, in the order of the wire.
+    /// In wire order, with lowercase names.
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
 }
@@ -30,7 +30,7 @@ impl RawAnswer {
         self.headers.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
     }
 
-    /// The problem's code.
+    /// Returns the `code` of a problem response.
     pub fn code(&self) -> String {
         assert_eq!(self.header("content-type"), Some("application/problem+json"), "{self:?}");
         let problem: serde_json::Value = serde_json::from_slice(&self.body).unwrap();
@@ -50,7 +50,7 @@ impl Raw {
         self.stream.write_all(bytes.as_ref()).await.unwrap();
     }
 
-    /// Sends a request of a head and a body, and reads the answer.
+    /// Sends a request and reads its response.
     pub async fn ask(&mut self, request_line: &str, headers: &str, body: &[u8]) -> RawAnswer {
         let length = match body.len() {
             0 => String::new(),
@@ -61,12 +61,12 @@ impl Raw {
         self.answer(request_line.starts_with("HEAD")).await
     }
 
-    /// Reads the next answer.
+    /// Reads the next response.
     pub async fn answer(&mut self, is_head: bool) -> RawAnswer {
-        timeout(PATIENCE, self.read_answer(is_head)).await.expect("an answer in time")
+        timeout(PATIENCE, self.read_answer(is_head)).await.expect("a response before the timeout")
     }
 
-    /// Waits until the server closes the connection; what came before that.
+    /// Waits until the server closes the connection, and returns the bytes that were not yet consumed.
     pub async fn rest(&mut self) -> Vec<u8> {
         let read = async {
             // A reset counts as a close.
@@ -109,12 +109,12 @@ impl Raw {
     }
 }
 
-/// Waits until something holds, or fails with what was waited for.
+/// Waits until `condition` is true. On timeout, panics with `what`.
 pub async fn wait_for(what: &str, condition: impl Fn() -> bool) {
     let wait = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("waited in vain for {what}"));
+    timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }

@@ -1,4 +1,4 @@
-//! Tests of authorisation: each endpoint with each kind of token, and cross-site requests.
+//! Tests of authorization: each endpoint with each kind of token, and cross-site requests.
 
 use std::sync::Arc;
 
@@ -67,7 +67,7 @@ impl Secured {
         Self { server, authority, tokens }
     }
 
-    /// Puts a view with other tokens in force.
+    /// Publishes a view with modified tokens.
     fn change_tokens(&self, change: impl FnOnce(&mut AccessTokens)) {
         let mut state = (*self.server.app.service().view().unwrap().state).clone();
         change(&mut state.access_tokens);
@@ -91,7 +91,7 @@ impl Secured {
         security.connect(stream, &address).await.unwrap()
     }
 
-    /// The status of an answer, and the answer.
+    /// Sends a request with the named token. Returns the status and the raw response.
     async fn ask(&self, token: Option<&str>, request: &str, body: &str) -> (u16, String) {
         let stream = self.connect().await;
         let token =
@@ -100,7 +100,7 @@ impl Secured {
         exchange(stream, request, &token, body).await
     }
 
-    /// The same as a browser asks whose user has logged in.
+    /// Like `request`, but with Basic credentials, as a browser sends them after a login.
     async fn browse(&self, token: &str, request: &str) -> (u16, String) {
         let token = &self.tokens.iter().find(|it| it.0 == token).unwrap().1;
         let text = token.reveal();
@@ -120,7 +120,7 @@ async fn exchange(mut stream: Stream, request: &str, headers: &str, body: &str) 
     stream.write_all(head.as_bytes()).await.unwrap();
     stream.flush().await.unwrap();
     let mut answer = Vec::new();
-    // Some servers of TLS end without saying so.
+    // The server may close the connection without a TLS `close_notify`.
     let _ = stream.read_to_end(&mut answer).await;
     let answer = String::from_utf8_lossy(&answer).into_owned();
     let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok());
@@ -161,11 +161,11 @@ async fn each_call_is_open_to_those_tokens_that_allow_it_and_to_no_others() {
         ("POST /v1/batch".into(), batch("b/2", "get"), &["admin"]),
     ];
     for (request, body, allowed) in own {
-        // The fake node would never end an answer that watches.
+        // Watches are not tested with the admin token.
         let skipped = if request.contains("watch") { Some("admin") } else { None };
         check(&secured, &request, &body, allowed, skipped).await;
     }
-    // All others that there are.
+    // All other endpoints, taken from the OpenAPI description.
     let (_, description) = secured.ask(Some("view"), "GET /openapi.json", "").await;
     let json = description.split_once("\r\n\r\n").unwrap().1;
     let description: serde_json::Value = serde_json::from_str(json).unwrap();
@@ -182,7 +182,7 @@ async fn each_call_is_open_to_those_tokens_that_allow_it_and_to_no_others() {
                 ("/v1/admin/contents", _) => &["admin"],
                 (path, "get") if path.starts_with("/v1/admin/") => &["view", "admin"],
                 (path, _) if path.starts_with("/v1/admin/") => &["admin"],
-                (path, method) => panic!("say who may call {method} {path}"),
+                (path, method) => panic!("no expected scopes for {method} {path}"),
             };
             let path = path.replace("{partition}", "0").replace("{plan}", "1");
             let request = format!("{} {path}", method.to_uppercase());
@@ -268,7 +268,7 @@ async fn only_what_is_encrypted_is_taken_and_operators_are_put_on_record() {
     assert_eq!((&lines[2]["caller"], &lines[2]["outcome"]), (&"keys".into(), &"403".into()));
     assert!(!written.contains("rk_"), "{written}");
 
-    // Without a record nothing is ordered, and data goes on.
+    // If the audit log is not writable, admin requests are rejected, but data requests still succeed.
     std::fs::remove_file(&audit).unwrap();
     for place in ["a folder", "a pipe that nobody reads"] {
         match place {

@@ -1,4 +1,4 @@
-//! Tests of the operator commands that upgrade a cluster.
+//! Tests of the admin requests for upgrades, read-only mode and compactions.
 
 use std::sync::atomic::Ordering;
 
@@ -49,7 +49,7 @@ async fn compactions_need_feature_level_7() {
     }
     assert_eq!(server.connect().await.ask(FINISH, JSON, b"{}").await.status, 200);
     assert_eq!(server.connect().await.ask(START, JSON, b"{}").await.status, 200);
-    // A misspelt field must not select all nodes.
+    // A misspelled field must not select all nodes.
     let answer = server.connect().await.ask(START, JSON, br#"{"node":["n1"]}"#).await;
     assert_eq!(answer.code(), "malformed-request");
 }

@@ -60,7 +60,7 @@ async fn a_write_with_a_list_of_versions_and_a_quoted_hash_as_its_key_is_applied
     let server = TestServer::founded().await;
     let mut connection = server.connect().await;
     assert_eq!(connection.ask("PUT /v1/kv/n", "", b"0").await.status, 204);
-    // The list also has the version that the write creates.
+    // The list also includes the version that the write creates.
     let (tags, hash) = (r#"If-Match: "0", "1", "2", "3", "4""#, "ab".repeat(32));
     for (key, replay) in [(format!("\"{hash}\""), None), (hash, Some("true"))] {
         let headers = format!("{tags}\r\nIdempotency-Key: {key}\r\n");
@@ -111,7 +111,7 @@ async fn a_write_that_is_sent_again_gets_the_first_answer() {
     let other = connection.ask("POST /v1/kv/n?op=incr&by=2", named, b"").await;
     assert_eq!((other.status, other.code().as_str()), (422, "idempotency-key-reused"));
 
-    // Also a refusal: the condition is not decided anew.
+    // A failed condition is replayed too, and is not evaluated again.
     let named = "Idempotency-Key: c\r\nIf-None-Match: *\r\n";
     for replay in [None, Some("true")] {
         let refused = connection.ask("PUT /v1/kv/n", named, b"v").await;
@@ -124,7 +124,7 @@ async fn a_write_that_is_sent_again_gets_the_first_answer() {
     assert_eq!((again.status, again.header("kv-idempotent-replay")), (204, None));
 }
 
-/// Wrong input for each parameter and header, and what is said of it.
+/// Invalid input for each parameter and header, with the expected error message.
 #[tokio::test]
 async fn wrong_input_is_refused_and_changes_nothing() {
     let server = TestServer::founded().await;
@@ -232,7 +232,7 @@ async fn an_atomic_batch_changes_all_or_nothing() {
     assert_eq!((&refused["operation"], &refused["etag"]), (&json!(0), &json!("\"1\"")));
     assert_eq!(server.backend().record(b"{u}/count").unwrap().value, "1");
 
-    // What the batch itself wrote before is no version that anybody may rely on.
+    // A version that the failed batch itself wrote was never committed, so it is not reported.
     let twice = json!({"op": "put", "key": "{u}/new", "value": "1", "if_none_match": "*"});
     let (status, refused) =
         batch(&mut connection, "", &json!({"atomic": true, "ops": [twice, twice]})).await;
@@ -404,13 +404,13 @@ async fn no_operation_overtakes_one_on_the_same_key_that_may_still_take_effect()
         let field = |name: &str| -> Vec<Value> {
             answer["results"].as_array().unwrap().iter().map(|it| it[name].clone()).collect()
         };
-        // The first two are one command.
+        // The first two puts are one command.
         let later = if first == 504 { 503 } else { first };
         let statuses = [first, first, later, later, 204].map(Value::from);
         assert_eq!((status, field("status")), (200, statuses.to_vec()));
         assert_eq!(field("outcome")[2..4], ["not_applied", "not_applied"]);
     }
-    // Three first ones, and one of the others each time.
+    // For each of the three keys: one command for the first two puts, and one for `other`.
     let writes = server.backend().writes.load(Ordering::SeqCst);
     assert_eq!(writes, 6);
 }

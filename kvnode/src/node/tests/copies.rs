@@ -1,4 +1,4 @@
-//! Copies between whole nodes: paused, damaged, interrupted.
+//! Tests of snapshot transfers between complete nodes: paused, corrupt and interrupted.
 
 use std::path::PathBuf;
 
@@ -21,7 +21,7 @@ fn short_logs() -> Settings {
     }
 }
 
-/// Two nodes of a cluster of three, whose logs do not reach back to where the third stopped.
+/// Returns two running nodes whose logs are truncated past the position of the stopped third node, and that node's configuration.
 async fn third_is_behind(faults: Faults) -> (Cluster, NodeConfig) {
     let mut cluster = cluster_with(&short_logs(), faults).await;
     let stopped = cluster.nodes.pop().unwrap();
@@ -47,7 +47,7 @@ async fn third_is_behind(faults: Faults) -> (Cluster, NodeConfig) {
 }
 
 async fn has_everything(node: &Node) {
-    wait_for("the copies are complete", async || {
+    wait_for("the transfers are complete", async || {
         for key in 0..KEYS {
             let name = Bytes::from(format!("large-{key}"));
             let options = within(PATIENCE);
@@ -68,7 +68,7 @@ fn pause(cluster: &Cluster) {
     }
 }
 
-/// Bytes of chunks that copies have kept, for each copy that has begun.
+/// Returns the bytes of chunks on disk for each transfer that has begun.
 fn kept(config: &NodeConfig) -> Vec<u64> {
     let Ok(copies) = std::fs::read_dir(config.data_dir.join("incoming")) else {
         return Vec::new();
@@ -88,7 +88,7 @@ async fn a_voter_that_is_behind_catches_up_although_copies_are_paused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn chunks_that_arrive_damaged_are_asked_for_again() {
-    // As many as one chunk may be damaged in a row, on each of two sources.
+    // Each of the two sources corrupts as many chunks as one chunk may be retried.
     let faults = Faults { corrupt_chunks: 3, ..Faults::NONE };
     let (cluster, back) = third_is_behind(faults).await;
     let node = Node::start(back).await.unwrap();
@@ -101,7 +101,7 @@ async fn a_receiver_without_room_takes_nothing_and_goes_on_when_there_is_some() 
     let (cluster, back) = third_is_behind(Faults::NONE).await;
     let full = NodeConfig { disk_reserve_bytes: u64::MAX / 2, ..back.clone() };
     let node = Node::start(full).await.unwrap();
-    let refused = wait_for("a leader hears of the full disk", async || {
+    let refused = wait_for("a leader is notified of the full disk", async || {
         for leader in &cluster.nodes {
             for (_, _, copy) in leader.core().copies().await {
                 if copy.last_failure.is_some() {

@@ -1,4 +1,4 @@
-//! Nodes come and go under writes.
+//! Tests of nodes that join and leave between writes.
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, PlanProposal, rollback_order};
 use migration::{Phase, Plan, PlanId};

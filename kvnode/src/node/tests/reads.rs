@@ -1,4 +1,4 @@
-//! What readers and watchers are shown, on a node that is a cluster by itself.
+//! Tests of reads and watches on a single-node cluster.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ async fn alone(dir: &TempDir) -> Node {
     node
 }
 
-/// Writes a key so many times.
+/// Writes a key `times` times.
 async fn put(node: &Node, key: &'static str, lifetime: Lifetime, times: usize) {
     let action = Action::Put { value: "v".into(), content_type: None, lifetime };
     let write = Write { key: key.into(), action, condition: Condition::Always, once: None };
@@ -30,10 +30,10 @@ async fn put(node: &Node, key: &'static str, lifetime: Lifetime, times: usize) {
 }
 
 async fn next(watching: &mut Watching) -> Notice {
-    tokio::time::timeout(PATIENCE, watching.next()).await.unwrap().expect("the watch goes on")
+    tokio::time::timeout(PATIENCE, watching.next()).await.unwrap().expect("the watch is still open")
 }
 
-/// The versions that are told before the next event of this key.
+/// Collects the versions of the events that precede the next event for `key`.
 async fn told_before(watching: &mut Watching, key: &str) -> Vec<u64> {
     let mut versions = Vec::new();
     let deadline = within(PATIENCE).deadline;
@@ -114,11 +114,11 @@ async fn a_value_is_absent_once_its_time_is_over_although_nothing_was_logged_sin
     let node = alone(&dir).await;
     let partition = node.view().load().unwrap().ring.partition_of(b"k");
     let replica = node.groups().load().of_partition(partition).unwrap().replica.clone().unwrap();
-    // Several times, since the leader may happen to remove it first.
+    // Repeat, because the leader may happen to delete the expired key first.
     for _ in 0..10 {
         put(&node, "k", Lifetime::Millis(5), 1).await;
         let over_ms = replica.gate.applied_clock_ms() + 10;
-        wait_for("its time to be over", async || {
+        wait_for("its expiry", async || {
             let now_ms = replica.gate.clock_ms(clock::now());
             if now_ms >= over_ms { Ok(()) } else { Err(now_ms) }
         })
@@ -135,7 +135,7 @@ async fn a_read_of_several_keys_hides_an_expired_value_although_nothing_was_logg
     let partition = node.view().load().unwrap().ring.partition_of(b"{t}");
     let replica = node.groups().load().of_partition(partition).unwrap().replica.clone().unwrap();
     put(&node, "{t}kept", Lifetime::Millis(600_000), 1).await;
-    // Several times, since the leader may happen to remove it first.
+    // Repeat, because the leader may happen to delete the expired key first.
     for with_values in [false, true].repeat(5) {
         put(&node, "{t}expired", Lifetime::Millis(5), 1).await;
         let over_ms = replica.gate.applied_clock_ms() + 10;

@@ -1,4 +1,4 @@
-//! Which keys are read and written most: counted where requests are executed, added up for the whole cluster.
+//! Tracks the most read and written keys. Each node counts the requests that it executes, and the counts are aggregated for the cluster.
 
 mod sketch;
 
@@ -12,12 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use sketch::Sketch;
 
-/// Keys are counted for this long, and then anew. What was counted last still counts: answers are about the last one to
-/// two of these.
+/// Length of a counting window. Results include the previous window, so they cover one to two windows.
 const WINDOW: Duration = Duration::from_secs(30);
-/// The clock is looked at each time that so many reads and writes were counted.
+/// Number of counted operations between two reads of the clock.
 const LOOK_EVERY: u32 = 64;
-/// Keys of each kind that a node tells of.
+/// Maximum number of keys that a node reports per ranking.
 const TOLD_MAX: usize = 128;
 
 /// Counts how often each key is read and written on this node. Cheap to clone.
@@ -30,7 +29,7 @@ pub struct HotKeys {
 struct Windows {
     now: Window,
     before: Window,
-    /// What is counted before the clock is looked at again.
+    /// Operations left until the clock is read again.
     until_look: u32,
 }
 
@@ -45,33 +44,29 @@ struct Window {
 /// The hottest keys of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HottestKeys {
-    /// The time in which they were counted, in milliseconds.
+    /// Length of the counting period, in milliseconds.
     pub span_ms: u64,
-    /// By reads.
     pub reads: Ranking,
-    /// By writes.
     pub writes: Ranking,
     /// By bytes read and written.
     pub bytes: Ranking,
 }
 
-/// The heaviest keys of one kind.
+/// The heaviest keys by one measure.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ranking {
-    /// The least that each weighs, the heaviest first.
+    /// Keys with a lower bound on their weight, heaviest first.
     pub keys: Vec<(Bytes, u64)>,
-    /// What they may weigh more.
+    /// Maximum amount by which these weights are underestimated.
     pub error: u64,
-    /// The most that any other key weighs.
+    /// Upper bound on the weight of any key that is not listed.
     pub others: u64,
 }
 
-/// How much a key is used in the whole cluster, per second.
+/// Bounds on a key's cluster-wide usage per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Rate {
-    /// At least.
     pub least: f64,
-    /// At most.
     pub most: f64,
 }
 
@@ -90,7 +85,7 @@ impl Window {
 }
 
 impl Windows {
-    /// Begins a new window if the time of this one is over.
+    /// Starts a new window if the current window has ended.
     fn turn(&mut self) {
         let age = self.now.since.elapsed();
         if age >= WINDOW {
@@ -111,7 +106,7 @@ impl HotKeys {
         });
     }
 
-    /// Counts what a command writes.
+    /// Counts the writes of a command.
     pub fn note_command(&self, command: &Command) {
         self.with(|window| {
             let mut note = |key: &[u8], bytes: usize| {
@@ -127,7 +122,7 @@ impl HotKeys {
         });
     }
 
-    /// The hottest keys of the last half to full minute.
+    /// Returns the hottest keys of the last 30 to 60 seconds.
     #[must_use]
     pub fn hottest(&self) -> HottestKeys {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
@@ -164,7 +159,7 @@ impl HotKeys {
 }
 
 impl HottestKeys {
-    /// Bytes on the wire, roughly.
+    /// Approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         let rankings = [&self.reads, &self.writes, &self.bytes];
@@ -172,14 +167,14 @@ impl HottestKeys {
     }
 }
 
-/// The hottest keys of several nodes together, by one of their rankings.
+/// Merges one ranking of several nodes and returns the `count` hottest keys.
 pub fn add_up<'a>(
     nodes: impl IntoIterator<Item = &'a HottestKeys>,
     ranking: fn(&HottestKeys) -> &Ranking,
     count: usize,
 ) -> Vec<(Bytes, Rate)> {
     let mut keys: BTreeMap<&Bytes, Rate> = BTreeMap::new();
-    // What a key may weigh on all nodes that do not tell of it.
+    // Upper bound on the total rate of a key that no node reports.
     let mut untold = 0.0;
     for node in nodes {
         let per_second = 1000.0 / node.span_ms.max(1) as f64;

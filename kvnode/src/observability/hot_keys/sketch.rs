@@ -1,10 +1,8 @@
-//! The heaviest of any number of keys, in bounded memory.
+//! Finds the heaviest keys of an unbounded key set in bounded memory.
 //!
-//! The summary of Misra and Gries, with many counters made smaller at once: a key that weighs more than the error is
-//! always there, and no weight is too low by more than the error, which is at most 3/[`KEYS_MAX`] of the total.
+//! This is a Misra-Gries summary with batched decrements. A key that weighs more than the error is always present. No weight is underestimated by more than the error, which is at most 3/[`KEYS_MAX`] of the total.
 //!
-//! Most keys are used rarely. They never get as far as the summary, which would have to take and drop them all the time:
-//! first of all, keys are counted many to a cell.
+//! Most keys are rarely used and would churn the summary. Keys are therefore first counted in shared hash cells, and enter the summary only when their cell is full.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
@@ -12,19 +10,19 @@ use std::hash::BuildHasher;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 
-/// Keys that are kept.
+/// Maximum number of keys in the summary.
 pub const KEYS_MAX: usize = 512;
-/// Cells in which keys are counted that are not kept.
+/// Number of hash cells for keys outside the summary.
 const CELLS: usize = 4 * KEYS_MAX;
 
 /// Weights of the heaviest keys.
 #[derive(Clone, Debug)]
 pub struct Sketch {
-    /// The least that a key weighs.
+    /// Lower bound on each key's weight.
     weights: HashMap<Bytes, u64, RandomState>,
-    /// What a key may weigh more than stands there, beside its part of a cell.
+    /// Maximum underestimate in `weights`, excluding the key's share of a cell.
     error: u64,
-    /// What was added to keys that were not kept, by their hash. Up to [`Sketch::cell_max`] nothing more is known of it.
+    /// Weight added to keys outside the summary, by key hash. A cell absorbs up to [`Sketch::cell_max`] without recording the keys.
     cells: Vec<u64>,
     total: u64,
 }
@@ -52,19 +50,18 @@ impl Sketch {
         }
     }
 
-    /// Adds all that another one has.
     pub fn merge(&mut self, other: &Self) {
         other.weights.iter().for_each(|(key, weight)| self.keep(key, *weight));
         self.error += other.error();
     }
 
-    /// What a key may weigh more than is said.
+    /// Returns the maximum amount by which a key's weight is underestimated.
     #[must_use]
     pub fn error(&self) -> u64 {
         self.error + self.cell_max()
     }
 
-    /// The heaviest keys, with the least that they weigh.
+    /// Returns the `count` heaviest keys with lower bounds on their weights.
     #[must_use]
     pub fn heaviest(&self, count: usize) -> Vec<(Bytes, u64)> {
         let mut all: Vec<_> = self.weights.iter().map(|(key, weight)| (key, *weight)).collect();
@@ -87,7 +84,7 @@ impl Sketch {
         self.weights.insert(Bytes::copy_from_slice(key), weight);
     }
 
-    /// Takes the median from all weights; what is left of half of them or more is nothing.
+    /// Subtracts the median from all weights, which removes at least half of the keys.
     fn shrink(&mut self) {
         let mut weights: Vec<u64> = self.weights.values().copied().collect();
         let (_, median, _) = weights.select_nth_unstable(KEYS_MAX / 2);

@@ -1,9 +1,9 @@
-//! The setting `log_level`: a level, levels of modules, or both, as in `info,kvnode::http=debug`.
+//! Parses the `log_level` setting: a default level, per-module levels, or both, as in `info,kvnode::http=debug`.
 
 use thiserror::Error;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-/// Names of modules in earlier releases, which the setting still takes.
+/// Module names of earlier releases that the setting still accepts, each with its current module.
 const ALIASES: [(&str, &str); 18] = [
     ("alarms", "observability::alarms"),
     ("copy", "snapshot"),
@@ -25,7 +25,7 @@ const ALIASES: [(&str, &str); 18] = [
     ("view_keeper", "control::view_refresh"),
 ];
 
-/// A word in the place of a level that is none.
+/// An invalid log level.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
     "invalid level {word:?}: use off, error, warn, info, debug or trace, or MODULE=LEVEL for one \
@@ -35,10 +35,9 @@ pub(crate) struct FilterError {
     word: String,
 }
 
-/// Reads the setting. A module without a level is refused: it is more often a misspelt level, which
-/// would silence everything.
+/// Parses the setting. A module without a level is rejected: it is more often a misspelled level, which would silence all logging.
 pub(super) fn parse(text: &str) -> Result<Targets, FilterError> {
-    // It warns of whatever a client does wrong, as often as the client likes.
+    // `h2` warns about every client error, so a client could flood the log.
     let mut targets = Targets::new().with_target("h2", LevelFilter::OFF);
     for part in text.split(',').map(str::trim) {
         targets = match part.split_once('=') {
@@ -54,7 +53,7 @@ pub(super) fn parse(text: &str) -> Result<Targets, FilterError> {
     Ok(targets)
 }
 
-/// Checks the setting, and returns it with the standard names of levels.
+/// Validates the setting and returns it with the standard level names.
 pub(crate) fn standard_level(text: &str) -> Result<String, FilterError> {
     let standard = |part: &str| {
         let word = part.rsplit('=').next().unwrap_or_default();

@@ -1,6 +1,6 @@
-//! Sets up the log on standard error. Lines go through a bounded queue, so a reader that is stuck stops no thread.
+//! Sets up logging to standard error. Lines go through a bounded queue, so a stuck reader never blocks a thread.
 //!
-//! Whatever happens once is logged where it happens. Changes of state are logged by [`crate::status::changes`].
+//! One-time events are logged where they happen. State changes are logged by [`crate::status::changes`].
 
 mod filter;
 mod raft;
@@ -15,24 +15,24 @@ use tracing_subscriber::util::SubscriberInitExt;
 pub(crate) use filter::{FilterError, standard_level};
 pub(crate) use raft::logger as raft_logger;
 
-/// Lines that wait for standard error; further ones are dropped.
+/// Maximum number of lines queued for standard error. Further lines are dropped.
 const QUEUED_LINES_MAX: usize = 8192;
 
 static DROPPED: OnceLock<ErrorCounter> = OnceLock::new();
 
-/// Form of reports on standard error.
+/// Format of the log on standard error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// Lines for people.
+    /// Human-readable lines.
     Text,
     /// A JSON object per line.
     Json,
 }
 
-/// Sends what the process reports from now on to standard error.
+/// Installs the global logger, which writes to standard error.
 ///
 /// # Errors
-/// [`FilterError`] when `level` is not understood.
+/// [`FilterError`] if `level` is invalid.
 pub(crate) fn start(level: &str, format: LogFormat) -> Result<(), FilterError> {
     let filter = filter::parse(level)?;
     let is_coloured = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
@@ -49,7 +49,7 @@ pub(crate) fn start(level: &str, format: LogFormat) -> Result<(), FilterError> {
     Ok(())
 }
 
-/// How many lines did not fit into the queue.
+/// Returns the number of lines dropped because the queue was full.
 pub(crate) fn dropped_lines() -> usize {
     DROPPED.get().map_or(0, ErrorCounter::dropped_lines)
 }

@@ -1,7 +1,6 @@
-//! What the Raft library has to say, for whoever asks for it with `log_level=info,raft=debug`.
+//! Forwards the log of raft-rs to `tracing`. Enable it with `log_level=info,raft=debug`.
 //!
-//! It tells elections and votes of each partition apart, which is more than an operator wants to read
-//! while all is well: its errors alone are shown unasked.
+//! raft-rs logs every election and vote of every partition, which is too verbose for normal operation. Only its errors are shown by default.
 
 use std::fmt::{self, Write};
 
@@ -9,7 +8,7 @@ use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, Serializer
 
 const TARGET: &str = "raft";
 
-/// A logger that hands everything to the log of the process.
+/// Returns a `slog` logger that forwards all records to `tracing`.
 pub(crate) fn logger() -> Logger {
     Logger::root(ToTracing, slog::o!())
 }
@@ -36,7 +35,7 @@ impl Drain for ToTracing {
     }
 }
 
-/// The message with all values: the record's own and then the logger's, the partition last.
+/// Formats the message with the record's values and then the logger's values, the partition last.
 fn text(record: &Record<'_>, own: &OwnedKVList) -> String {
     let mut text = Text(record.msg().to_string());
     // Writing to a string does not fail.
@@ -60,7 +59,7 @@ mod tests {
 
     use super::*;
 
-    /// Keeps what the drain would write.
+    /// Captures the lines that `ToTracing` would log.
     struct Kept(Arc<Mutex<Vec<String>>>);
 
     impl Drain for Kept {

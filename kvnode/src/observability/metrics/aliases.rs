@@ -2,7 +2,7 @@
 
 use super::{head, line};
 
-/// The old name, its type, and the series that it repeats.
+/// The old name, its type, and the current series that it duplicates.
 const ALIASES: [(&str, &str, &str); 8] = [
     ("ringkv_copy_paused_seconds", "gauge", "ringkv_copy_pause_seconds_sum"),
     ("ringkv_forwarded_requests_per_frame", "histogram", "ringkv_peer_requests_per_frame"),
@@ -14,7 +14,7 @@ const ALIASES: [(&str, &str, &str); 8] = [
     ("ringkv_store_background_errors", "gauge", "ringkv_store_background_errors_total"),
 ];
 
-/// The samples in `text` that have an old name, under that name.
+/// Renders the samples in `text` that have an alias again under the alias.
 pub(super) fn render(text: &str) -> String {
     let mut aliased = String::new();
     for (old, kind, new) in ALIASES {

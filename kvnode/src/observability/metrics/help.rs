@@ -1,8 +1,7 @@
-//! What each number means that the node counts by the `metrics` crate.
+//! Help texts for the metrics that are recorded through the `metrics` crate.
 
 use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge};
 
-/// Names and meanings of counters.
 const COUNTERS: &[(&str, &str)] = &[
     ("ringkv_alarms_total", "Alarms raised. See ringkv_alarms_active for the active alarms."),
     (
@@ -53,7 +52,6 @@ const COUNTERS: &[(&str, &str)] = &[
     ("ringkv_writes_total", "Client writes accepted by partition leaders on this node."),
 ];
 
-/// Names and meanings of gauges.
 const GAUGES: &[(&str, &str)] = &[
     (
         "ringkv_background_bytes_per_second_limit",
@@ -89,7 +87,6 @@ const GAUGES: &[(&str, &str)] = &[
     ),
 ];
 
-/// Names and meanings of distributions.
 const HISTOGRAMS: &[(&str, &str)] = &[
     (
         "ringkv_copy_pause_seconds",
@@ -106,7 +103,7 @@ const HISTOGRAMS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Counters of what seldom happens: a rate needs a value from before it happened for the first time.
+/// Counters of rare events. They are initialized to 0 because a rate needs a sample from before the first event.
 const RARE: &[&str] = &[
     "ringkv_alarms_total",
     "ringkv_copy_damaged_chunks_total",
@@ -119,10 +116,10 @@ const RARE: &[&str] = &[
     "ringkv_snapshots_dropped_total",
 ];
 
-/// As [`RARE`], by the channel of the connection.
+/// Label values with which the per-channel counter is initialized, for the same reason as [`RARE`].
 const CHANNELS: [&str; 2] = ["messages", "requests"];
 
-/// Gives every metric its help text.
+/// Registers the help texts and initializes the rare counters.
 pub(super) fn describe_all() {
     COUNTERS.iter().for_each(|(name, help)| describe_counter!(*name, *help));
     GAUGES.iter().for_each(|(name, help)| describe_gauge!(*name, *help));
@@ -142,7 +139,7 @@ mod tests {
 
     use super::*;
 
-    /// Names of metrics in a source file: `"ringkv_..."`.
+    /// Collects the metric names used in the source files below `directory`.
     fn names_in(directory: &Path, names: &mut BTreeSet<String>) {
         for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
@@ -164,7 +161,7 @@ mod tests {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
         names_in(&root.join("src"), &mut used);
         names_in(&root.join("../storage/src"), &mut used);
-        // Those of the store stand in a table of their own.
+        // The store's metrics are named in a separate table.
         let is_ours = |it: &String| it.starts_with("ringkv_") && !it.starts_with("ringkv_store_");
         used.retain(is_ours);
         let known = COUNTERS.iter().chain(GAUGES).chain(HISTOGRAMS);

@@ -1,8 +1,6 @@
-//! Numbers for Prometheus: the process, the HTTP face, and whatever the node counts by the `metrics`
-//! crate.
+//! Prometheus metrics for the process, the frontends, and everything recorded through the `metrics` crate.
 //!
-//! Requests are counted in a fixed table of atomics. That costs a few nanoseconds for each, takes the
-//! same memory for ever, and needs nobody to drain it.
+//! Requests are counted in a fixed table of atomics, which costs a few nanoseconds per request, uses constant memory, and needs no draining.
 
 mod aliases;
 mod help;
@@ -19,7 +17,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 pub use totals::{Latencies, Totals};
 
-/// How often the recorder of the `metrics` crate must be tidied up, as its histograms grow until then.
+/// Interval between upkeep runs of the `metrics` recorder. Its histograms grow between runs.
 pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Upper bounds of the latency buckets.
@@ -42,45 +40,39 @@ const BUCKETS: [(Duration, &str); 16] = [
     (Duration::from_secs(10), "10"),
 ];
 
-/// Upper bounds of the buckets for how many things came together.
+/// Upper bounds of the buckets for batch sizes.
 const COUNT_BUCKETS: [f64; 9] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 256.0, 1024.0];
 
-/// Upper bounds of the buckets for looks at the ring, which take some ten nanoseconds, in seconds.
+/// Upper bounds, in seconds, of the buckets for ring lookups, which take tens of nanoseconds.
 const LOOKUP_BUCKETS: [f64; 10] =
     [50e-9, 100e-9, 250e-9, 500e-9, 1e-6, 2.5e-6, 5e-6, 10e-6, 100e-6, 1e-3];
 
-/// The statuses that are counted one by one; the last place counts all others.
+/// The statuses that are counted individually. The last slot counts all others.
 const STATUSES: [u16; 25] = [
     200, 204, 304, 400, 401, 403, 404, 405, 408, 409, 412, 413, 414, 415, 421, 422, 429, 431, 500,
     501, 503, 504, 507, 410, 0,
 ];
 
-/// What a request asks for. Requests are counted by it, as their latencies differ.
+/// The kind of an HTTP request. Requests are counted per kind because their latencies differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// A key's value, or its head.
+    /// `GET` or `HEAD` of a key.
     Get,
-    /// Store a value.
     Put,
-    /// Remove a key.
     Delete,
-    /// Count.
     Increment,
-    /// Add to the end of a value.
     Append,
-    /// Change when a key expires.
+    /// A change of a key's expiry time.
     Touch,
-    /// A page of keys.
     Scan,
-    /// Several operations.
     Batch,
-    /// Changes of keys, until they begin to come.
+    /// A watch, timed until its stream starts.
     Watch,
-    /// The ring, for which clients may wait until it changes, or the place of a key.
+    /// A ring request, which may be a long poll, or a lookup of a key's placement.
     Ring,
-    /// Operators' calls.
+    /// The admin API.
     Admin,
-    /// Probes, metrics, documentation, and what no call is.
+    /// Probes, metrics, documentation and unknown routes.
     Other,
 }
 
@@ -117,7 +109,7 @@ impl Operation {
         }
     }
 
-    /// What a request on a key asks for.
+    /// Classifies a request on a key.
     #[must_use]
     pub fn on_key(method: &Method, query: Option<&str>) -> Self {
         let named = || query?.split('&').find_map(|parameter| parameter.strip_prefix("op="));
@@ -136,16 +128,16 @@ impl Operation {
     }
 }
 
-/// What a command of a Redis client does.
+/// The kind of a Redis command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RedisOperation {
-    /// It reads keys.
+    /// Reads keys.
     Read,
-    /// It may change keys.
+    /// May modify keys.
     Write,
-    /// It lists or counts keys.
+    /// Lists or counts keys.
     Scan,
-    /// It is about the connection or the node, or is not understood.
+    /// A connection or server command, or an invalid command.
     Other,
 }
 
@@ -165,11 +157,11 @@ impl RedisOperation {
 /// Why the server closed a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Closed {
-    /// Nothing, or only part of a request, came in time.
+    /// The request headers did not arrive in time.
     SlowHead,
-    /// Nothing was asked for long.
+    /// The connection was idle for too long.
     Idle,
-    /// The client took nothing of an answer for long.
+    /// The client stopped reading a response.
     Stalled,
     /// There were too many connections.
     Refused,
@@ -188,18 +180,16 @@ impl Closed {
     }
 }
 
-/// All numbers of a node.
+/// All metrics of a node.
 #[derive(Debug)]
 pub struct Metrics {
-    /// Those of the HTTP face.
     pub http: HttpMetrics,
-    /// Latencies of the commands of Redis clients.
     pub redis: RedisMetrics,
     recorder: Option<PrometheusHandle>,
     started: SystemTime,
 }
 
-/// The numbers of the HTTP face.
+/// Metrics of the HTTP frontend.
 #[derive(Debug)]
 pub struct HttpMetrics {
     series: Box<[Series]>,
@@ -209,13 +199,13 @@ pub struct HttpMetrics {
     outdated_rings: AtomicU64,
 }
 
-/// The latencies of the commands of Redis clients.
+/// Latencies of Redis commands.
 #[derive(Debug, Default)]
 pub struct RedisMetrics {
     series: [Series; RedisOperation::ALL.len()],
 }
 
-/// The latencies of the requests of one kind.
+/// The latency histogram of one kind of request.
 #[derive(Debug, Default)]
 struct Series {
     buckets: [AtomicU64; BUCKETS.len() + 1],
@@ -223,21 +213,21 @@ struct Series {
 }
 
 impl Metrics {
-    /// Numbers without those of the `metrics` crate.
+    /// Creates metrics without a recorder for the `metrics` crate.
     #[must_use]
     pub fn new() -> Self {
         let (http, redis) = (HttpMetrics::new(), RedisMetrics::default());
         Self { http, redis, recorder: None, started: SystemTime::now() }
     }
 
-    /// Numbers with those of the `metrics` crate, whose recorder it becomes for the whole process.
+    /// Creates metrics and installs the process-wide recorder of the `metrics` crate.
     ///
     /// # Errors
-    /// When the process has a recorder already.
+    /// Fails if the process already has a recorder.
     pub fn install() -> Result<Self, metrics::SetRecorderError<impl Sized>> {
         let bounds: Vec<f64> = BUCKETS.iter().map(|(bound, _)| bound.as_secs_f64()).collect();
         let mut builder = PrometheusBuilder::new();
-        // Without bounds they would become quantiles, which cannot be added up over nodes.
+        // Without buckets they would be exported as quantiles, which cannot be aggregated across nodes.
         for (suffix, bounds) in [
             ("_seconds", &bounds[..]),
             ("_lookup_duration_seconds", &LOOKUP_BUCKETS),
@@ -254,14 +244,14 @@ impl Metrics {
         Ok(Self { recorder: Some(handle), ..Self::new() })
     }
 
-    /// Keeps the recorder's memory bounded; to be called every [`UPKEEP_INTERVAL`].
+    /// Keeps the recorder's memory bounded. Call it every [`UPKEEP_INTERVAL`].
     pub fn upkeep(&self) {
         if let Some(recorder) = &self.recorder {
             recorder.run_upkeep();
         }
     }
 
-    /// Everything in Prometheus' text format, with gauges (name, help, value) of the caller.
+    /// Renders all metrics in the Prometheus text format, including the caller's `gauges` (name, help, value).
     #[must_use]
     pub fn render(&self, gauges: &[(&str, &str, u64)]) -> String {
         let mut text = self.recorder.as_ref().map(PrometheusHandle::render).unwrap_or_default();
@@ -331,12 +321,12 @@ impl HttpMetrics {
         }
     }
 
-    /// Counts an answered request.
+    /// Counts a completed request.
     pub fn note(&self, operation: Operation, status: StatusCode, took: Duration) {
         self.series[place(operation, status)].note(took);
     }
 
-    /// Counts a request whose client knows only an older ring than the one in force.
+    /// Counts a request from a client whose ring is older than the current ring.
     pub fn note_outdated_ring(&self) {
         self.outdated_rings.fetch_add(1, Ordering::Relaxed);
     }
@@ -375,7 +365,7 @@ impl HttpMetrics {
         let help = "HTTP request latency, excluding the time to send a value, by operation.";
         head(text, name, "histogram", help);
         for (series, operation) in by_operation {
-            // Without a series for each status: there would be seventeen times as many.
+            // Not split by status, which would multiply the number of series.
             Series::sum(series).render(text, name, operation.label());
         }
         let name = "ringkv_http_outdated_rings_total";
@@ -398,7 +388,7 @@ impl HttpMetrics {
 }
 
 impl RedisMetrics {
-    /// Counts answered commands that were executed together.
+    /// Counts `count` completed commands that were executed together.
     pub fn note(&self, operation: RedisOperation, count: usize, took: Duration) {
         let series = &self.series[operation as usize];
         (0..count).for_each(|_| series.note(took));
@@ -426,7 +416,6 @@ impl Series {
         self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).sum()
     }
 
-    /// All of them as one.
     fn sum(all: &[Self]) -> Self {
         let sum = Self::default();
         for series in all {
@@ -438,7 +427,7 @@ impl Series {
         sum
     }
 
-    /// Writes a histogram, unless there was nothing.
+    /// Renders the histogram, unless it is empty.
     fn render(&self, text: &mut String, name: &str, operation: &str) {
         if self.count() == 0 {
             return;
@@ -462,7 +451,7 @@ fn place(operation: Operation, status: StatusCode) -> usize {
     operation as usize * STATUSES.len() + named.unwrap_or(STATUSES.len() - 1)
 }
 
-/// Adds a gauge with its help; each series has its labels, such as `node="n1"`, or none.
+/// Appends a gauge with its help. Each series has a label string, such as `node="n1"`, which may be empty.
 pub fn gauge(text: &mut String, name: &str, help: &str, series: &[(String, f64)]) {
     head(text, name, "gauge", help);
     for (labels, value) in series {
@@ -482,7 +471,7 @@ fn line(text: &mut String, arguments: std::fmt::Arguments<'_>) {
     writeln!(text, "{arguments}").expect("writing to a string cannot fail");
 }
 
-/// Resident memory of this process, where the system tells.
+/// Returns the resident memory of this process, if the system reports it.
 pub(crate) fn resident_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
@@ -525,7 +514,7 @@ mod tests {
         assert!(text.contains("process_cpu_seconds_total "), "{text}");
         let names: Vec<_> = text.lines().filter(|line| line.starts_with("# TYPE")).collect();
         let unique: std::collections::HashSet<_> = names.iter().collect();
-        assert_eq!(names.len(), unique.len(), "a name stands twice");
+        assert_eq!(names.len(), unique.len(), "a metric name appears twice");
     }
 
     #[test]

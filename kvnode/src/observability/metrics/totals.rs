@@ -1,27 +1,25 @@
-//! How many requests of clients were answered since the start, and how fast. What is counted already is added up when
-//! somebody looks, so that requests cost nothing more.
+//! Counts and latencies of client requests since the process started. They are summed on demand from the existing metrics, so they add no cost per request.
 
 use serde::{Deserialize, Serialize};
 
 use super::{BUCKETS, Metrics, Operation, RedisOperation, STATUSES, Series};
 
-/// Numbers of requests by latency: one for each bucket, and one for those beyond the last.
+/// Request counts per latency bucket, plus an overflow bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Latencies([u64; BUCKETS.len() + 1]);
 
-/// Requests on keys since the start.
+/// Key requests since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
-    /// What reads took.
     pub reads: Latencies,
-    /// What took those that may change something. A batch counts as one.
+    /// Requests that may modify keys. A batch counts as one request.
     pub writes: Latencies,
-    /// How many were refused or failed, of both.
+    /// Number of reads and writes that were rejected or failed.
     pub failed: u64,
 }
 
 impl Metrics {
-    /// What clients asked for since the start.
+    /// Returns the totals since the process started.
     #[must_use]
     pub fn totals(&self) -> Totals {
         let Totals { mut reads, mut writes, mut failed } = Totals::default();
@@ -56,13 +54,13 @@ impl Metrics {
     }
 }
 
-/// That a key is absent, or a condition false, is an answer as good as any.
+/// A missing key or a failed condition counts as a success.
 fn is_answer(status: u16) -> bool {
     matches!(status, 200..400 | 404 | 412)
 }
 
 impl Totals {
-    /// What was added since earlier totals.
+    /// Returns the difference from earlier totals.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let since = |now: &Latencies, then: &Latencies| {
@@ -75,7 +73,7 @@ impl Totals {
         }
     }
 
-    /// Adds those of another node.
+    /// Adds the totals of another node.
     pub fn add(&mut self, other: &Self) {
         let add = |sum: &mut Latencies, more: &Latencies| {
             sum.0.iter_mut().zip(more.0).for_each(|(sum, more)| *sum = sum.saturating_add(more));
@@ -93,15 +91,12 @@ impl Latencies {
         }
     }
 
-    /// How many requests there were.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// Milliseconds within which this part of the requests was answered; none if there were none. Within a bucket they
-    /// are taken as evenly spread, as `histogram_quantile` of Prometheus does, and what is beyond the last one as its
-    /// bound.
+    /// Returns a latency quantile in milliseconds, or `None` if there were no requests. Like Prometheus' `histogram_quantile`, it interpolates linearly within a bucket and clamps the overflow bucket to the last bound.
     #[must_use]
     pub fn quantile_ms(&self, part: f64) -> Option<f64> {
         let all = self.count();

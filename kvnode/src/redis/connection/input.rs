@@ -15,15 +15,15 @@ use crate::frontend::auth::Caller;
 use crate::frontend::reading::{Pieces, Progress};
 use crate::redis::unexecuted::{Cause, SILENCE};
 
-/// Room that an idle connection has for the next requests.
+/// The initial capacity of the input buffer, which is also its capacity on an idle connection.
 pub(super) const READ_BYTES_MIN: usize = 4 << 10;
-/// Room that a connection has which sends much.
+/// The capacity to which the input buffer grows on a busy connection.
 const READ_BYTES_MAX: usize = 64 << 10;
-/// What a connection may hold without having it counted.
+/// Request bytes that a connection may hold without reserving memory.
 const UNCOUNTED_BYTES: usize = 64 << 10;
 
 impl Connection {
-    /// Sends what is to be sent, and waits until more has been received.
+    /// Flushes pending replies, and waits for more input.
     pub(super) async fn wait(&mut self, closing: &watch::Receiver<bool>) -> Result<(), End> {
         if self.replies_in_a_row > 0 && (!self.input.is_empty() || self.parser.is_within_request())
         {
@@ -54,7 +54,7 @@ impl Connection {
                 false if holds_memory => Progress::CHECK_EVERY,
                 false => Duration::MAX,
             };
-            // The memory of large requests is not kept.
+            // Replace the buffer to release the memory of large requests.
             self.input = BytesMut::with_capacity(self.room);
             let read = tokio::select! {
                 biased;
@@ -80,7 +80,7 @@ impl Connection {
                 Ok(Ok(0) | Err(_)) | Err(_) => Err(End::Now),
             };
         }
-        // The rest of a request has to come, at a certain rate.
+        // The rest of a partial request must arrive at a minimum rate.
         let mut pieces = Pieces::new(limits);
         loop {
             self.reserve_input().await;
@@ -107,7 +107,7 @@ impl Connection {
             self.input.reserve(READ_BYTES_MAX / 2);
         }
         self.socket.take_backlog(&mut self.input);
-        // Commands such as `PING` never wait, and a backlog can hold millions.
+        // Yield, because commands such as `PING` never wait, and a backlog can hold millions of them.
         yield_now().await;
     }
 
@@ -118,11 +118,11 @@ impl Connection {
         }
     }
 
-    /// Grows the input buffer for the request that is being read. Without memory for that, the request is dropped.
+    /// Grows the input buffer for the request that is being read. Drops the request if the memory cannot be reserved.
     async fn reserve_input(&mut self) {
         let arrived = self.input.len();
         let missing = self.parser.next_bytes().saturating_sub(arrived);
-        // Once a part of it is there, the rest is likely to follow.
+        // Trust the declared length only after a substantial part of the argument has arrived.
         let expected = if arrived >= UNCOUNTED_BYTES / 4 { missing } else { missing.min(arrived) };
         let bytes = self.parser.held_bytes() + arrived + expected + READ_BYTES_MIN;
         let fits = if bytes <= UNCOUNTED_BYTES {
@@ -135,7 +135,7 @@ impl Connection {
             let quotas = self.quotas();
             let deadline = Instant::now() + self.face.frontend.limits().request_timeout;
             self.held = match self.session.multi.large_memory().is_some() {
-                // The connection would wait for memory while it holds some.
+                // Do not wait for memory while the open transaction holds some.
                 true => {
                     let mut share = quotas.bodies.empty_share();
                     share.overdraw_to(bytes).then_some(share)

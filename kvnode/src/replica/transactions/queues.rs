@@ -1,4 +1,4 @@
-//! The transactions and plain writes that wait for the next round of their tag, and the memory of rounds.
+//! Per-tag queues of the transactions and plain writes that wait for the next round, and the memory limits of rounds.
 
 use std::collections::{HashMap, VecDeque};
 use std::mem;
@@ -18,15 +18,15 @@ use tokio::time::timeout;
 use crate::core_handle::ReplyTo;
 use crate::runtime::memory::{Permit, Pool};
 
-/// The transactions of one partition take at most one part in this many of the pool.
+/// One partition's transactions use at most `1 / PARTITION_SHARE` of the pool.
 const PARTITION_SHARE: usize = 4;
-/// A transaction of up to this size does not wait for those of other partitions.
+/// A transaction of up to this size does not wait for memory held by other partitions.
 const SMALL_BYTES_MAX: usize = 16 << 10;
-/// One large round runs at a time, and one more for each multiple of this in the pool.
+/// One large round may run at a time, plus one more for each multiple of this size in the pool.
 const LARGE_ROUND_BYTES: usize = 128 << 20;
-/// Rounds that run at a time. Each takes a thread.
+/// Maximum concurrent rounds. Each takes a thread.
 const THREADS_MAX: usize = 16;
-/// The longest time that is left for the reply to a transaction that is stopped.
+/// The most time reserved before the deadline for replying to a stopped transaction.
 const REPLY_TIME_MAX: Duration = Duration::from_millis(250);
 
 type Answer = oneshot::Sender<Result<Verdict, Rejection>>;
@@ -47,15 +47,15 @@ struct Shared {
     large_rounds: Semaphore,
 }
 
-/// A transaction's memory in its partition's share and in the node's pool.
+/// A transaction's memory permits: in its partition's share, and in the node's pool.
 pub(super) type Admitted = [Permit; 2];
 
 /// The memory that a round may use. A transaction that needs more runs again in a large round.
 #[derive(Debug)]
 pub(super) struct Allowance<'a> {
-    /// For the values that it reads.
+    /// The limit for the values that the round reads.
     pub read_bytes: usize,
-    /// For each script.
+    /// The limit for each script.
     pub script_bytes: usize,
     _turn: Option<SemaphorePermit<'a>>,
 }
@@ -66,27 +66,26 @@ struct Queue {
     held: Held,
 }
 
-/// A transaction whose client waits.
+/// A queued transaction.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub transaction: Transaction,
     pub deadline: Instant,
     /// See [`cutoff`].
     pub cutoff: Instant,
-    /// Whether it has exceeded the allowance of an ordinary round.
+    /// Whether the transaction has exceeded the allowance of an ordinary round.
     pub is_large: bool,
     reply: Answer,
     _memory: Admitted,
 }
 
-/// When a transaction that arrives now is stopped. That is shortly before its deadline, so that its client learns that
-/// nothing was changed, and the writes that wait for it do not time out.
+/// Returns the time at which a transaction that arrives now is stopped. This is shortly before its deadline, so that the client learns that nothing was changed, and the writes held behind it do not time out.
 pub(super) fn cutoff(deadline: Instant) -> Instant {
     deadline - (deadline.saturating_duration_since(Instant::now()) / 10).min(REPLY_TIME_MAX)
 }
 
 impl Waiting {
-    /// Whether its request has neither timed out nor been cancelled.
+    /// Whether the request has neither timed out nor been canceled.
     pub fn is_awaited(&self) -> bool {
         !self.reply.is_closed() && Instant::now() < self.deadline
     }
@@ -98,7 +97,6 @@ impl Waiting {
 }
 
 impl TransactionQueues {
-    /// Empty queues that take their memory from this pool.
     pub fn new(pool: Pool) -> Self {
         Self(Arc::new(Shared {
             by_tag: Mutex::default(),
@@ -110,7 +108,7 @@ impl TransactionQueues {
         }))
     }
 
-    /// Reserves the memory of a transaction. Waits for at most half of the remaining time.
+    /// Reserves memory for a transaction. Waits for at most half of the remaining time.
     pub(super) async fn admit(
         &self,
         partition: PartitionId,
@@ -135,12 +133,12 @@ impl TransactionQueues {
         shares.entry(partition).or_insert_with(new).clone()
     }
 
-    /// Counts what a round holds until it is committed.
+    /// Charges the memory that a round holds until it is committed.
     pub(super) fn charge(&self, bytes: usize) -> Permit {
         self.0.pool.charge(bytes)
     }
 
-    /// The allowance of a round. A large round waits for its turn, and has only the limits of each transaction.
+    /// Returns the allowance of a round. A large round waits for a permit, and is then subject only to the per-transaction limits.
     pub(super) async fn allowance(&self, is_large: bool) -> Allowance<'_> {
         if is_large {
             let _turn = self.0.large_rounds.acquire().await.ok();
@@ -150,7 +148,7 @@ impl TransactionQueues {
         Allowance { read_bytes: limit / THREADS_MAX, script_bytes: limit / 8, _turn: None }
     }
 
-    /// Queues a transaction. Returns true if the caller must start the tag's task.
+    /// Queues a transaction. Returns `true` if the caller must start the tag's task.
     pub(super) fn push(
         &self,
         tag: &Bytes,
@@ -169,7 +167,7 @@ impl TransactionQueues {
         queues.len() > before
     }
 
-    /// Holds a plain write back if its tag has a queue, and returns it otherwise.
+    /// Holds back a plain write if its tag has a queue. Otherwise returns the write.
     pub(super) fn hold(&self, command: Command, reply: ReplyTo) -> Option<(Command, ReplyTo)> {
         if self.0.count.load(Ordering::Relaxed) > 0
             && let Some(tag) = command.key().map(tag_of)
@@ -185,10 +183,10 @@ impl TransactionQueues {
         self.lock().get_mut(tag).map(|queue| mem::take(&mut queue.held)).unwrap_or_default()
     }
 
-    /// The transactions of the next round, beginning with those that run `again`.
+    /// Returns the transactions for the next round, starting with those in `retries`.
     ///
     /// # Errors
-    /// The held writes, if no transaction is left. The queue is then removed, and its task must end.
+    /// Returns the held writes if no transaction is left. The queue is then removed, and its task must exit.
     pub(super) fn next_round(
         &self,
         tag: &Bytes,
@@ -207,7 +205,7 @@ impl TransactionQueues {
 
     /// Waits until a round may take a thread.
     pub(super) async fn thread(&self) -> SemaphorePermit<'_> {
-        self.0.threads.acquire().await.expect("it is never closed")
+        self.0.threads.acquire().await.expect("the semaphore is never closed")
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Bytes, Queue>> {
@@ -215,7 +213,7 @@ impl TransactionQueues {
     }
 }
 
-/// Waits for at most half of a pool, so that a steady flow of small transactions cannot starve a huge one.
+/// Reserves `bytes`, but waits for at most half of the pool, so that a stream of small transactions cannot starve a huge transaction.
 async fn reserve(pool: &Pool, bytes: usize) -> Permit {
     let mut permit = pool.reserve(bytes.min(pool.limit() / 2)).await;
     permit.resize(bytes);

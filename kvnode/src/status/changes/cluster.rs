@@ -15,7 +15,7 @@ use crate::status::millis;
 use crate::status::plans::{change, stage, why_move, with_names};
 use crate::view::View;
 
-/// The lines of all that changed, for the log of the node `here`. Equal views have none.
+/// Returns the lines for all differences, for the log of node `here`. Equal views produce no lines.
 pub(crate) fn changes(old: &View, new: &View, here: NodeId) -> Vec<Line> {
     let mut lines = Vec::new();
     directory(&old.state, &new.state, &mut lines);
@@ -38,8 +38,7 @@ pub(crate) fn changes(old: &View, new: &View, here: NodeId) -> Vec<Line> {
     lines
 }
 
-/// The line of a node's first state: that its cluster was founded, if the node was there. One that
-/// came later was told that it is registered.
+/// Returns the bootstrap line for a node's first view, if the node is an initial node. A node that joins later logs its registration instead.
 pub(crate) fn founded(state: &ClusterState, here: NodeId) -> Option<Line> {
     if state.history.len() > 1 || state.ring.topology().get(here).is_none() {
         return None;
@@ -56,7 +55,7 @@ pub(crate) fn founded(state: &ClusterState, here: NodeId) -> Option<Line> {
     Some(Line::info(text).of_epoch(state.epoch()))
 }
 
-/// How many moves of the plan under way are in which stage; none while nothing moves.
+/// Returns a line with the running plan's moves per stage, or `None` if nothing is moving.
 pub(crate) fn progress(state: &ClusterState) -> Option<Line> {
     let is_under_way = |plan: &&Plan| {
         let retires = plan.moves.iter().any(|moved| moved.stage.step() == Some(Step::Retiring));
@@ -118,7 +117,7 @@ fn health(old: &ClusterState, new: &ClusterState, here: NodeId, lines: &mut Vec<
                 Line::info("node is responding again")
             }
             Health::Suspect => Line::info("node is suspect: heartbeats are missing"),
-            // A node that starts reads here what the others had said of it.
+            // A restarted node learns here that its peers had marked it down.
             Health::Down if *id == here => Line::info("node was down"),
             Health::Down => Line::warn("node is down"),
         };
@@ -137,7 +136,7 @@ fn draft(old: &View, new: &View, lines: &mut Vec<Line>) {
     }
 }
 
-/// After how many seconds a node that is down is given up; 0 for never.
+/// Returns the seconds after which a down node is evicted, or 0 for never.
 fn seconds(settings: &ClusterSettings) -> u64 {
     settings.repair_after().unwrap_or_default().as_secs()
 }
@@ -185,7 +184,7 @@ fn applied(view: &View, plan: &Plan) -> Line {
     Line::info(format!("plan applied: {what} (moves: {})", plan.moves.len())).of_plan(plan.id)
 }
 
-/// The epoch that a plan published, if it did.
+/// Returns the epoch that the plan has published, if any.
 fn epoch_of(plan: &Plan) -> Option<Epoch> {
     match plan.phase {
         Phase::Published { epoch, .. } | Phase::Finished { epoch, .. } => Some(epoch),
@@ -193,7 +192,7 @@ fn epoch_of(plan: &Plan) -> Option<Epoch> {
     }
 }
 
-/// What a plan has reached. A plan that was not there has reached nothing.
+/// Adds a line for each milestone that the plan has reached since `old`, which is `None` for a new plan.
 fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>) {
     let mut say = |line: Line| lines.push(line.of_plan(new.id));
     let was_paused = old.is_some_and(|plan| plan.paused);
@@ -247,7 +246,7 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
     }
 }
 
-/// What holds moves up, and what no longer does: a line for each cause, however many moves it has.
+/// Adds a line for each cause that has started or stopped blocking moves, however many moves it affects.
 fn blocked(old: &View, new: &View, before: Option<&Plan>, plan: &Plan, lines: &mut Vec<Line>) {
     let known = before.map(|plan| blocks(old, plan)).unwrap_or_default();
     let now = blocks(new, plan);
@@ -266,16 +265,16 @@ fn blocked(old: &View, new: &View, before: Option<&Plan>, plan: &Plan, lines: &m
     }
 }
 
-/// One cause that holds moves up.
+/// One cause that blocks moves.
 #[derive(Default)]
 struct Block {
     count: usize,
     reason: String,
-    /// A command in brackets, if one helps.
+    /// A suggested command in parentheses, or empty.
     advice: String,
 }
 
-/// The causes that hold moves of a plan up, in the words of their first move.
+/// Returns the causes that block a plan's moves, each explained by the first move that it blocks.
 fn blocks(view: &View, plan: &Plan) -> BTreeMap<(Option<NodeId>, &'static str), Block> {
     let mut causes: BTreeMap<_, Block> = BTreeMap::new();
     for moved in &plan.moves {
@@ -292,7 +291,7 @@ fn blocks(view: &View, plan: &Plan) -> BTreeMap<(Option<NodeId>, &'static str), 
     causes
 }
 
-/// What is one cause: its numbers and words may change while it lasts.
+/// Returns the key that identifies a cause. It omits numbers and messages, which may change while the cause persists.
 fn cause(reason: &Obstacle) -> (Option<NodeId>, &'static str) {
     let (node, cause) = match reason {
         Obstacle::NoMajority => return (None, "no majority"),

@@ -7,15 +7,15 @@ use migration::readable_bytes;
 
 use super::line::{Line, Severity};
 
-/// A sync that takes this long is more than a hiccup.
+/// A sync that takes at least this long is logged as a warning.
 const ALARMING: Duration = Duration::from_secs(1);
-/// Looks without a slow sync after which the disk counts as fast again.
+/// Number of polls without a slow sync after which the disk counts as fast again.
 const FAST_LOOKS: u32 = 10;
 
-/// What was told of the disk.
+/// The last logged state of the disk.
 #[derive(Debug)]
 pub(crate) struct Disk {
-    /// A sync that takes longer costs the node its leaderships.
+    /// A longer sync makes the node transfer its leaderships.
     pub stall: Duration,
     reserve_bytes: u64,
     room: DiskRoom,
@@ -34,7 +34,7 @@ impl Disk {
         Self { stall, reserve_bytes, room: DiskRoom::Enough, slow: None }
     }
 
-    /// Takes a look at the disk: its room, and the longest sync since the last look.
+    /// Returns the lines for the current free space and the longest sync since the last poll.
     pub fn look(&mut self, room: DiskRoom, longest: Duration) -> Vec<Line> {
         let lines = [self.room(room), self.speed(longest)];
         lines.into_iter().flatten().collect()

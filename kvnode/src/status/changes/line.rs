@@ -7,21 +7,20 @@ use migration::PlanId;
 use placement::Epoch;
 use tracing::field::display;
 
-/// Where these lines come from, for `log_level`.
+/// The log target of these lines, for filtering with `log_level`.
 const TARGET: &str = "kvnode::cluster";
 
-/// How much a line matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Severity {
-    /// Something happened, as it should.
+    /// A normal event.
     Info,
-    /// Somebody may have to act.
+    /// An operator may have to act.
     Warn,
-    /// Somebody has to act.
+    /// An operator must act.
     Error,
 }
 
-/// What happened, and to whom.
+/// A log message with its structured fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Line {
     pub severity: Severity,
@@ -62,7 +61,6 @@ impl Line {
         Self { plan: Some(plan), ..self }
     }
 
-    /// Writes the line to the log.
     pub fn write(&self) {
         let Self { severity, text, node, partition, epoch, plan } = self;
         let (node, partition) = (node.as_ref().map(display), partition.as_ref().map(display));
@@ -81,7 +79,7 @@ impl Line {
     }
 }
 
-/// As it stands in the log.
+/// Formats the line as it appears in the log.
 impl fmt::Display for Line {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { severity, text, node, partition, epoch, plan } = self;

@@ -7,7 +7,7 @@ use placement::NodeId;
 use super::line::Line;
 use crate::view::View;
 
-/// The nodes that could not be reached when somebody last looked.
+/// Tracks which peers were unreachable or relayed at the last poll.
 #[derive(Debug, Default)]
 pub(crate) struct Reached {
     unreached: BTreeSet<NodeId>,
@@ -16,13 +16,12 @@ pub(crate) struct Reached {
 }
 
 impl Reached {
-    /// Takes a look at the nodes that cannot be reached, and why. Only what lasts from one look to the
-    /// next is told: a connection that is refused once while a node starts is no trouble.
+    /// Takes the unreachable peers with their errors, and returns the lines to log. A peer is logged only if it is unreachable in two consecutive polls: a connection that is refused once while a node starts is harmless.
     pub fn look(&mut self, troubles: BTreeMap<NodeId, String>, view: &View) -> Vec<Line> {
         let mut lines = Vec::new();
         let mut unreached = BTreeSet::new();
         for (node, reason) in troubles {
-            // Nobody misses a node that has left.
+            // Ignore nodes that have left.
             let Some(name) = view.name_of(node) else { continue };
             unreached.insert(node);
             if self.unreached.contains(&node) && self.told.insert(node) {
@@ -44,7 +43,7 @@ impl Reached {
         lines
     }
 
-    /// Takes a look at the nodes that are reached through another.
+    /// Returns a line for each peer whose traffic has started or stopped going through a relay.
     pub fn look_at_relays(&mut self, relays: BTreeMap<NodeId, NodeId>, view: &View) -> Vec<Line> {
         let before = std::mem::replace(&mut self.relayed, relays.keys().copied().collect());
         let begun =

@@ -10,12 +10,12 @@ use placement::NodeId;
 
 use super::line::Line;
 
-/// Changes are told when none has followed for one look, or after this long.
+/// Changes are logged after one poll without further changes, or at the latest after this long.
 const BURST_MAX: Duration = Duration::from_secs(5);
-/// Groups may be without a leader for this long before it is told: an election takes a second or two.
+/// How long a group may be leaderless before that is logged. An election takes a second or two.
 const LEADERLESS_MAX: Duration = Duration::from_secs(5);
 
-/// Sums up what changes from look to look.
+/// Summarizes the changes of the local replicas between polls.
 #[derive(Debug)]
 pub(crate) struct Replicas {
     told: Arc<Vec<GroupSummary>>,
@@ -27,7 +27,7 @@ pub(crate) struct Replicas {
 }
 
 impl Replicas {
-    /// Nothing is to be told of the replicas as they are now.
+    /// Starts from the current state, which is not logged.
     pub fn new(now: Vec<GroupSummary>) -> Self {
         let now = Arc::new(now);
         Self {
@@ -40,7 +40,7 @@ impl Replicas {
         }
     }
 
-    /// Takes a look at the replicas, and returns what is to be told now.
+    /// Takes the current summaries and returns the lines that are due.
     pub fn look(
         &mut self,
         now: Arc<Vec<GroupSummary>>,
@@ -56,7 +56,7 @@ impl Replicas {
         let mut lines: Vec<Line> = self.leaderless(at).into_iter().collect();
         if is_same(&self.told, &self.last) {
             self.changing_since = None;
-            // During an election the leaders before it are kept: from them leaderships are won.
+            // During an election, keep the previous leaders, so that the line can name the nodes that the leaderships were won from.
             if self.all_are_led {
                 self.told = Arc::clone(&self.last);
             }
@@ -69,7 +69,7 @@ impl Replicas {
         lines
     }
 
-    /// What has changed and was not told yet.
+    /// Returns the lines for all changes that have not been logged yet.
     pub fn tell(&mut self, name: impl Fn(NodeId) -> String) -> Vec<Line> {
         self.changing_since = None;
         let told = std::mem::replace(&mut self.told, Arc::clone(&self.last));
@@ -101,7 +101,7 @@ impl Replicas {
     }
 }
 
-/// Whether nothing changed that leaves a line.
+/// Whether the summaries are equal in everything that is logged.
 fn is_same(old: &[GroupSummary], new: &[GroupSummary]) -> bool {
     let is_same = |(old, new): (&GroupSummary, &GroupSummary)| {
         old.group == new.group
@@ -114,8 +114,7 @@ fn is_same(old: &[GroupSummary], new: &[GroupSummary]) -> bool {
     old.len() == new.len() && old.iter().zip(new).all(is_same)
 }
 
-/// Whether the data came from another node: a founder's is the first installation, and a replica that
-/// waits for its copy has applied nothing.
+/// Whether the replica has installed a snapshot. A bootstrapped replica has generation 1, and a replica that is waiting for its snapshot has applied nothing.
 fn has_copy(summary: &GroupSummary) -> bool {
     summary.generation > Generation(1) && summary.applied > LogIndex(0)
 }
@@ -124,7 +123,7 @@ fn leads(summary: &GroupSummary) -> bool {
     summary.role == Role::Leader
 }
 
-/// Groups to which the same happened, and the other nodes that had to do with it.
+/// Groups with the same kind of change, and the other nodes involved.
 #[derive(Debug, Default)]
 struct Tally {
     groups: Vec<GroupId>,
@@ -137,7 +136,7 @@ impl Tally {
         self.nodes.extend(other);
     }
 
-    /// A line, if anything was added: `what` says it of one, or of this many.
+    /// Returns a line, unless the tally is empty. `describe` formats the change for a number of groups.
     fn line(
         &self,
         what: impl Fn(usize) -> String,
@@ -158,7 +157,7 @@ impl Tally {
     }
 }
 
-/// The lines of all that changed, group 0 apart from the partitions.
+/// Returns the lines for all changes, separately for group 0 and for the partitions.
 fn changes(
     old: &[GroupSummary],
     new: &[GroupSummary],

@@ -6,7 +6,7 @@ use super::*;
 use crate::http::tests::fake::{first_view, name, reports};
 use crate::status;
 
-/// The page of a cluster of three, some of which are down.
+/// Describes a three-node cluster in which the nodes `down` are down.
 fn seen(down: &[u128], traffic: &Lately) -> Cluster {
     let view = first_view();
     let reports = reports(&view, down);

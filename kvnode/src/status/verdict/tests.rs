@@ -42,7 +42,7 @@ fn status(view: &View, reports: &Reports) -> ClusterStatus {
     status::status(view, Duration::ZERO, reports, false)
 }
 
-/// What is said with some nodes down, with N for numbers, and how many alarms there are.
+/// Returns both sentences (with numbers replaced by N), the hint and the number of alarms when the nodes `down` are down.
 fn said(down: &[u128]) -> (String, String, Option<String>, usize) {
     let view = six();
     let status = status(&view, &reports(&view, down));
@@ -163,7 +163,7 @@ fn a_dead_node_whose_successor_waits_is_replaced_and_others_are_restarted() {
     assert!(said(&[2]).1.ends_with("`kvctl replace n2 --now`"));
     assert!(said(&[2, 7]).1.ends_with("`kvctl replace n2 --now`"), "a spare holds nothing");
     assert_eq!(said(&[2, 4]).1, "restart n4; if its disk is lost, `kvctl recover`");
-    // The new one has just registered: nobody has missed it yet.
+    // The new node has just registered, so it does not count as down yet.
     assert_eq!(said(&[2, 22]).0, "all 64 partitions; n2 (z2) is down");
     let mut state = (*view.state).clone();
     let down = ClusterCommand::SetHealth(vec![(NodeId::from_u128(22), Health::Down)]);
@@ -184,7 +184,7 @@ fn two_dead_members_with_one_name_are_named_once() {
 
 #[test]
 fn without_a_leader_of_the_cluster_state_membership_cannot_change() {
-    // Two of its voters are in one zone, whose loss stops no partition.
+    // Two voters of group 0 are in one zone, whose loss stops no partition.
     let mut state = (*six().state).clone();
     for (member, node) in state.group0.iter_mut().zip([1, 4, 2]) {
         member.node = NodeId::from_u128(node);
@@ -217,7 +217,7 @@ fn partitions_with_a_majority_elect_a_leader_and_are_never_more_than_there_are()
     let told = of(&reports);
     assert_eq!((told.partitions_without_leader, told.partitions_electing), (2, 2));
     assert_eq!(told.now, "2 of 64 partitions are electing a leader");
-    // Two that believe to lead one partition are one leader.
+    // Two replicas that both claim to lead a partition count as one leader.
     for report in reports.values_mut() {
         let own = report.replicas.iter_mut();
         own.for_each(|it| it.raft.leader = it.raft.voters.last().copied());

@@ -120,7 +120,7 @@ fn messages_come_out_as_they_went_in() {
         assert!(message_size(&message) + 64 >= written, "{message:?} takes {written} bytes");
     }
     let parsed = parse_messages(&body).unwrap();
-    // Messages of raft have no equality of their own that reaches through the enum.
+    // `PeerMessage` cannot be compared with `==`, so compare the debug output.
     assert_eq!(format!("{parsed:?}"), format!("{:?}", messages()));
 }
 
@@ -156,7 +156,7 @@ fn the_bytes_of_messages_do_not_change() {
         "04",
         "09000000",
         "01",
-        "0400000000000000", // request for a view
+        "0400000000000000", // view request
         "05",
         "15000000",
         "01",
@@ -170,7 +170,7 @@ fn the_bytes_of_messages_do_not_change() {
         "0600000000000000",
         "0800000000000000",
         "0100000000000000",
-        "0200000000000000", // snapshot being taken
+        "0200000000000000", // snapshot progress
     );
     assert_eq!(hex(&body), golden);
 }
@@ -216,11 +216,11 @@ fn the_bytes_of_requests_and_answers_do_not_change() {
         "08000000",
         "01000000",
         "00",
-        "0100000000000000", // refused: not the leader
+        "0100000000000000", // rejected: not the leader
         "0300000000000000",
         "05000000",
         "01",       // id, length, format
-        "03000000", // founding accepted
+        "03000000", // bootstrap accepted
     );
     assert_eq!(hex(&body), golden);
 }
@@ -244,7 +244,7 @@ fn the_bytes_of_anchors_do_not_change() {
     let anchors = [(PartitionId::new(9), log.anchor())].into();
     let golden = concat!(
         "17000000",
-        "000000000000000000000000000000000000000000000000", // no news, none gone, none elsewhere
+        "000000000000000000000000000000000000000000000000", // three empty lists of partitions
         "010000000000000009000000",                         // one anchor, of partition 9
         "050000000000000002000000000000000700000000000000",
     );
@@ -252,7 +252,7 @@ fn the_bytes_of_anchors_do_not_change() {
     let confirmations = Some(vec![Confirmation { partition: PartitionId::new(9), offset_ms: -2 }]);
     let golden = concat!(
         "1a000000",
-        "000000000000000000000000000000000000000000000000", // no news, none gone, none elsewhere
+        "000000000000000000000000000000000000000000000000", // three empty lists of partitions
         "0000000000000000",                                 // no anchors
         "010000000000000009000000feffffff",
     );
@@ -335,7 +335,7 @@ fn requests_and_answers_come_out_as_they_went_in() {
 fn a_cluster_of_another_hash_is_refused_by_name() {
     const RING: &[u8] = include_bytes!("../../../../placement/testdata/hash-version-1.ring");
     let state = (CLUSTER, Revision(1), RING.to_vec());
-    // As `PeerAnswer::Registered`, the sixth kind, begins.
+    // The beginning of a `Registered` response, which is the sixth variant.
     let answer = codec::encode(&(5_u32, state));
     let mut body = 1_u64.to_le_bytes().to_vec();
     body.extend_from_slice(&u32::try_from(answer.len()).unwrap().to_le_bytes());
@@ -347,7 +347,7 @@ fn a_cluster_of_another_hash_is_refused_by_name() {
     assert!(text.contains("version 1") && text.contains("version 2"), "{text}");
 }
 
-/// A Raft message in a body of messages.
+/// Wraps an encoded Raft message in a body of messages.
 fn raft_body(message: &[u8]) -> Vec<u8> {
     let mut body = vec![1, 0, 0, 0, 0];
     body.extend_from_slice(&u32::try_from(message.len()).unwrap().to_le_bytes());

@@ -172,7 +172,7 @@ async fn another_node_at_a_known_address_is_refused_and_reported() {
     let (socket, address) = socket().await;
     let (one, two) = (registration(1, "127.0.0.1:1"), registration(2, &address));
     let state = state(CLUSTER, vec![one.clone(), two.clone()]);
-    // The disk of node 2 was wiped: whoever listens there now is node 3 and knows no cluster.
+    // The disk of node 2 was wiped. The process at its address is node 3, which has no cluster.
     let wiped = LocalNode::new(registration(3, &address), None, ViewHandle::new());
     let recorder = Recorder::new(wiped, Manner::Silent);
     let _listener = recorder.listen(socket);
@@ -182,7 +182,7 @@ async fn another_node_at_a_known_address_is_refused_and_reported() {
     let trouble = peers.troubles().remove(&two.id).unwrap();
     assert!(trouble.starts_with("a different node"), "{trouble}");
 
-    // By its address it says who it is.
+    // A request by address returns the new identity.
     let identified = peers.call_address(&address, PeerRequest::Identify, soon()).await;
     assert_eq!(identified.unwrap().0, recorder.local.id());
 }
@@ -196,17 +196,17 @@ async fn messages_of_a_wiped_node_are_refused_at_the_address_of_the_old_one() {
     let peers = Peers::new(wiped);
     let to = pair.recorder.local.id();
     peers.send(to, vec![numbered(0)]);
-    wait_for("the refusal", || !peers.troubles().is_empty()).await;
+    wait_for("the rejection", || !peers.troubles().is_empty()).await;
     let trouble = peers.troubles().remove(&to).unwrap();
     assert!(trouble.contains("it has a different node registered"), "{trouble}");
     assert_eq!(pair.recorder.message_count(), 0);
 }
 
-/// Reads until the other end closes; fails if it does not.
+/// Reads until the other end closes the connection, and panics on timeout.
 async fn closed(stream: &mut TcpStream) {
     let mut rest = Vec::new();
     let ended = tokio::time::timeout(Duration::from_secs(10), stream.read_to_end(&mut rest)).await;
-    // A reset is an end as well.
+    // A reset also counts as closed.
     let _ = ended.expect("the connection was left open");
 }
 
@@ -220,7 +220,7 @@ async fn garbage_and_silence_end_a_connection_and_nothing_else() {
     let mut silent = TcpStream::connect(&pair.address).await.unwrap();
     closed(&mut silent).await;
 
-    // A proper greeting, and then a frame that does not belong there.
+    // A valid handshake, followed by a frame of the wrong kind.
     let hello = Hello {
         channel: Channel::Messages,
         name: pair.dialling.registration().name.clone(),
@@ -240,7 +240,7 @@ async fn garbage_and_silence_end_a_connection_and_nothing_else() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_does_not_read_holds_up_nobody() {
-    // It greets, and reads nothing more.
+    // The peer completes the handshake, and reads nothing more.
     let (socket, address) = socket().await;
     let (one, two) = (registration(1, "127.0.0.1:1"), registration(2, &address));
     let state = state(CLUSTER, vec![one.clone(), two.clone()]);

@@ -21,7 +21,7 @@ fn frame(kind: FrameKind, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Readers have timers, although memory never keeps them waiting.
+/// `FrameReader` needs a runtime with timers, although reads from memory never wait.
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap()
 }
@@ -47,7 +47,7 @@ fn the_bytes_of_a_frame_do_not_change() {
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let golden = concat!(
         "726b7670", // magic
-        "0100",     // version
+        "0100",     // feature level
         "04",       // kind
         "00",
         "04030201000000000000000000000000", // cluster
@@ -110,7 +110,7 @@ proptest! {
     #[test]
     fn any_bytes_are_read_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         read(&bytes);
-        // The same behind a header that is right up to there.
+        // The same bytes after a valid frame.
         let mut framed = frame(FrameKind::Messages, &bytes);
         framed.extend(&bytes);
         let (frames, _) = read(&framed);

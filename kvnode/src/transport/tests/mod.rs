@@ -1,4 +1,4 @@
-//! Frames, bodies and connections, over real sockets where there are any.
+//! Tests of frames, bodies and connections. Connections use real sockets.
 
 mod bodies;
 mod connections;

@@ -13,7 +13,7 @@ use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::tls::tests::Authority;
 use crate::transport::{Listener, Peers, relay};
 
-/// Node 1 has an address for node 2 at which nobody responds. Node 3 reaches both.
+/// Node 1 has an address for node 2 that does not respond. Node 3 reaches both nodes.
 struct Cut {
     one: Peers,
     two: Arc<Recorder>,
@@ -60,7 +60,7 @@ async fn a_third_node_relays_until_the_direct_way_is_back() {
 
         let _direct = two.listen(silent);
         let mut sent = 1;
-        wait_for("the direct way", || {
+        wait_for("the direct route", || {
             one.send(to, message());
             sent += 1;
             one.relayed().is_empty()

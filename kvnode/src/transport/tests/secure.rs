@@ -41,12 +41,12 @@ fn message() -> Vec<PeerMessage> {
     vec![PeerMessage::ViewRequest { known: Revision(1) }]
 }
 
-/// Why a node with these credentials is not let in.
+/// Returns the reason why a node with these credentials cannot connect.
 async fn trouble(secured: &Secured, credentials: Option<Credentials>) -> String {
     let peers = Peers::new(secured.one.clone().with_credentials(credentials));
     let to = secured.recorder.local.id();
     peers.send(to, message());
-    wait_for("the refusal", || !peers.troubles().is_empty()).await;
+    wait_for("the rejection", || !peers.troubles().is_empty()).await;
     assert_eq!(secured.recorder.message_count(), 0);
     peers.troubles().remove(&to).unwrap()
 }
@@ -59,7 +59,7 @@ async fn nodes_of_one_authority_reach_each_other() {
     let to = secured.recorder.local.id();
     peers.send(to, message());
     wait_for("the message", || secured.recorder.message_count() == 1).await;
-    // Longer than any buffer of TLS.
+    // Larger than any TLS buffer.
     let many: Vec<_> = (0..100_000).flat_map(|_| message()).collect();
     peers.send(to, many);
     wait_for("many messages", || secured.recorder.message_count() == 100_001).await;
@@ -75,7 +75,7 @@ async fn whoever_does_not_prove_its_name_is_kept_out() {
     trouble(&secured, Some(Authority::new().node("n1"))).await;
     // The certificate of another node of the same cluster.
     trouble(&secured, Some(authority.node("n2"))).await;
-    // One that names a node that the directory knows by another identity.
+    // A certificate whose node name is registered under another ID.
     let twin =
         LocalNode::new(registration(2, "127.0.0.1:1"), Some(CLUSTER), secured.one.view().clone());
     let mut named = twin.registration().clone();
@@ -112,7 +112,7 @@ async fn an_operators_certificate_opens_no_peer_port() {
     let mut answer = Vec::new();
     let read = tokio::time::timeout(Duration::from_secs(10), stream.read_to_end(&mut answer)).await;
     let _ended = read.expect("the connection was left open");
-    assert!(answer.is_empty(), "a stranger learns nothing");
+    assert!(answer.is_empty(), "an unauthenticated peer gets no response");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Nodes that are nothing but their connections.
+//! Test nodes that consist only of a transport.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ pub fn registration(number: u128, address: &str) -> Registration {
     }
 }
 
-/// A state of a cluster of these nodes.
+/// Builds the bootstrap state of a cluster with these nodes.
 pub fn state(cluster: ClusterId, founders: Vec<Registration>) -> ClusterState {
     found(&Founding {
         cluster,
@@ -58,16 +58,16 @@ pub async fn socket() -> (TcpListener, String) {
     (socket, address)
 }
 
-/// What a test service does with requests.
+/// How a test service handles requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Manner {
-    /// Names the sender's own request in the answer, after holding a few back and turning them round.
+    /// Collects a few requests, and responds in reverse order. Each response identifies its request.
     Reverse,
-    /// Keeps every request for ever.
+    /// Holds every request without responding.
     Silent,
 }
 
-/// A service that remembers what came.
+/// A service that records everything that it receives.
 #[derive(Debug)]
 pub struct Recorder {
     pub manner: Manner,
@@ -100,7 +100,7 @@ impl Recorder {
     }
 }
 
-/// Requests that the reversing service collects before it answers.
+/// The number of requests that `Behavior::Reverse` collects before it responds.
 pub const REVERSED: usize = 8;
 
 impl PeerService for Recorder {
@@ -121,7 +121,7 @@ impl PeerService for Recorder {
         if self.manner == Manner::Reverse && held.len() == REVERSED {
             for (request, answerer) in held.drain(..).rev() {
                 let PeerRequest::FetchView { newer_than } = request else { continue };
-                // The number of the request comes back in an answer of another kind.
+                // Echo the request's number in a rejection.
                 let reason = newer_than.to_string();
                 answerer.refuse(Rejection::Storage { reason });
             }
@@ -133,11 +133,11 @@ impl PeerService for Recorder {
     }
 }
 
-/// Waits for a condition, and fails when it does not come.
+/// Polls until `check` succeeds, and panics on timeout.
 pub async fn wait_for(what: &str, mut check: impl FnMut() -> bool) {
     let give_up = Instant::now() + Duration::from_secs(20);
     while !check() {
-        assert!(Instant::now() < give_up, "waited in vain: {what}");
+        assert!(Instant::now() < give_up, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -16,7 +16,7 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// Each cursor is a partition, the watcher's version and the head.
+    /// Each cursor is given as the partition, the watcher's version and the feed's head.
     fn new(cursors: &[(PartitionId, u64, u64)]) -> Self {
         Self::with_interest(cursors, Interest { prefix: "a".into(), ..Interest::default() })
     }
@@ -39,7 +39,7 @@ impl Watcher {
         self.reader.update(|it| it.push_live(&batch, &Advances::from([(partition, advance)])));
     }
 
-    /// The versions of the events before the next token.
+    /// Pops the events before the next token, and returns their versions.
     fn events(&self) -> Vec<u64> {
         let next = || match self.reader.queue().pop() {
             Next::Send(Notice::Event(item)) => Some(item.event.version.get()),
@@ -51,7 +51,7 @@ impl Watcher {
         std::iter::from_fn(next).collect()
     }
 
-    /// The versions in the token that the watcher gets when the feeds are at these heads.
+    /// Returns the versions in the token that the watcher gets when the feeds are at these heads.
     fn token(&self, heads: [u64; 2]) -> Vec<u64> {
         let progress = self.progress(heads, None);
         Position::decode(&progress.token).unwrap().versions.iter().map(|it| it.get()).collect()

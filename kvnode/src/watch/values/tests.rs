@@ -4,7 +4,7 @@ use super::*;
 use crate::http::tests::fake::first_view;
 
 const POOL_BYTES: usize = 1 << 20;
-/// Three such values fit.
+/// Three values of this size fit in the cache.
 const VALUE_BYTES: usize = 100 << 10;
 
 /// A cache, and a store in which every key has the same value.
@@ -41,7 +41,7 @@ impl Node {
         Ok(bytes)
     }
 
-    /// Watchers that each take the first chunk of a value and then read nothing.
+    /// Starts watchers that each take the first chunk of a value and then stall.
     async fn stall(&self, versions: impl Iterator<Item = u64>) -> Vec<(Offset, Bytes)> {
         let watchers = versions.map(|version| async move {
             let mut offset = Offset::default();

@@ -1,4 +1,4 @@
-//! What commands cost on a large value. Work is counted in allocated bytes, which every copy and every parse adds to.
+//! Tests the cost of commands on large values. Cost is measured in allocated bytes, which every copy and every parse increases.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::{Cell, RefCell};
@@ -20,12 +20,12 @@ static ALLOCATOR: Counting = Counting;
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATED.set(ALLOCATED.get() + layout.size());
-        // SAFETY: the caller keeps the same contract.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: the caller keeps the same contract.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.dealloc(pointer, layout) }
     }
 }
@@ -35,7 +35,7 @@ fn allocated_by<T>(work: impl FnOnce() -> T) -> (T, usize) {
     (work(), ALLOCATED.get() - before)
 }
 
-/// A partition with two hashes and a string, of about 500 KB each.
+/// Creates a partition with two hashes and a string, of about 500 KB each.
 fn large_values() -> Partition {
     let pairs: String = (0..FIELDS).map(|number| format!(" f{number} {number:022}")).collect();
     let mut partition = Partition::new();

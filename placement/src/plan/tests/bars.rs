@@ -1,4 +1,4 @@
-//! The numbers to reach, at the sizes that are planned for.
+//! Tests the balance and movement targets at the planned cluster sizes.
 
 use super::{founded, planned, reweight};
 use crate::tests::support::{equal_nodes, node};
@@ -8,7 +8,7 @@ const BITS: u8 = 12;
 
 fn check_balance(ring: &Ring, story: &str) {
     let balance = Balance::of(ring);
-    // With one copy of each partition, 35 of 34.1 copies is what whole numbers allow.
+    // With one replica per partition, the mean is 34.1 replicas, so the busiest node has at least 35.
     let bar = if ring.owners_per_partition() == 1 { 1.03 } else { 1.01 };
     assert!(balance.copies_max_over_mean <= bar, "{story}: {}", balance.copies_max_over_mean);
     let primaries = balance.primaries_max_over_mean;
@@ -19,7 +19,7 @@ fn check_balance(ring: &Ring, story: &str) {
 fn at_120_nodes_a_join_and_a_drain_move_the_minimum_and_leave_the_ring_even() {
     for zones in [1, 2, 3, 4, 5, 6] {
         for replicas in [1, 3, 5] {
-            let story = format!("{zones} zones, {replicas} copies");
+            let story = format!("{zones} zones, {replicas} replicas");
             let base = founded(BITS, replicas, &equal_nodes(120, zones));
             check_balance(&base, &story);
             let join = planned(&base, &[Change::Join(node(120, 0, 1))]);
@@ -60,5 +60,5 @@ fn a_reweighted_node_is_the_only_one_that_gains_or_the_only_one_that_loses() {
     let lighter = planned(&heavier.target, &[reweight(&nodes[0], 1)]);
     let lose = lighter.nodes.iter().filter(|node| node.copies_lost > 0);
     assert_eq!(lose.map(|node| node.node).collect::<Vec<_>>(), [nodes[0].id]);
-    assert_eq!(lighter.diff.copies_moved, heavier.diff.copies_moved, "there and back");
+    assert_eq!(lighter.diff.copies_moved, heavier.diff.copies_moved, "the reverse moves as many");
 }

@@ -1,15 +1,13 @@
-//! The fewest copies that lead from one ring to the loads of another, found in a way of its own: as
-//! a flow of least cost. Slow, and exact.
+//! Computes the minimum number of replica moves from one ring to the loads of another, as a minimum-cost flow. It is slow but exact, and independent of the allocator.
 
 use std::collections::VecDeque;
 
 use crate::{Balance, NodeId, Ring, Zone};
 
-/// Less than any sum of moves: makes the flow fill what every zone has to hold.
+/// An edge cost below any total move cost, which forces the flow to fill each zone's required replicas.
 const MUST: i64 = -1_000_000;
 
-/// The number of copies that some node has to receive on the way from `base` to *any* ring in which
-/// each node has as many copies as in `target` and each zone as many of a partition as it may.
+/// Returns the minimum number of replicas that must move to get from `base` to *any* ring in which each node has as many replicas as in `target`, and each partition is spread over the zones as the ring rule requires.
 pub(super) fn least_moves(base: &Ring, target: &Ring) -> u64 {
     let nodes = target.nodes();
     let partitions = target.partition_bits().count() as usize;
@@ -25,7 +23,7 @@ pub(super) fn least_moves(base: &Ring, target: &Ring) -> u64 {
     let rounds = (0..).find(|rounds| copies_of_rounds(&sizes, rounds + 1) > owners).unwrap_or(0);
     let has_extras = copies_of_rounds(&sizes, rounds) < owners;
 
-    // Source, sink, nodes; then for each partition itself and its part in each zone.
+    // Vertices: the source, the sink and the nodes; then, per partition, the partition itself and one vertex per zone.
     let at_node = |node: usize| 2 + node;
     let at_partition = |partition: usize| 2 + nodes.len() + partition * (1 + zones.len());
     let mut flow = Flow::new(at_partition(partitions));
@@ -51,7 +49,7 @@ pub(super) fn least_moves(base: &Ring, target: &Ring) -> u64 {
         flow.link(at_node(number), 1, i64::from(load.copies), 0);
     }
     let (carried, cost) = flow.run();
-    assert_eq!(carried, (partitions * owners) as i64, "the loads are those of a legal ring");
+    assert_eq!(carried, (partitions * owners) as i64, "the loads come from a valid ring");
     u64::try_from(cost - forced * MUST).unwrap()
 }
 
@@ -60,7 +58,7 @@ fn copies_of_rounds(sizes: &[usize], rounds: usize) -> usize {
     if rounds > sizes.iter().copied().max().unwrap_or(0) { usize::MAX } else { all }
 }
 
-/// A network with capacities and costs. Links are kept in pairs, each the way back of the other.
+/// A flow network with capacities and costs. Each edge is stored next to its reverse edge.
 struct Flow {
     links: Vec<Link>,
     from: Vec<Vec<usize>>,
@@ -84,7 +82,7 @@ impl Flow {
         self.links.push(Link { to: from, room: 0, cost: -cost });
     }
 
-    /// Fills the cheapest path from 0 to 1 until there is none. Answers the flow and its cost.
+    /// Saturates the cheapest path from vertex 0 to vertex 1 until no path remains. Returns the flow and its cost.
     fn run(&mut self) -> (i64, i64) {
         let (mut carried, mut cost) = (0, 0);
         while let Some(path) = self.cheapest_path() {

@@ -1,4 +1,4 @@
-//! What must hold for every plan, along sequences of plans that follow each other.
+//! Property tests for every plan in a sequence of plans.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use super::{BALANCED, RANDOM, founded, replace, reweight, shares};
 use crate::tests::support::{Plan, node};
 use crate::{Balance, Change, NodeId, NodeSpec, Ring, RingPlan, plan};
 
-/// A change whose node is yet to be chosen among the members.
+/// A generated change, before its node is chosen from the members.
 #[derive(Debug, Clone, Copy)]
 struct Wish {
     kind: u8,
@@ -58,7 +58,7 @@ fn change(ring: &Ring, wish: Wish, newcomer: u32) -> Change {
     }
 }
 
-/// Applies the wishes one after the other; those that are refused change nothing.
+/// Applies the scenario's operations in order. A rejected operation changes nothing.
 fn follow(
     story: &Story,
     mut check: impl FnMut(&Ring, &RingPlan) -> Result<(), TestCaseError>,
@@ -84,7 +84,7 @@ fn check_legal(ring: &Ring) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// I10: what the difference does not name stays as it was.
+/// I10: partitions outside the diff are unchanged.
 fn check_rest_untouched(base: &Ring, plan: &RingPlan) -> Result<(), TestCaseError> {
     let named: BTreeSet<_> = plan.diff.partitions.iter().map(|diff| diff.partition).collect();
     for partition in base.partition_bits().partitions().filter(|p| !named.contains(p)) {
@@ -95,29 +95,29 @@ fn check_rest_untouched(base: &Ring, plan: &RingPlan) -> Result<(), TestCaseErro
     Ok(())
 }
 
-/// Whether a whole number is the share rounded down or up, or `slack` beyond.
+/// Returns whether `number` is `share` rounded down or up, within `slack`.
 fn is_rounded(number: u32, share: f64, slack: f64) -> bool {
     let (least, most) = ((share + 1e-6).floor() - slack, (share - 1e-6).ceil() + slack);
     (least..=most).contains(&f64::from(number))
 }
 
-/// Copies by weight as the zones allow, primaries as the copies allow.
+/// Checks that replicas follow the weights as far as the zones allow, and primaries as far as the replicas allow.
 fn check_even(ring: &Ring, slack: f64) -> Result<(), TestCaseError> {
     let loads: BTreeMap<NodeId, _> =
         Balance::of(ring).nodes.into_iter().map(|load| (load.id, load)).collect();
     for (id, share) in shares::copies(ring) {
         let copies = loads.get(&id).map_or(0, |load| load.copies);
-        prop_assert!(is_rounded(copies, share, slack), "{} copies, by right {}", copies, share);
+        prop_assert!(is_rounded(copies, share, slack), "{} replicas, share {}", copies, share);
     }
     for (id, share) in shares::primaries(ring) {
-        // No node can pass on what its partitions' other owners do not need: one more or less.
+        // Allow a slack of one: a node cannot give a primary away if the partition's other owners do not need it.
         let primaries = loads[&id].primaries;
-        prop_assert!(is_rounded(primaries, share, 1.0), "{} led, by right {}", primaries, share);
+        prop_assert!(is_rounded(primaries, share, 1.0), "{} primaries, share {}", primaries, share);
     }
     Ok(())
 }
 
-/// The same cases every time: that the fewest copies move is observed, not proven.
+/// Uses a fixed seed, because minimal movement is observed, not proven.
 fn config(seed: u64) -> ProptestConfig {
     ProptestConfig {
         cases: 192,
@@ -143,7 +143,7 @@ proptest! {
         follow(&story, |_, plan| check_even(&plan.target, 0.0))?;
     }
 
-    /// A zone's total and a node's part of it are both rounded: together by less than two copies.
+    /// Both a zone's total and a node's part of it are rounded, for a combined error below two replicas.
     #[test]
     fn weighted_nodes_stay_even_through_all_that_happens(story in stories(1..=4)) {
         follow(&story, |_, plan| check_even(&plan.target, 1.0))?;

@@ -1,4 +1,4 @@
-//! One row for each way in which a plan can be refused, and for each close call that is legal.
+//! Table tests with a row for each reason to reject a plan, and for each valid edge case.
 
 use super::{BALANCED, RANDOM, founded, replace, reweight};
 use crate::tests::support::{equal_nodes, node};
@@ -13,7 +13,7 @@ fn outcome(base: &Ring, changes: &[Change]) -> &'static str {
     }
 }
 
-/// Nodes numbered from 0, as many in each zone as given.
+/// Returns nodes numbered from 0, with `counts[z]` nodes in zone `z`.
 fn zoned(counts: &[usize]) -> Vec<NodeSpec> {
     let zones = counts.iter().enumerate().flat_map(|(zone, count)| vec![zone; *count]);
     zones.zip(0..).map(|(zone, number)| node(number, zone, 1)).collect()
@@ -35,11 +35,11 @@ fn changes_that_do_not_fit_the_members_are_refused() {
         ("no change", vec![], "nothing-to-do"),
         ("the weight that it has", vec![reweight(&nodes[0], 1)], "nothing-to-do"),
         ("another weight", vec![reweight(&nodes[0], 2)], "ok"),
-        ("a stranger drains", vec![Change::Drain(stranger.id)], "unknown-node"),
-        ("a stranger is dead", vec![Change::Remove(stranger.id)], "unknown-node"),
-        ("a stranger is weighted", vec![reweight(&stranger, 2)], "unknown-node"),
-        ("a stranger is replaced", vec![replace(&stranger, &node(71, 0, 1))], "unknown-node"),
-        ("a stranger joins", vec![join()], "ok"),
+        ("a non-member drains", vec![Change::Drain(stranger.id)], "unknown-node"),
+        ("a non-member is dead", vec![Change::Remove(stranger.id)], "unknown-node"),
+        ("a non-member is reweighted", vec![reweight(&stranger, 2)], "unknown-node"),
+        ("a non-member is replaced", vec![replace(&stranger, &node(71, 0, 1))], "unknown-node"),
+        ("a non-member joins", vec![join()], "ok"),
         ("a member joins", vec![Change::Join(nodes[3].clone())], "already-member"),
         ("a member replaces", vec![replace(&nodes[0], &nodes[1])], "already-member"),
         ("joined twice", vec![join(), join()], "duplicate-change"),
@@ -66,7 +66,7 @@ fn changes_that_do_not_fit_the_members_are_refused() {
 
 #[test]
 fn what_lowers_copies_zones_or_majorities_is_refused() {
-    // Nodes in each zone, copies, nodes that drain, nodes that are dead, outcome.
+    // Nodes per zone, replicas, drained nodes, dead nodes, expected outcome.
     type Row<'a> = (&'a [usize], u8, &'a [usize], &'a [usize], &'a str);
     let table: &[Row<'_>] = &[
         (&[2, 2, 2], 3, &[0], &[], "ok"),
@@ -86,7 +86,7 @@ fn what_lowers_copies_zones_or_majorities_is_refused() {
         (&[3, 1], 3, &[3], &[], "zone-cover"),
         (&[3, 3, 3], 5, &[0, 1, 3, 4], &[], "zone-loss"),
         (&[3, 3, 3], 5, &[0, 3, 6], &[], "ok"),
-        // Of a dead node nothing is left to lower.
+        // A dead node's replicas are already lost, so removing it lowers nothing.
         (&[2, 2, 2], 3, &[], &[0], "ok"),
         (&[1, 1, 1], 3, &[], &[0], "ok"),
         (&[1, 1, 2], 3, &[], &[0], "ok"),

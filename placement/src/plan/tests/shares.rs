@@ -1,11 +1,10 @@
-//! What each node should have by the closed form, in floating point: an independent check of the
-//! whole-numbered quotas.
+//! Computes each node's share in floating point from the closed form, as an independent check of the integer quotas.
 
 use std::collections::BTreeMap;
 
 use crate::{Balance, NodeId, NodeSpec, Ring, Zone};
 
-/// The level at which `filled` reaches `total`, by bisection.
+/// Finds the level at which `filled` reaches `total`, by bisection.
 fn level(total: f64, highest: f64, filled: impl Fn(f64) -> f64) -> f64 {
     let (mut low, mut high) = (0.0, highest);
     for _ in 0..100 {
@@ -15,8 +14,7 @@ fn level(total: f64, highest: f64, filled: impl Fn(f64) -> f64) -> f64 {
     low
 }
 
-/// The copies of each node: in proportion to its weight, where a node holds at most one copy of each
-/// partition, and a zone the copies of the full rounds and at most one more.
+/// Returns each node's share of the replicas, in proportion to its weight. A node holds at most one replica of a partition, and a zone holds one per full round and at most one more.
 pub(super) fn copies(ring: &Ring) -> BTreeMap<NodeId, f64> {
     let partitions = f64::from(ring.partition_bits().count());
     let mut zones: BTreeMap<&Zone, Vec<&NodeSpec>> = BTreeMap::new();
@@ -57,7 +55,7 @@ pub(super) fn copies(ring: &Ring) -> BTreeMap<NodeId, f64> {
     shares
 }
 
-/// The primaries of each node: in proportion to its weight, and no more than it has copies.
+/// Returns each node's share of the primaries, in proportion to its weight and capped by its replicas.
 pub(super) fn primaries(ring: &Ring) -> BTreeMap<NodeId, f64> {
     let partitions = f64::from(ring.partition_bits().count());
     let loads = Balance::of(ring).nodes;

@@ -1,10 +1,10 @@
-//! What deserves attention, for clusters that do and for clusters that do not.
+//! Tests which clusters get plan warnings.
 
 use super::{founded, planned, reweight};
 use crate::tests::support::node;
 use crate::{Change, NodeSpec, PlanWarning};
 
-/// The codes of the warnings after a node joins the last zone.
+/// Returns the warning codes after a node joins the last zone.
 fn codes(zones: &[usize], replicas: u8) -> Vec<&'static str> {
     let zoned = zones.iter().enumerate().flat_map(|(zone, count)| vec![zone; *count]);
     let mut nodes: Vec<NodeSpec> =

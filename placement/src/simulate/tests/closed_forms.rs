@@ -1,5 +1,4 @@
-//! The closed forms of [`super::super::theory`] against their stated values, and rings against
-//! them.
+//! Tests the closed forms of [`super::super::theory`] against their stated values, and rings against the closed forms.
 
 use super::rules;
 use crate::simulate::theory::{
@@ -18,7 +17,7 @@ fn is_near(value: f64, stated: f64, tolerance: f64) {
 
 #[test]
 fn the_closed_forms_give_the_stated_values() {
-    // Half a unit of the last digit stated.
+    // The tolerance is half a unit of the last stated digit.
     for (nodes, tokens, stated, digit) in [
         (9, 128, 0.0833, 5e-5),
         (9, 256, 0.0589, 5e-5),
@@ -44,7 +43,7 @@ fn of_24_tebibytes_modulo_moves_nearly_all_and_the_ring_203_gibibytes() {
     is_near(modulo_moved(120, 121) * 24.0, 23.8, 0.05);
     let (share, _) = newcomer_share(120, 100);
     is_near(share * 24.0 * TIB / GIB, 203.0, 0.5);
-    // The same as copies: three zones of 40 nodes, each with every key once, and one node more.
+    // The same in replicas: a node joins three zones of 40 nodes, each of which holds every key once.
     let mut spec = FleetSpec::equal(120, 3, 1);
     let before = spec.topology().unwrap();
     spec.nodes = 121;
@@ -53,7 +52,7 @@ fn of_24_tebibytes_modulo_moves_nearly_all_and_the_ring_203_gibibytes() {
     is_near(copies, 1.0 / 41.0, 1e-12);
 }
 
-/// Shares on a ring without partitions: the arcs between sorted hashes, over their mean.
+/// Returns the nodes' shares, relative to the mean, on a ring without partitions: the arcs between sorted hashes.
 fn uncut_shares(nodes: u32, tokens: u32, draw: u32) -> Vec<f64> {
     let mut positions: Vec<(u64, u32)> = (0..nodes * tokens)
         .map(|token| {
@@ -72,15 +71,14 @@ fn uncut_shares(nodes: u32, tokens: u32, draw: u32) -> Vec<f64> {
     shares
 }
 
-/// Density of a share over its mean with T tokens: that of a Gamma(T, T) variable, which Beta(T, (S
-/// - 1) T) approaches for many nodes.
+/// Returns the probability density of a share relative to its mean, with T tokens. This is the density of Gamma(T, T), which the scaled Beta(T, (S-1) T) approaches for many nodes.
 fn density(tokens: u32, at: f64) -> f64 {
     let t = f64::from(tokens);
     let ln_gamma: f64 = (1..tokens).map(|k| f64::from(k).ln()).sum();
     (t * t.ln() + (t - 1.0) * at.ln() - t * at - ln_gamma).exp()
 }
 
-/// The table of the jump hash paper for rings of 1000 buckets, measured there and here.
+/// Reproduces the table for rings of 1000 buckets in the jump hash paper.
 #[test]
 fn a_thousand_buckets_spread_as_the_jump_paper_found() {
     const DRAWS: u32 = 4;
@@ -95,14 +93,12 @@ fn a_thousand_buckets_spread_as_the_jump_paper_found() {
             (0..DRAWS).flat_map(|draw| uncut_shares(1000, points, draw)).collect();
         shares.sort_by(f64::total_cmp);
         let variation = Spread::of_weighted(shares.iter().map(|share| (*share, 1.0))).variation;
-        // A deviation found from n samples deviates by sqrt((k - 1) / 4n) of itself, with the
-        // kurtosis k = 3 + 6/T of a Gamma variable; both figures are found so.
+        // A standard deviation estimated from n samples has a relative error of sqrt((k - 1) / 4n), where k = 3 + 6/T is the kurtosis of a Gamma variable. Both figures are such estimates.
         let kurtosis = 3.0 + 6.0 / f64::from(points);
         let doubt = 3.0 * (2.0 * (kurtosis - 1.0) / (4.0 * samples)).sqrt();
         is_near(variation / deviation, 1.0, doubt);
         is_near(variation / share_variation(1000, points), 1.0, doubt);
-        // A quantile deviates by sqrt(p (1 - p) / n) over the density there; half a digit is
-        // rounded.
+        // The standard error of a quantile is sqrt(p (1 - p) / n) divided by the density at that point. Add half a digit for rounding.
         let edge = (0.005 * samples) as usize;
         for (found, stated) in [(shares[edge], low), (shares[shares.len() - edge], high)] {
             let deviation = (2.0 * 0.005 * 0.995 / samples).sqrt() / density(points, stated);
@@ -111,9 +107,7 @@ fn a_thousand_buckets_spread_as_the_jump_paper_found() {
     }
 }
 
-/// Bucket sizes over their mean, of a jump hash that draws `bits` random bits for each jump: from
-/// bucket b the next is at least k for floor((b + 1) 2^bits / k) of the draws. No samples are
-/// needed.
+/// Returns the bucket sizes, relative to their mean, of a jump hash that draws `bits` random bits per jump. From bucket b, the next bucket is at least k for floor((b + 1) 2^bits / k) of the draws, so no sampling is needed.
 fn jump_sizes(bits: u32) -> Vec<f64> {
     const BUCKETS: u64 = 1000;
     let reaches = |from: u64, to: u64| (((from + 1) << bits) / to) as f64 / (1_u64 << bits) as f64;
@@ -130,9 +124,7 @@ fn jump_sizes(bits: u32) -> Vec<f64> {
         .collect()
 }
 
-/// Jump's own row of the table, a deviation of 0.00000000764. The code that the paper publishes,
-/// which is the one here, draws 31 bits and deviates by 0.000000244, still nothing that a load
-/// would show. The paper's figure lies between those of 36 and 37 bits.
+/// The paper's table gives jump hash a deviation of 0.00000000764. The paper's published code, which this crate uses, draws 31 bits and has a deviation of 0.000000244, still too small to show in any load. The paper's figure lies between the deviations for 36 and 37 bits.
 #[test]
 fn the_deviation_of_jump_follows_from_the_bits_that_it_draws() {
     let variation =
@@ -145,7 +137,7 @@ fn the_deviation_of_jump_follows_from_the_bits_that_it_draws() {
     is_near(sizes[994], 1.000_000_02, 5e-9);
 }
 
-/// Even loads, so that the spread is that of the ring alone.
+/// Returns equal partition loads, so that the spread comes from the ring alone.
 fn one_key_each(bits: PartitionBits) -> PartitionLoads {
     let mut loads = PartitionLoads::new(bits);
     for partition in bits.partitions() {
@@ -180,7 +172,7 @@ fn cutting_the_hash_space_adds_what_the_closed_form_says() {
             .sum();
         let measured = (squares / f64::from(DRAWS)).sqrt();
         let expected = share_variation_cut(nodes, tokens, 1 << bits);
-        // About DRAWS x S samples, with at most the kurtosis of four tokens.
+        // There are about `DRAWS` x S samples, with at most the kurtosis of four tokens.
         let doubt = 3.0 * (3.5_f64 / (4.0 * f64::from(DRAWS * nodes))).sqrt();
         is_near(measured / expected, 1.0, doubt);
     }

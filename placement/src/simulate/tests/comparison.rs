@@ -1,4 +1,4 @@
-//! Strategies side by side, hot keys and caches.
+//! Tests the strategy comparison, hot keys and caches.
 
 use super::{keys, rules, tally};
 use crate::simulate::cache::{CacheFleet, Hits, Lru};
@@ -14,7 +14,7 @@ fn nodes(count: u32) -> Vec<NodeSpec> {
     (0..count).map(|index| spec.node(index, 0, 1).unwrap()).collect()
 }
 
-/// Moved, and moved between others, when a node comes.
+/// Returns the fractions of keys that move when a node joins: in total, and between other nodes.
 fn grown(strategy: Strategy, from: u32) -> (f64, f64) {
     let rules = rules(12, 1, TokenPolicy::Balanced, 256);
     let before = Placer::new(strategy, &nodes(from), &rules).unwrap();
@@ -36,8 +36,7 @@ fn shrunk(strategy: Strategy, from: u32, place: u32) -> (f64, f64) {
     (part(comparison.moved.keys), part(comparison.moved_between_others.keys))
 }
 
-/// Three standard deviations of a part found from [`KEYS`] keys, and of the share itself where
-/// random tokens decide it; a partition is 1/4096 of the keys.
+/// Returns three standard deviations of a fraction estimated from [`KEYS`] keys, plus three of the share itself if random tokens determine it. A partition is 1/4096 of the keys.
 fn doubt(strategy: Strategy, expected: f64, nodes: u32) -> f64 {
     let sampling = 3.0 * (expected * (1.0 - expected) / f64::from(KEYS)).sqrt();
     sampling
@@ -96,9 +95,9 @@ fn one_node_more_or_less_moves_its_share_and_nothing_between_others_but_for_modu
 #[test]
 fn jump_without_a_middle_bucket_would_move_keys_between_others() {
     let (_, strayed) = shrunk(Strategy::Jump, 10, 4);
-    assert!(strayed > 0.1, "renumbering its buckets is why jump refuses: {strayed}");
+    assert!(strayed > 0.1, "jump would renumber its buckets: {strayed}");
     let (_, strayed) = shrunk(Strategy::Jump, 10, 9);
-    assert_eq!(strayed, 0.0, "the last may go");
+    assert_eq!(strayed, 0.0, "the last bucket can be removed");
 }
 
 #[test]
@@ -114,8 +113,7 @@ fn shares_follow_weights_of_one_two_and_four_where_a_strategy_knows_weights() {
             let share = load.keys as f64 / f64::from(KEYS);
             let asked = f64::from(node.weight.get()) / 7.0;
             let sampling = 3.0 * (asked * (1.0 - asked) / f64::from(KEYS)).sqrt();
-            // Of w of 7 x 512 random tokens the share is Beta(512 w, 512 (7 - w)), and cutting the
-            // space into 4096 adds a draw for each partition.
+            // With 512 w of 7 x 512 random tokens, the share is Beta(512 w, 512 (7 - w)). Rounding to 4096 partitions adds one draw per partition.
             let tokens = if strategy == Strategy::RingRandom {
                 let variance = asked * (1.0 - asked) * (1.0 / (7.0 * 512.0) + 1.0 / 4096.0);
                 3.0 * variance.sqrt()
@@ -172,7 +170,7 @@ fn a_hot_key_is_on_one_node_at_any_number_of_vnodes() {
 fn a_cache_drops_what_was_used_least_recently() {
     let mut cache = Lru::new(2);
     let asked = [1, 2, 1, 3, 1, 2, 3].map(|key| cache.ask(key));
-    // 3 pushes 2 out, because 1 was used after it; then 2 pushes 3 out.
+    // 3 evicts 2, because 1 was used more recently; then 2 evicts 3.
     assert_eq!(asked, [false, false, true, false, true, false, false]);
     let mut none = Lru::new(0);
     assert!(!none.ask(1) && !none.ask(1));
@@ -188,7 +186,7 @@ fn when_a_cache_server_goes_the_ring_loses_its_share_and_modulo_nearly_all() {
         let mut left = servers;
         left.remove(4);
         let after = placer.shrunk(&left, 4, &rules).unwrap();
-        // Room for everything, so that each miss is a key that lost its server.
+        // All keys fit, so every miss is a key that changed its server.
         let mut fleet = CacheFleet::new(&placer, 10_000);
         let hashes = || keys(10_000).map(|sample| sample.hash);
         assert_eq!(fleet.ask_all(hashes()).ratio(), 0.0);
@@ -196,7 +194,7 @@ fn when_a_cache_server_goes_the_ring_loses_its_share_and_modulo_nearly_all() {
         fleet.change(&after);
         1.0 - fleet.ask_all(hashes()).ratio()
     };
-    // Three standard deviations of 10,000 keys are 0.009 at a tenth; a partition is 0.0002.
+    // At a fraction of 0.1, three standard deviations of 10,000 keys are 0.009; a partition is 0.0002.
     let ring = misses_after(Strategy::RingBalanced);
     assert!((ring - 0.1).abs() < 0.0095, "{ring}");
     let modulo = misses_after(Strategy::Modulo);

@@ -1,4 +1,4 @@
-//! Joins, drains, failures and new weights: what moves, and what the survivors carry.
+//! Tests the data movement and the survivors' load for joins, drains, failures and reweights.
 
 use super::{keys, rules, tally};
 use crate::simulate::change::{Change, Transition};
@@ -73,12 +73,11 @@ fn what_is_sent_is_what_is_received_and_what_the_difference_says() {
         assert_eq!(movement.without_source, 0);
         assert!(
             movement.sources.keys().all(|id| !transition.dead.contains(id)),
-            "the dead send nothing"
+            "dead nodes send nothing"
         );
         let moved = movement.copies.keys as f64 / movement.total.keys as f64;
         let expected = transition.copies_expected();
-        // Shares are whole partitions, so each of at most 13 nodes is off by less than one of 256,
-        // and 78 keys a partition deviate by 11 % at a time.
+        // Shares are whole partitions, so each of at most 13 nodes is off by less than one partition in 256. With 78 keys per partition, each partition's size deviates by 11%.
         assert!((moved / expected - 1.0).abs() < 0.15, "{change:?}: {moved}, expected {expected}");
     }
 }
@@ -92,7 +91,7 @@ fn a_join_takes_from_its_zone_and_a_replaced_weight_gives_to_one_node() {
     let join = transition(&spec, &rules, &Change::Join(newcomer.clone()));
     let movement = join.movement(&loads);
     assert_eq!(movement.targets.keys().collect::<Vec<_>>(), [&newcomer.id]);
-    assert_eq!(movement.sources.len(), 4, "each of the four nodes of its zone gives");
+    assert_eq!(movement.sources.len(), 4, "all four nodes of its zone are sources");
     assert_eq!(join.diff.copies_moved, 51, "256 / 5");
 }
 
@@ -113,7 +112,7 @@ fn after_the_loss_of_a_zone_two_thirds_serve_all_and_the_copies_come_back_in_two
         assert_eq!(stage.primaries.values().map(|load| load.keys).sum::<u64>(), 20_000);
     }
     assert_eq!(at_once.copies.values().map(|load| load.keys).sum::<u64>(), 40_000);
-    assert_eq!(lost.diff.copies_moved, 256, "one copy of each partition is made anew");
+    assert_eq!(lost.diff.copies_moved, 256, "one replica of each partition is rebuilt");
 }
 
 #[test]

@@ -1,5 +1,4 @@
-//! In a binary serde format a snapshot is its canonical bytes. The format here keeps one byte
-//! string and refuses everything else.
+//! Tests that a snapshot is its canonical bytes in a binary serde format. The test format accepts a single byte string and rejects everything else.
 
 use serde::ser::Impossible;
 use serde::{

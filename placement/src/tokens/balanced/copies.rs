@@ -1,12 +1,11 @@
-//! Which nodes hold which partitions.
+//! Assigns the replicas of each partition to nodes.
 
 use super::economy::{Movable, economize};
 use super::layout::Layout;
 use super::level::{Fill, Units, level};
 use super::{Node, Rows};
 
-/// The assignment nearest to the one before that meets the layout. The order inside a row means
-/// nothing.
+/// Returns the assignment closest to `before` that satisfies the layout. The order within a row is arbitrary.
 pub(super) fn assign(layout: &Layout, before: &Rows) -> Rows {
     let mut copies = Copies::new(layout, before);
     for partition in 0..layout.partitions {
@@ -15,7 +14,7 @@ pub(super) fn assign(layout: &Layout, before: &Rows) -> Rows {
     for partition in 0..layout.partitions {
         copies.add_missing(partition);
     }
-    // Copies that were added above are not there yet: to hand them on costs nothing.
+    // The replicas added above have no data yet, so reassigning them is free.
     copies.may_hand_on(|node, partition| !before[partition].contains(&node));
     level(&mut copies);
     copies.may_hand_on(|_, _| true);
@@ -29,10 +28,10 @@ struct Copies<'a> {
     layout: &'a Layout,
     before: &'a Rows,
     rows: Rows,
-    /// Copies per node.
+    /// Replicas per node.
     held: Vec<usize>,
     held_before: Vec<usize>,
-    /// The partitions that each node may hand on; those it has handed on are not taken out.
+    /// The partitions that each node may give away. Reassigned partitions are not removed from the list.
     partitions_of: Vec<Vec<usize>>,
 }
 
@@ -61,14 +60,13 @@ impl<'a> Copies<'a> {
         self.in_zone(partition, zone) > self.layout.base[zone]
     }
 
-    /// Differs for equally full nodes, and differently for each partition.
+    /// Returns a node's fill level with a per-partition tie-break, so equally full nodes sort differently for each partition.
     fn fill(&self, node: Node, partition: usize) -> (Fill, u64) {
         let jitter = self.layout.tie_break(node, partition);
         (Fill::new(self.held[node], self.layout.quota[node], jitter), jitter)
     }
 
-    /// Gives up copies that the layout has no room for: a zone holds too many, or too many zones
-    /// hold one more than their base. The fullest nodes give.
+    /// Drops the replicas that the layout does not allow: a zone holds too many, or too many zones hold one more than their base. The fullest nodes lose their replicas first.
     fn drop_excess(&mut self, partition: usize) {
         let layout = self.layout;
         for zone in 0..layout.base.len() {
@@ -92,12 +90,12 @@ impl<'a> Copies<'a> {
         let fullest = (0..self.rows[partition].len())
             .filter(|place| may_give(self.rows[partition][*place]))
             .max_by_key(|place| self.fill(self.rows[partition][*place], partition));
-        let place = fullest.expect("called only where some copy is too much");
+        let place = fullest.expect("called only when there is an excess replica");
         let node = self.rows[partition].remove(place);
         self.held[node] -= 1;
     }
 
-    /// Adds copies until the partition has all its owners. The emptiest nodes take.
+    /// Adds replicas on the emptiest nodes until the partition has all its owners.
     fn add_missing(&mut self, partition: usize) {
         let layout = self.layout;
         for zone in 0..layout.base.len() {
@@ -117,7 +115,7 @@ impl<'a> Copies<'a> {
         let emptiest = (0..self.layout.nodes())
             .filter(|&node| may_take(self, node) && !self.rows[partition].contains(&node))
             .min_by_key(|&node| self.fill(node, partition));
-        let node = emptiest.expect("the layout asks for no more copies than there are nodes");
+        let node = emptiest.expect("the layout needs no more replicas than there are nodes");
         self.rows[partition].push(node);
         self.held[node] += 1;
     }
@@ -134,9 +132,7 @@ impl<'a> Copies<'a> {
         }
     }
 
-    /// A node first hands on copies that it does not have yet, then as many partitions of which it
-    /// is the primary as it has primaries too many, then others: so that few copies move, and its
-    /// primaries come out right without further changes.
+    /// Orders each node's partitions for reassignment. A node first gives away replicas that it has not received yet, then as many of its primaries as it has in excess, and then the rest. This keeps moves low, and balances the primaries without further changes.
     fn order(&mut self) {
         let before = self.before;
         let surplus = self.primary_surplus();
@@ -177,8 +173,7 @@ impl Units for Copies<'_> {
         self.layout.quota[node]
     }
 
-    /// A copy may go to another node of its zone; and to another zone, if it is the one that its
-    /// zone has beyond its base, and the other zone has only its base.
+    /// A replica may move to another node in its zone. It may move to another zone only if its own zone holds an extra replica beyond its base and the other zone does not.
     fn takers(&self, partition: usize, holder: Node, among: &[Node], takers: &mut Vec<Node>) {
         let (layout, row) = (self.layout, &self.rows[partition]);
         if !row.contains(&holder) {
@@ -203,7 +198,7 @@ impl Units for Copies<'_> {
 
     fn hand_on(&mut self, partition: usize, holder: Node, taker: Node) {
         let place = self.rows[partition].iter().position(|node| *node == holder);
-        self.rows[partition][place.expect("the holder holds what it hands on")] = taker;
+        self.rows[partition][place.expect("the source owns the partition")] = taker;
         self.partitions_of[taker].push(partition);
         self.held[holder] -= 1;
         self.held[taker] += 1;

@@ -1,50 +1,43 @@
-//! Handing units round in circles, which changes no node's number, until fewer of them move.
+//! Reduces the number of moves by reassigning units along cycles of nodes, which leaves every node's count unchanged.
 //!
-//! An assignment with the right numbers moves the fewest units exactly if no circle of nodes saves
-//! any, each handing a unit to the next (Klein's cycle cancelling for flows of least cost). Circles
-//! are found in a graph of the nodes alone. Two of their links may want the same partition in ways
-//! that exclude each other; such circles are passed over, so the result is very near to the fewest,
-//! not proven to be.
+//! An assignment with the right counts moves the fewest units if and only if no cycle of nodes, each passing a unit to the next, saves a move (Klein's cycle canceling for minimum-cost flows). Cycles are searched in a graph whose only vertices are the nodes. Two edges of a cycle may need the same partition in conflicting ways. Such cycles are skipped, so the result is very close to the minimum, but not proven minimal.
 //!
-//! Only copies are worth it. A primary that changes its place among the owners of a partition costs
-//! one change of leader, and there are many ways to even the primaries out.
+//! Only replicas are worth optimizing. Changing the primary among a partition's owners costs just one leader change, and there are many ways to balance the primaries.
 
 use super::Node;
 use super::level::Units;
 
-/// Units that were somewhere before, so that some of them move.
+/// Units with a previous assignment, against which moves are counted.
 pub(super) trait Movable: Units {
-    /// The number of units that a node held before there was anything to hand on.
+    /// Returns the number of units that a node held in the previous assignment.
     fn held_before(&self, node: Node) -> usize;
-    /// The number of units that move: their node does not have them yet.
+    /// Returns the number of units that must move, because their assigned node does not have them yet.
     fn moves(&self) -> usize;
-    /// By how many moves there are more when a unit is handed on to a node that may take it.
+    /// Returns the change in the number of moves if a unit is reassigned to an eligible `target`.
     fn moves_added(&self, partition: usize, holder: Node, taker: Node) -> i8;
 }
 
-/// Moves that handing on one unit adds: -1, 0 or 1. `None` where nothing can be handed on.
+/// The moves added by reassigning one unit: -1, 0 or 1. `None` if no unit can be reassigned.
 type Cost = Option<i8>;
 
-/// How often a link may turn out to carry nothing at its cost before the search is given up. Bounds
-/// the time; up to 43 nodes, as far as results were compared with an exact flow, it costs nothing.
+/// How many times an edge may turn out to have no unit at its cost before the search stops. This bounds the running time. In comparisons with an exact flow, for up to 43 nodes, the limit cost no extra moves.
 const REFUSALS_MAX: usize = 256;
 
-/// Hands units round while that saves moves.
+/// Reassigns units along cycles as long as that saves moves.
 pub(super) fn economize(units: &mut impl Movable) {
     let mut refusals_left = REFUSALS_MAX;
-    // Each round but the last saves at least one move: it ends.
+    // This terminates because every round but the last saves at least one move.
     while moves_in_excess(units) > 0 && save(units, &mut refusals_left) {}
 }
 
-/// Moves beyond those without which no node could have come to hold what it holds. That many are not
-/// always to be saved, but where there are none nothing is.
+/// Returns the number of moves above the lower bound, which is the total growth of all nodes. The excess cannot always be saved, but if it is zero, nothing can.
 fn moves_in_excess(units: &impl Movable) -> usize {
     let growth = |node: Node| units.held(node).saturating_sub(units.held_before(node));
     let least: usize = (0..units.nodes()).map(growth).sum();
     units.moves() - least
 }
 
-/// One round: whether it saved any move.
+/// Runs one round of cycle canceling. Returns whether it saved any move.
 fn save(units: &mut impl Movable, refusals_left: &mut usize) -> bool {
     let mut graph = Graph::of(units);
     let mut has_saved = false;
@@ -61,7 +54,7 @@ fn save(units: &mut impl Movable, refusals_left: &mut usize) -> bool {
     has_saved
 }
 
-/// The least cost of handing a unit from one node to another, for all pairs.
+/// The minimum cost of reassigning a unit, for every pair of nodes.
 struct Graph {
     nodes: usize,
     costs: Vec<Cost>,
@@ -91,14 +84,13 @@ impl Graph {
         self.costs[holder * self.nodes + taker]
     }
 
-    /// There is no unit of this cost to hand on any more: perhaps there is a dearer one.
+    /// Raises the cost of an edge that has no unit left at its current cost. A more expensive unit may still exist.
     fn raise(&mut self, holder: Node, taker: Node) {
         let cost = &mut self.costs[holder * self.nodes + taker];
         *cost = cost.filter(|cost| *cost < 1).map(|cost| cost + 1);
     }
 
-    /// A circle whose costs add up to less than nothing, first node first and not repeated at the
-    /// end (Bellman and Ford, from all nodes at once).
+    /// Finds a cycle with a negative total cost, using Bellman-Ford from all nodes simultaneously. The nodes are in cycle order, and the first node is not repeated at the end.
     fn circle_that_saves(&self) -> Option<Vec<Node>> {
         if !self.costs.iter().flatten().any(|cost| *cost < 0) {
             return None;
@@ -123,8 +115,8 @@ impl Graph {
             }
             last_improved?;
         }
-        // Improved even after as many rounds as there are nodes: its givers lead into a circle.
-        let back = |node: Node| giver[node].expect("a node on a circle was given its distance");
+        // A node still improved after as many rounds as there are nodes, so its predecessors lead into a cycle.
+        let back = |node: Node| giver[node].expect("a node on a cycle has a predecessor");
         let on_circle = (0..self.nodes).fold(last_improved?, |node, _| back(node));
         let mut circle = vec![on_circle];
         let mut node = back(on_circle);
@@ -137,8 +129,7 @@ impl Graph {
     }
 }
 
-/// Hands one unit along each link of the circle at the cost that the graph names, or none at all and
-/// answers the link that cannot carry any.
+/// Reassigns one unit along each edge of the cycle, at the edge's cost in the graph. If an edge cannot carry a unit, undoes all reassignments and returns that edge.
 fn hand_round(
     units: &mut impl Movable,
     graph: &Graph,
@@ -159,7 +150,7 @@ fn hand_round(
     Ok(())
 }
 
-/// The first partition whose unit goes from one node to the other at this cost or less.
+/// Returns the first partition whose unit can move from `source` to `target` for at most `cost`.
 fn unit_to_hand(units: &impl Movable, cost: Cost, holder: Node, taker: Node) -> Option<usize> {
     let mut takers = Vec::new();
     units.partitions_of(holder).iter().rev().copied().find(|&partition| {

@@ -1,24 +1,24 @@
-//! What an even assignment looks like: copies per partition and zone, and copies per node.
+//! The constraints of an even assignment: replicas per partition and zone, and replicas per node.
 
 use super::super::quota::{Claim, Group, divide, divide_in_groups};
 use super::{Node, Rows, node_seed, tie_break};
 use crate::topology::{NodeSpec, ReplicationFactor};
 
-/// The rules and the numbers that an assignment has to meet.
+/// The zone constraints and node quotas that an assignment must meet.
 pub(super) struct Layout {
     pub(super) partitions: usize,
-    /// The replication factor, or the number of nodes where there are fewer.
+    /// The replication factor, or the number of nodes if that is lower.
     pub(super) owners_per_partition: usize,
     pub(super) weights: Vec<u32>,
     pub(super) zone_of: Vec<usize>,
     pub(super) nodes_in_zone: Vec<Vec<Node>>,
-    /// Copies that each partition has in a zone at least.
+    /// For each zone, the minimum number of replicas of every partition.
     pub(super) base: Vec<usize>,
-    /// Whether a zone has nodes for one copy more than that.
+    /// For each zone, whether it may hold one replica more than its base.
     pub(super) may_have_extra: Vec<bool>,
-    /// How many zones of each partition have that one copy more.
+    /// The number of zones that hold an extra replica of each partition.
     pub(super) extras_per_partition: usize,
-    /// Copies that each node should have.
+    /// The number of replicas that each node should have.
     pub(super) quota: Vec<usize>,
     seeds: Vec<u64>,
 }
@@ -66,7 +66,7 @@ impl Layout {
         layout
     }
 
-    /// A node holds a partition at most once, and a zone holds its base or one more of each.
+    /// Computes the quotas. A node holds at most one replica of a partition, and a zone holds its base or one more.
     fn set_quotas(&mut self, before: &Rows) {
         let mut held = vec![0; self.quota.len()];
         for node in before.iter().flatten() {
@@ -93,7 +93,7 @@ impl Layout {
         }
     }
 
-    /// Primaries that each node should have: by weight, and no more than it has copies.
+    /// Returns the number of primaries that each node should have: proportional to its weight, and capped by its replicas.
     pub(super) fn primary_quotas(&self, copies: &[usize], held: &[usize]) -> Vec<usize> {
         let claims: Vec<Claim> = (0..self.nodes())
             .map(|node| Claim { weight: self.weights[node], cap: copies[node], held: held[node] })
@@ -110,8 +110,7 @@ impl Layout {
     }
 }
 
-/// Owners are chosen in rounds that take one node from every zone that has one left. Answers how
-/// many rounds are complete and how many owners the last, incomplete one adds.
+/// Owners are chosen in rounds, each taking one node from every zone that has a node left. Returns the number of complete rounds, and the number of owners that the final, incomplete round adds.
 fn full_rounds(nodes_in_zone: &[Vec<Node>], owners: usize) -> (usize, usize) {
     let mut rounds = 0;
     let mut left = owners;

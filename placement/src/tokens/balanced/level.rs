@@ -1,34 +1,30 @@
-//! Handing units (copies or primaries) from node to node until each has its number.
+//! Reassigns units (replicas or primaries) between nodes until each node meets its quota.
 
 use std::collections::VecDeque;
 
 use super::Node;
 
-/// Units of partitions, each held by a node, that can be handed on one at a time.
+/// Per-partition units, each held by a node, that can be reassigned one at a time.
 pub(super) trait Units {
-    /// Number of nodes.
+    /// Returns the number of nodes.
     fn nodes(&self) -> usize;
-    /// The number of units that a node holds.
+    /// Returns the number of units that a node holds.
     fn held(&self, node: Node) -> usize;
-    /// The number of units that a node should hold.
+    /// Returns the number of units that a node should hold.
     fn quota(&self, node: Node) -> usize;
-    /// The partitions whose unit a node may hand on, the one to hand on first at the end. May name
-    /// partitions whose unit the node has handed on already.
+    /// Returns the partitions whose unit a node may give away, with the first choice last. The list may include units that were already reassigned.
     fn partitions_of(&self, node: Node) -> &[usize];
-    /// Adds to `takers` those `among` the nodes that may take a partition's unit from this holder:
-    /// none if it does not hold the unit any more.
+    /// Appends to `targets` the nodes in `among` that may take a partition's unit from `source`. Appends nothing if `source` does not hold the unit.
     fn takers(&self, partition: usize, holder: Node, among: &[Node], takers: &mut Vec<Node>);
-    /// Whether the two compete for the same units, as nodes of one zone do. Units are handed on
-    /// among these first: a unit that leaves the zone makes another come in.
+    /// Returns whether two nodes compete for the same units, as nodes in one zone do. Units move between such nodes first, because a unit that leaves the zone forces another unit to move in.
     fn are_close(&self, holder: Node, taker: Node) -> bool;
-    /// Hands a unit on to a node that may take it.
+    /// Reassigns a partition's unit from `source` to an eligible `target`.
     fn hand_on(&mut self, partition: usize, holder: Node, taker: Node);
 }
 
-/// How full a node is, to be compared with others by [`Fill::cmp`].
+/// How full a node is relative to its quota, for comparison by [`Fill::cmp`].
 ///
-/// Less than one unit of jitter is added to what it holds. Without it nodes whose quotas differ by
-/// one would be chosen in the same order every time, and the same few would share partitions.
+/// Less than one unit of jitter is added to the node's count. Without jitter, nodes whose quotas differ by one would always be chosen in the same order, and the same few nodes would share partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Fill {
     held: usize,
@@ -57,7 +53,7 @@ impl PartialOrd for Fill {
     }
 }
 
-/// Hands units on until no node above its quota can reach one below it.
+/// Reassigns units until no node above its quota can reach a node below its quota.
 pub(super) fn level(units: &mut impl Units) {
     for node in 0..units.nodes() {
         hand_to_any_below(units, node, true);
@@ -66,7 +62,7 @@ pub(super) fn level(units: &mut impl Units) {
         hand_to_any_below(units, node, false);
     }
     for node in 0..units.nodes() {
-        // Every chain makes a surplus or a deficit smaller, unless it crosses itself.
+        // Every chain reduces a surplus or a deficit, unless it crosses itself.
         let mut attempts = 2 * surplus(units, node);
         while surplus(units, node) > 0 && attempts > 0 {
             let Some(chain) = shortest_chain(units, node) else {
@@ -86,14 +82,13 @@ fn deficit(units: &impl Units, node: Node) -> usize {
     units.quota(node).saturating_sub(units.held(node))
 }
 
-/// The emptiest of the nodes that are below their quota.
+/// Returns the emptiest of the `nodes` that are below their quota.
 fn emptiest_below(units: &impl Units, nodes: &[Node]) -> Option<Node> {
     let below = nodes.iter().copied().filter(|&node| deficit(units, node) > 0);
     below.min_by_key(|&node| Fill::new(units.held(node), units.quota(node), 0))
 }
 
-/// Nearly all that has to be done: hands a node's surplus to nodes below their quota, in one pass
-/// over its partitions.
+/// Reassigns a node's surplus directly to nodes below their quota, in one pass over its partitions. This does nearly all of the rebalancing.
 fn hand_to_any_below(units: &mut impl Units, holder: Node, close_only: bool) {
     let surplus = surplus(units, holder);
     let may_receive =
@@ -102,7 +97,7 @@ fn hand_to_any_below(units: &mut impl Units, holder: Node, close_only: bool) {
     hand_to(units, holder, &receivers, surplus);
 }
 
-/// Hands at most so many units on to those of the receivers that are below their quota.
+/// Reassigns at most `units_max` units to the `receivers` that are below their quota.
 fn hand_to(units: &mut impl Units, holder: Node, receivers: &[Node], units_max: usize) {
     let mut left = units_max;
     if left == 0 || receivers.is_empty() {
@@ -122,8 +117,7 @@ fn hand_to(units: &mut impl Units, holder: Node, receivers: &[Node], units_max: 
     }
 }
 
-/// The shortest chain of nodes from one to any that is below its quota, each of which can hand a
-/// unit to the next. Found breadth first.
+/// Finds the shortest chain of nodes from `from` to any node below its quota, in which each node can pass a unit to the next. Uses breadth-first search.
 fn shortest_chain(units: &impl Units, from: Node) -> Option<Vec<Node>> {
     let mut giver: Vec<Option<Node>> = vec![None; units.nodes()];
     let mut unreached: Vec<Node> = (0..units.nodes()).filter(|node| *node != from).collect();
@@ -155,8 +149,7 @@ fn shortest_chain(units: &impl Units, from: Node) -> Option<Vec<Node>> {
     None
 }
 
-/// Hands on as many units as every link of the chain can carry, from the far end, so that no node
-/// on the way is ever above what it has now and each is below its quota when its turn to take comes.
+/// Reassigns as many units as every edge of the chain can carry. Starts at the far end, so that no intermediate node exceeds its current count, and each is below its quota when it receives.
 fn hand_along(units: &mut impl Units, chain: &[Node]) {
     let (Some(&first), Some(&last)) = (chain.first(), chain.last()) else {
         return;
@@ -169,7 +162,7 @@ fn hand_along(units: &mut impl Units, chain: &[Node]) {
     }
 }
 
-/// How many units one node can hand to another, counted up to a limit.
+/// Returns the number of units that `source` can pass to `target`, counting up to `limit`.
 fn capacity(units: &impl Units, holder: Node, taker: Node, limit: usize) -> usize {
     let mut takers = Vec::new();
     for &partition in units.partitions_of(holder).iter().rev() {

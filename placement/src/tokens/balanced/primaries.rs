@@ -1,18 +1,17 @@
-//! Which owner of each partition is the primary, and in which order the others follow.
+//! Chooses the primary of each partition, and the order of its other owners.
 
 use super::layout::Layout;
 use super::level::{Fill, Units, level};
 use super::{Node, Rows};
 
-/// Orders each row: the primary first, chosen evenly and as near to the one before as possible.
+/// Orders each row with the primary first. Primaries are balanced, and change as little as possible.
 pub(super) fn assign(layout: &Layout, rows: &mut Rows, before: &Rows) {
     let mut primaries = Primaries::new(layout, rows, before);
     level(&mut primaries);
     primaries.relieve(layout);
     let primary_of = primaries.primary_of;
     for (partition, row) in rows.iter_mut().enumerate() {
-        // The others in an order of their own for each partition, so that the load of a primary
-        // that fails goes to many, and in the same order whoever else comes and goes.
+        // Order the other owners differently for each partition, so that a failed primary's load spreads over many nodes. The order does not change when other nodes join or leave.
         row.sort_unstable_by_key(|&node| {
             (Some(node) != primary_of[partition], layout.tie_break(node, partition))
         });
@@ -25,12 +24,12 @@ struct Primaries<'a> {
     /// Primaries per node.
     held: Vec<usize>,
     quota: Vec<usize>,
-    /// The partitions of which a node is or was the primary.
+    /// The partitions for which each node is or was the primary.
     partitions_of: Vec<Vec<usize>>,
 }
 
 impl<'a> Primaries<'a> {
-    /// Starts from the primaries that are still owners; the emptiest owner takes what they leave.
+    /// Keeps the previous primaries that are still owners. Every other partition goes to its emptiest owner.
     fn new(layout: &'a Layout, rows: &'a Rows, before: &Rows) -> Self {
         let still_owner = |(row, before): (&Vec<Node>, &Vec<Node>)| {
             before.first().copied().filter(|primary| row.contains(primary))
@@ -50,17 +49,16 @@ impl<'a> Primaries<'a> {
         }
         let mut partitions_of = vec![Vec::new(); layout.nodes()];
         for (partition, primary) in primary_of.iter().enumerate() {
-            partitions_of[primary.expect("each was given one above")].push(partition);
+            partitions_of[primary.expect("every partition has a primary")].push(partition);
         }
         Self { rows, primary_of, held, quota, partitions_of }
     }
 }
 
 impl Primaries<'_> {
-    /// Where the owners of many partitions are the same few nodes, no chain leads from them to the
-    /// nodes below their quota. Then they at least share evenly among themselves.
+    /// Balances primaries among nodes that stay above their quota. If the same few nodes own many partitions, no chain leads from them to a node below its quota, but they can still share the excess evenly.
     fn relieve(&mut self, layout: &Layout) {
-        // Each step makes the sum of squares of primaries, over weights, smaller: it ends.
+        // This terminates because each step reduces the sum of primaries squared over weight.
         let mut relieved = true;
         while relieved {
             relieved = false;
@@ -88,7 +86,7 @@ impl Primaries<'_> {
     }
 }
 
-/// How often each node is named.
+/// Counts the occurrences of each node.
 fn count<'n>(layout: &Layout, nodes: impl Iterator<Item = &'n Node>) -> Vec<usize> {
     let mut counts = vec![0; layout.nodes()];
     nodes.for_each(|node| counts[*node] += 1);

@@ -1,11 +1,11 @@
-//! Any member can propose any command: whatever it says, group 0 goes on and its state holds together.
+//! Any member can propose any command. Whatever a command contains, group 0 must not panic, and its state must stay consistent.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::cluster::ViewError;
 
-/// States of a cluster that is changed, and commands that were meant for one of them.
+/// Returns cluster states from several stages of a plan, and commands intended for those states.
 fn stages() -> (Vec<ClusterState>, Vec<ClusterCommand>) {
     let mut log = Log::new(6);
     let mut states = vec![log.state.clone()];
@@ -89,7 +89,7 @@ fn stages() -> (Vec<ClusterState>, Vec<ClusterCommand>) {
     (states, commands)
 }
 
-/// Bytes that are likely to mean something: small numbers, and the ends of what fits.
+/// Generates bytes that are likely to be meaningful: small numbers and boundary values.
 fn any_byte() -> impl Strategy<Value = u8> {
     prop_oneof![0_u8..8, Just(0x7f), Just(0x80), Just(0xff), any::<u8>()]
 }

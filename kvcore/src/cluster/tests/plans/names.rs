@@ -1,10 +1,10 @@
-//! A new node under the name of one that is down: when it may register, and how it takes its place.
+//! Tests of a new node that has the name of a node that is down: when it may register, and how it replaces that node.
 
 use super::*;
 
 /// The member that loses its disk.
 const OLD: u128 = 2;
-/// Nodes that come up with an empty disk under its name.
+/// Nodes that start with an empty disk under the name of `OLD`.
 const NEW: u128 = 21;
 const NEWER: u128 = 22;
 
@@ -13,7 +13,7 @@ impl Log {
         assert_eq!(self.give(ClusterCommand::SetHealth(vec![(id(node), health)])), done());
     }
 
-    /// A node with an empty disk registers as n2, in n2's zone.
+    /// Registers a node with an empty disk as n2, in n2's zone.
     fn wiped(&mut self, node: u128) -> ClusterOutcome {
         let name = NodeName::parse("n2").unwrap();
         self.give(ClusterCommand::Register(Registration { name, ..registration(node, "b") }))
@@ -28,7 +28,7 @@ impl Log {
         named.filter(|node| node.name.as_str() == "n2").map(|node| node.id).collect()
     }
 
-    /// Three members, of which n2 is down and a new n2 has registered.
+    /// Creates three members, marks n2 as down, and registers a new n2.
     fn with_replacement() -> Self {
         let mut log = Self::new(3);
         log.health(OLD, Health::Down);
@@ -73,8 +73,8 @@ fn a_replacement_that_dies_makes_room_for_the_next() {
     log.health(NEW, Health::Down);
     assert_eq!(log.wiped(NEWER), done());
     assert_eq!(log.named(), [id(OLD), id(NEWER)]);
-    assert_eq!(log.state.draft, [], "what was staged of it goes with it");
-    // The next one dies while it receives copies.
+    assert_eq!(log.state.draft, [], "its staged change is dropped");
+    // The next replacement dies while it is receiving snapshots.
     let plan = log.plan(&[log.replace_lost(NEWER)]);
     log.advance(plan, Step::Pending, &Advance::to(Transition::Admit));
     log.health(NEWER, Health::Down);
@@ -82,7 +82,7 @@ fn a_replacement_that_dies_makes_room_for_the_next() {
     assert_eq!(log.state.successor(id(OLD)), Some(id(NEW)), "the one that is up");
     let next = log.plan(&[log.replace_lost(NEW)]);
     assert_eq!(log.named(), [id(OLD), id(NEW)]);
-    assert!(log.state.plan(plan).unwrap().is_over(), "nobody waits for the dead one");
+    assert!(log.state.plan(plan).unwrap().is_over(), "the plan does not wait for the dead node");
     log.serve(next);
     log.finish(next);
     assert_eq!(log.named(), [id(NEW)]);
@@ -124,7 +124,7 @@ fn a_member_that_is_back_is_not_replaced() {
     assert_eq!(log.state.draft, []);
     log.state.draft.clone_from(&order.changes);
     assert_eq!(refusal(log.apply(order)), ClusterRefusal::NotDown { node: id(OLD) });
-    assert!(!log.state.departed.contains_key(&id(NEW)), "it may come again");
+    assert!(!log.state.departed.contains_key(&id(NEW)), "it may register again");
 }
 
 #[test]
@@ -139,5 +139,5 @@ fn a_member_that_is_back_before_the_cut_over_keeps_its_place() {
     assert!(matches!(log.phase(plan), Phase::Aborted { reason: it, .. } if *it == reason));
     assert!(log.state.plan(plan).unwrap().is_over());
     assert_eq!(log.named(), [id(OLD)]);
-    assert!(log.state.is_barred(id(NEW)), "half copies are never used");
+    assert!(log.state.is_barred(id(NEW)), "partial replicas are never used");
 }

@@ -1,4 +1,4 @@
-//! Partitions and group 0 go on from what is left of them.
+//! Tests of recovering partitions and group 0 from their surviving replicas.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn recover(gone: &[u128], survivors: &[(PartitionId, ReplicaId)]) -> ClusterComm
     ClusterCommand::Recover { gone, survivors: survivors.to_vec(), at_ms: 9_000 }
 }
 
-/// For each partition a copy on a node that is up.
+/// Returns a replica on a live node for each partition.
 fn survivors(
     state: &ClusterState,
     partitions: &BTreeSet<PartitionId>,
@@ -16,7 +16,7 @@ fn survivors(
         let copies = state.copies(partition).into_iter();
         copies.filter(|copy| !state.is_down(copy.node)).map(|copy| copy.replica).next()
     };
-    partitions.iter().map(|it| (*it, left(*it).expect("a copy is left"))).collect()
+    partitions.iter().map(|it| (*it, left(*it).expect("a replica survives"))).collect()
 }
 
 #[test]
@@ -43,16 +43,16 @@ fn what_is_recovered_goes_on_from_one_replica_and_leaves_the_lost_nodes_out() {
         let members = log.state.replicas_of(*partition);
         let (survivor, _) = log.state.survivor(*partition).unwrap();
         assert_eq!((members, survivor.was), (&[survivor.member][..], *replica));
-        assert!(survivor.member.replica >= before.next_replica, "nobody else knows its id");
+        assert!(survivor.member.replica >= before.next_replica, "the survivor has a new ID");
     }
     let again = ClusterRefusal::HasMajority { partition: survivors[0].0 };
     assert_eq!(log.give(recover(&[4, 5], &survivors)), ClusterOutcome::Refused(again));
 
-    // Both leave together, whatever else was under way.
+    // Both nodes are evicted together, even though another repair is in progress.
     let both = BTreeSet::from([id(4), id(5)]);
     assert_eq!(overdue(&log.state, &BTreeMap::new()), Some((both, Ok(()))));
     let order = log.automatic(&[Change::Remove(id(4)), Change::Remove(id(5))]);
-    let ClusterOutcome::Planned(plan) = log.apply(order) else { panic!("it was refused") };
+    let ClusterOutcome::Planned(plan) = log.apply(order) else { panic!("it was rejected") };
     assert_eq!(overdue(&log.state, &BTreeMap::new()), None);
     log.serve(plan);
     assert!(log.state.replicas.iter().all(|members| members.len() == 3));
@@ -137,11 +137,11 @@ fn a_partition_can_go_on_from_a_copy_that_was_to_be_destroyed() {
     let survivors = survivors(&log.state, &stuck);
     assert!(survivors.contains(&(partition, left.replica)));
     assert_eq!(log.give(recover(&owners, &survivors)), done());
-    assert!(log.state.replicas_of(partition).is_empty(), "it is no owner");
+    assert!(log.state.replicas_of(partition).is_empty(), "the survivor is not an owner");
 
     let gone: Vec<_> = owners.iter().map(|owner| Change::Remove(id(*owner))).collect();
     let order = log.automatic(&gone);
-    let ClusterOutcome::Planned(repair) = log.apply(order) else { panic!("it was refused") };
+    let ClusterOutcome::Planned(repair) = log.apply(order) else { panic!("it was rejected") };
     log.serve(repair);
     for partition in log.state.ring.partition_bits().partitions() {
         let owners = log.state.replicas_of(partition);
@@ -157,7 +157,7 @@ fn a_cluster_state_that_goes_on_from_one_node_is_newer_than_whatever_else_was_de
     let mut log = Log::new(3);
     let left = refounded(&log.state, (id(3), Default::default()), &[id(1), id(2)].into(), 9_000);
     left.check().unwrap();
-    // The others go on by themselves for a while.
+    // The old majority continues separately for a while.
     let joined = log.plan(&[Change::Join(log.spec(11))]);
     log.serve(joined);
     assert!(check_successor(&log.state, &left).unwrap());
@@ -167,7 +167,7 @@ fn a_cluster_state_that_goes_on_from_one_node_is_newer_than_whatever_else_was_de
     assert!(left.next_replica > log.state.next_replica && left.is_barred(id(1)));
 }
 
-/// The voters may be n1, n2 and n3; n11, n2 and n3; or n11, n12 and n3. Only those in the middle have lost their majority.
+/// The voters may be n1, n2 and n3; n11, n2 and n3; or n11, n12 and n3. Only the second set has lost its majority.
 #[test]
 fn a_partition_that_is_stuck_between_the_swaps_of_two_plans_can_be_recovered() {
     for level in [Level::BACKUPS_AND_MIRRORS, Level::OVERLAPPING_PLAN_RECOVERY] {

@@ -1,4 +1,4 @@
-//! What the cluster does by itself about nodes that are gone.
+//! Tests of automatic eviction and repair.
 
 use std::time::Duration;
 
@@ -39,12 +39,16 @@ fn one_node_that_has_been_down_for_long_is_given_up_at_a_time_and_never_a_zone()
 
     let order = log.automatic(&[Change::Remove(id(4))]);
     assert!(matches!(log.apply(order), ClusterOutcome::Planned(_)));
-    assert_eq!(overdue(&log.state, &six), None, "one is being given up");
+    assert_eq!(overdue(&log.state, &six), None, "an eviction is in progress");
     log.set_health(5, Health::Down);
     assert_eq!(overdue(&log.state, &down_for(&[(4, 9), (5, 0)])), None, "it may come back");
     assert_eq!(log.state.pending_evictions(), [Change::Remove(id(4))]);
     let both = BTreeSet::from([id(4), id(5)]);
-    assert_eq!(overdue(&log.state, &six), Some((both, Ok(()))), "the repair waits for it in vain");
+    assert_eq!(
+        overdue(&log.state, &six),
+        Some((both, Ok(()))),
+        "the repair is stalled on the second node"
+    );
     let second = log.automatic(&[Change::Remove(id(4)), Change::Remove(id(5))]);
     log.state.level = Level::FENCING;
     let refused = log.apply(second.clone());
@@ -53,7 +57,7 @@ fn one_node_that_has_been_down_for_long_is_given_up_at_a_time_and_never_a_zone()
     assert!(matches!(log.apply(second), ClusterOutcome::Planned(_)));
 }
 
-/// Verifies what can be copied, and notes which partitions have no majority.
+/// Blocks the moves of partitions without a majority, and verifies the other moves.
 fn verify_the_rest(log: &mut Log, plan: PlanId, stuck: &BTreeSet<PartitionId>) {
     let block = Advance::to(Transition::Block(Obstacle::NoMajority));
     let numbered = log.state.plan(plan).unwrap().numbered();
@@ -70,12 +74,15 @@ fn partitions_without_a_majority_keep_no_other_from_being_repaired() {
     let (mut log, stuck) = two_dead();
     for node in [4, 5] {
         let order = log.automatic(&[Change::Remove(id(node))]);
-        let ClusterOutcome::Planned(repair) = log.apply(order) else { panic!("it was refused") };
+        let ClusterOutcome::Planned(repair) = log.apply(order) else { panic!("it was rejected") };
         verify_the_rest(&mut log, repair, &stuck);
         assert_eq!(log.publish(repair), done());
         assert!(!log.state.is_barred(id(node)), "its return would help");
         let is_stuck = |partition: &PartitionId| stuck.contains(partition);
-        assert!(log.state.without_majority().keys().all(is_stuck), "those alone that were");
+        assert!(
+            log.state.without_majority().keys().all(is_stuck),
+            "no other partition lost its majority"
+        );
         log.advance(repair, Step::Swapping, &Advance::to(Transition::Swapped));
         assert!(log.state.plan(repair).unwrap().is_serving());
     }
@@ -124,12 +131,12 @@ fn a_repair_leaves_the_grace_of_an_earlier_plan_and_what_is_staged() {
     log.stage(&[Change::Drain(id(5))]);
     log.set_health(3, Health::Down);
     let order = log.automatic(&[Change::Remove(id(3))]);
-    let ClusterOutcome::Planned(repair) = log.apply(order) else { panic!("it was refused") };
+    let ClusterOutcome::Planned(repair) = log.apply(order) else { panic!("it was rejected") };
     assert_eq!(log.state.draft, [Change::Drain(id(5))]);
     log.verify(repair);
     assert_eq!(log.publish(repair), done());
     assert!(log.state.is_barred(id(3)));
-    assert!(log.state.plan(joined).unwrap().has_grace(), "its old copies are still there");
+    assert!(log.state.plan(joined).unwrap().has_grace(), "its old replicas still exist");
 }
 
 #[test]
@@ -153,7 +160,7 @@ fn group_0_does_without_a_voter_that_is_gone_and_takes_it_back() {
     assert_eq!(outdated_group0(&log.state, &down_for(&[(2, 900)])), None, "one at a time");
     log.set_health(1, Health::Down);
     assert_eq!(choose(&mut log, &[1, 2]), done());
-    assert_eq!(voters(&log), [1, 3, 5].into(), "the last change is still under way");
+    assert_eq!(voters(&log), [1, 3, 5].into(), "the last change is still in progress");
     let retired = ClusterCommand::RetireGroup0 { epoch: log.state.epoch() };
     assert_eq!(log.give(retired), done());
     assert_eq!(choose(&mut log, &[1, 2]), done());
@@ -169,7 +176,7 @@ fn group_0_does_without_a_voter_that_is_gone_and_takes_it_back() {
     let mut three = Log::new(3);
     three.set_health(2, Health::Down);
     assert_eq!(choose(&mut three, &[2]), done());
-    assert_eq!(voters(&three), [1, 2, 3].into(), "nobody can take its place");
+    assert_eq!(voters(&three), [1, 2, 3].into(), "no node can replace it");
 }
 
 #[test]
@@ -184,7 +191,7 @@ fn a_copy_that_is_retired_has_no_place_although_the_move_that_brought_it_is_stil
     let (group, old) = (GroupId::of_partition(moved.partition), moved.lose.unwrap());
     assert!(log.state.has_place(group, old.replica));
     log.advance(second, Step::Serving, &Advance::to(Transition::Retire));
-    // If n1 is lost now, the first plan waits for a repair, which needs room on n11.
+    // If n1 is lost now, the first plan waits for a repair, which must be able to place a new replica on n11.
     assert!(!log.state.has_place(group, old.replica));
 }
 

@@ -1,6 +1,6 @@
-//! What a Redis says about itself: whether it has all keys, and how much memory it can spare.
+//! Inspects the source Redis: whether it has all keys, and how much memory it can spare.
 //!
-//! Hosted services and restricted users may forbid `INFO`, so each fact has a fallback or a warning.
+//! Hosted services and restricted users may forbid `INFO`, so each check has a fallback or a warning.
 
 use std::collections::HashMap;
 
@@ -10,7 +10,7 @@ use redis::{Connection, InfoDict, Value, cmd};
 use crate::exit::{Exit, Failure};
 use crate::output::count;
 
-/// A Redis at the start of an import.
+/// The state of the Redis server at the start of an import.
 pub struct Server {
     info: Option<InfoDict>,
     is_cluster: bool,
@@ -24,7 +24,7 @@ impl Server {
             let is_replica = info.get::<String>("role").is_some_and(|role| role != "master");
             return Self { info: Some(info), is_cluster, is_replica };
         }
-        // No ACL forbids `HELLO`, which Redis 6 has.
+        // `HELLO` exists since Redis 6, and no ACL can forbid it.
         let hello: HashMap<String, Value> = cmd("HELLO").query(redis).unwrap_or_default();
         let says =
             |name: &str, text: &str| hello.get(name) == Some(&Value::BulkString(text.into()));
@@ -91,7 +91,7 @@ impl Server {
         warnings
     }
 
-    /// A warning if Redis has evicted keys since the start.
+    /// Returns a warning if Redis has evicted keys since the import started.
     pub fn evicted_since(&self, redis: &mut Connection) -> Option<String> {
         let before: u64 = self.info.as_ref()?.get("evicted_keys")?;
         let now: u64 =
@@ -108,7 +108,7 @@ fn is_link_down(info: &InfoDict) -> bool {
     info.get::<String>("master_link_status").is_some_and(|status| status != "up")
 }
 
-/// The bytes that Redis can still allocate before it evicts keys; none if it does not say.
+/// Returns the bytes that Redis can still allocate before it evicts keys, or `None` if it does not report them.
 pub fn spare_memory(redis: &mut Connection) -> Option<usize> {
     let info: InfoDict = cmd("INFO").arg("memory").query(redis).ok()?;
     match info.get::<usize>("maxmemory")? {

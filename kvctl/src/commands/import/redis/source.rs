@@ -17,32 +17,32 @@ use super::server::spare_memory;
 use crate::commands::import::sink::{Entry, Sink};
 use crate::exit::Failure;
 
-/// The bytes of replies to one pipeline. The least fits in the buffer that every connection has anyway.
+/// Bounds on the reply bytes of one pipeline. The minimum fits in the buffer that every connection already has.
 const REPLY_BYTES_MIN: usize = 8 << 10;
 const REPLY_BYTES_MAX: usize = 4 << 20;
-/// The same if Redis does not report its memory.
+/// Reply bytes of one pipeline if Redis does not report its memory.
 const REPLY_BYTES_BLIND: usize = 16 << 10;
-/// What a key is assumed to add to a pipeline and its replies, without its value.
+/// Estimated bytes that a key adds to a pipeline and its replies, excluding its value.
 const KEY_BYTES: usize = 64;
 const PAGE_KEYS_MAX: usize = 1000;
-/// The length of the keys is unknown at first.
+/// The first page is small, because key lengths are still unknown.
 const FIRST_PAGE_KEYS: usize = 8;
-/// The most memory that Redis needs for a hash field beside its name and value, and the least that ringkv does.
+/// Overhead per hash field beyond its name and value: the maximum in Redis, and the minimum in ringkv.
 const FIELD_OVERHEAD_MAX: usize = 128;
 const FIELD_OVERHEAD_MIN: usize = 6;
-/// The fields by which Redis measures the memory of a hash. A hash with more is never read in one piece.
+/// Number of fields that `MEMORY USAGE` samples. A hash with more fields is never read in one piece.
 const SAMPLES: usize = 100_000;
 /// A string may grow by this much between measuring and reading it, as a busy counter or document does.
 const GROWTH_BYTES: usize = 64 << 10;
-/// This many keys that exceed a limit are named.
+/// Maximum number of skipped keys that are named in warnings.
 const NAMED_MAX: u64 = 10;
-/// A key is read again if it changes meanwhile.
+/// Maximum reads of a key that changes while it is read.
 const ATTEMPTS: usize = 3;
 
 /// The name and the value of a hash field.
 type Field = (Vec<u8>, Vec<u8>);
 
-/// Why copying has stopped.
+/// The reason that copying stopped.
 pub enum Stop {
     Redis(RedisError),
     Other(Failure),
@@ -62,21 +62,21 @@ pub struct Source {
     reply_bytes: usize,
 }
 
-/// Which optional commands work. Each is probed with the first key that needs it, since the user may not read any other.
+/// Which optional commands are available. Each is probed with the first key that needs it, because the user's ACL may not allow any other key.
 #[derive(Default)]
 struct Commands {
-    /// Redis 7 has it, and it keeps expiry times exact.
+    /// `PEXPIRETIME` exists since Redis 7, and keeps expiry times exact.
     has_expire_time: Option<bool>,
     has_memory_usage: Option<bool>,
 }
 
-/// A string or a hash.
+/// A string or hash key found by the scan.
 struct Found {
     key: Vec<u8>,
     is_hash: bool,
     /// Bytes of a string, or fields of a hash.
     length: usize,
-    /// The size of its reply; none if unknown.
+    /// Size of the reply that returns the value, if known.
     bytes: Option<usize>,
 }
 
@@ -86,7 +86,7 @@ enum Read {
     Value(Vec<u8>),
     Gone,
     TooLarge,
-    /// Its type or its contents have changed meanwhile.
+    /// The key's type or contents changed while it was read.
     Changed,
 }
 
@@ -195,14 +195,14 @@ impl Source {
             let usages =
                 self.query(found.iter().filter(|it| it.is_hash).map(|it| memory_usage(&it.key)))?;
             for (found, usage) in found.iter_mut().filter(|it| it.is_hash).zip(usages) {
-                // The reply frames each name and value.
+                // Add the protocol framing of each name and value.
                 found.bytes = Some(number(usage).saturating_add(16 * found.length));
             }
         }
         Ok(found)
     }
 
-    /// Copies keys with one pipeline, and returns those that have changed.
+    /// Copies keys with one pipeline, and returns the keys that changed while they were read.
     fn copy_together(&mut self, found: Vec<Found>, sink: &mut Sink) -> Result<Vec<Vec<u8>>, Stop> {
         let (expiry, since_ms) = self.expiry_command();
         let commands = found.iter().flat_map(|it| {
@@ -219,7 +219,7 @@ impl Source {
             let read = match value {
                 Value::ServerError(_) => Read::Changed,
                 fields if found.is_hash => hash_of(from_redis_value(fields)?),
-                // A value that fills the range may be longer, and an empty one may be gone.
+                // A value that fills the range may be truncated, and an empty value may mean that the key was deleted.
                 value => match from_redis_value::<Vec<u8>>(value)? {
                     value
                         if value.len() > found.length + GROWTH_BYTES
@@ -240,7 +240,7 @@ impl Source {
         Ok(changed)
     }
 
-    /// Returns the key if it has changed. Pieces are read twice, so that a write in between cannot tear the value.
+    /// Copies a large value in pieces, and returns the key if it changed. The pieces are read twice to detect a value torn by a concurrent write.
     fn copy_in_pieces(&mut self, found: Found, sink: &mut Sink) -> Result<Option<Vec<u8>>, Stop> {
         let (mut read, is_whole) = self.read_pieces(&found)?;
         if !is_whole && matches!(read, Read::Value(_)) && self.read_pieces(&found)?.0 != read {
@@ -251,7 +251,7 @@ impl Source {
         self.store(found, read, Some((since_ms, expiry)), sink)
     }
 
-    /// Also returns whether there was only one piece.
+    /// Reads a value in pieces, and also returns whether one piece was enough.
     fn read_pieces(&mut self, found: &Found) -> Result<(Read, bool), Stop> {
         let read = if found.is_hash { self.scan_hash(found) } else { self.read_string(&found.key) };
         match read {
@@ -268,7 +268,7 @@ impl Source {
             value.extend_from_slice(&piece);
             if piece.len() < self.reply_bytes {
                 let is_whole = value.len() == piece.len();
-                // Redis returns an empty string for a key that is gone.
+                // Redis returns an empty string for a missing key.
                 return Ok((
                     if value.is_empty() { Read::Changed } else { Read::Value(value) },
                     is_whole,
@@ -309,7 +309,7 @@ impl Source {
         }
     }
 
-    /// The command for a key's expiry, and the time from which its reply counts.
+    /// Returns the command that reads a key's expiry, and the time that its reply is relative to.
     fn expiry_command(&self) -> (&'static str, u64) {
         if self.commands.has_expire_time == Some(true) {
             ("PEXPIRETIME", 0)
@@ -318,7 +318,7 @@ impl Source {
         }
     }
 
-    /// Passes a value on, or counts why not. Returns the key if it has to be read again.
+    /// Passes a value to the sink, or records why it was skipped. Returns the key if it must be read again.
     fn store(
         &self,
         found: Found,
@@ -334,7 +334,7 @@ impl Source {
                 &format!("the value exceeds {VALUE_BYTES_MAX_CAP} bytes"),
                 sink,
             ),
-            // -2 is the expiry of a key that has gone.
+            // An expiry of -2 means that the key no longer exists.
             Read::Value(value) if expiry != -2 => {
                 let until =
                     |expiry| Ttl::Until(since_ms.saturating_add(expiry).min(kvapi::ttl::UNTIL_MAX));
@@ -374,7 +374,7 @@ impl Source {
 }
 
 impl Found {
-    /// Whether no cluster could store it.
+    /// Whether the value exceeds the size limit of every cluster.
     fn is_too_large(&self) -> bool {
         let least = match self.is_hash {
             true => {

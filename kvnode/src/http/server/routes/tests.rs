@@ -44,7 +44,7 @@ fn whatever_the_description_refers_to_is_there() {
     let text = api.to_string();
     for reference in text.split("\"#/components/schemas/").skip(1) {
         let name = reference.split('"').next().expect("a name");
-        assert!(schemas.contains_key(name), "{name} is referred to and not there");
+        assert!(schemas.contains_key(name), "{name} is referenced but not defined");
     }
 }
 

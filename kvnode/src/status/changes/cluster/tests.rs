@@ -15,7 +15,7 @@ use placement::{
 
 use super::*;
 
-/// A cluster state under a log of commands, and the lines that each leaves.
+/// Applies commands to a cluster state and returns the log lines for each.
 struct Story {
     state: ClusterState,
     index: u64,
@@ -81,7 +81,7 @@ impl Story {
         self.give(ClusterCommand::Apply(Box::new(PlanProposal::of(&plan, 5_000))))
     }
 
-    /// Takes all moves that are in a step on.
+    /// Advances all moves that are in step `from`.
     fn advance(&mut self, from: Step, advance: &Advance) -> Vec<String> {
         let moves = self.state.plans[0].numbered();
         let moves = moves.filter(|(_, moved)| moved.stage.step() == Some(from));
@@ -100,7 +100,7 @@ impl Story {
             (Step::Copying, installed),
             (Step::CatchingUp, verified),
         ] {
-            assert_eq!(self.advance(step, &advance), NOTHING, "a move's steps are summed up");
+            assert_eq!(self.advance(step, &advance), NOTHING, "individual steps are not logged");
         }
     }
 }
@@ -148,7 +148,7 @@ fn a_join_is_told_from_the_registration_to_the_last_copy_destroyed() {
         story.advance(Step::Swapping, &Advance::to(Transition::Swapped)),
         ["INFO new owners are serving: all moves have switched over plan=1"]
     );
-    assert_eq!(progress(&story.state), None, "the grace is quiet");
+    assert_eq!(progress(&story.state), None, "no progress is logged during the grace period");
     let after_swap = Some(Gate { index: LogIndex(30), digest: 1 });
     let retire = Advance { after_swap, ..Advance::to(Transition::Retire) };
     assert_eq!(

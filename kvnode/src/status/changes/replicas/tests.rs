@@ -18,7 +18,7 @@ fn name(node: NodeId) -> String {
     format!("n{}", node.as_u128())
 }
 
-/// The replica here of a partition with voters on these nodes.
+/// Returns the local replica of a partition that has voters on these nodes.
 fn replica(partition: u32, leader: Option<u128>, voters: &[u128]) -> GroupSummary {
     let members = voters.iter().map(|number| Member {
         replica: ReplicaId(u64::try_from(*number).unwrap()),
@@ -51,7 +51,7 @@ fn led_by(leader: Option<u128>) -> Vec<GroupSummary> {
     (0..85).map(|partition| replica(partition, leader, &[1, 2, 3])).collect()
 }
 
-/// Looks once a second, and what they tell.
+/// Simulates one poll per second.
 struct Looks {
     replicas: Replicas,
     at: Instant,
