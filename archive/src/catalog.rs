@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn of_backups_within_one_second_the_last_is_the_newest() {
+    async fn backups_within_one_second_are_ordered_by_start_time() {
         let directory = tempfile::tempdir().unwrap();
         let target = Target::open(directory.path()).unwrap();
         for began_ms in 0..8 {

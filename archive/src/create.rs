@@ -12,10 +12,10 @@ use kvapi::{Client, ErrorKind, GetOptions};
 use tokio::task::JoinHandle;
 
 use super::catalog::{Chunks, load, names};
-use super::lock::{Lock, Work};
+use super::lock::{Lock, LockKind};
 use super::ranges::{self, WrittenRange};
 use super::restore::reject_unfinished_restore;
-use super::source::{Fetched, Source, Unread};
+use super::source::{Fetched, ReadError, Source};
 use super::target::Target;
 use crate::{Error, Observer};
 
@@ -59,15 +59,15 @@ pub async fn create<E: From<Error>>(
         Err(error) if source.options.stale && error.kind == ErrorKind::Unavailable => {}
         checked => checked?,
     }
-    let lock = Lock::acquire(target, Work::Create, observer).await?;
+    let lock = Lock::acquire(target, LockKind::Create, observer).await?;
     let work = async {
         let mut manifest = Manifest::new(String::new(), now_ms());
         let mut written = 0;
         let mut ranges = Writer {
             target: target.clone(),
             observer: Arc::clone(observer),
-            last: None,
-            waiting: VecDeque::new(),
+            base: None,
+            in_flight: VecDeque::new(),
         };
         let mut cutter = Cutter::new(RANGE_BYTES_MAX);
         let progress = observer.start(partitions.len(), "partitions backed up");
@@ -79,24 +79,24 @@ pub async fn create<E: From<Error>>(
             let fetched = fetched.map_err(|interrupted| Error::other(interrupted.to_string()))?;
             let Fetched { head, may_be_old, records } = match fetched {
                 Ok(fetched) => fetched,
-                Err(Unread::Partition(_)) if is_partial => {
+                Err(ReadError::Partition(_)) if is_partial => {
                     manifest.missing_partitions.push(partition);
                     continue;
                 }
-                Err(Unread::Partition(error)) => {
+                Err(ReadError::Partition(error)) => {
                     return Err(error.with_hint(
                         "check `kvctl status`; --stale reads from a replica without a leader, \
                          and --partial skips partitions with no readable replica",
                     ));
                 }
-                Err(unread) => return Err(unread.into()),
+                Err(error) => return Err(error.into()),
             };
             if !manifest.cluster.is_empty() && manifest.cluster != head.cluster {
                 let message = "the endpoints belong to different clusters";
                 return Err(Error::invalid(message));
             }
             if manifest.cluster.is_empty() && !is_full {
-                ranges.last = last_intact(target, &head.cluster, observer.as_ref()).await?;
+                ranges.base = last_intact(target, &head.cluster, observer.as_ref()).await?;
             }
             manifest.cluster = head.cluster;
             manifest.version = manifest.version.max(head.version);
@@ -125,7 +125,7 @@ pub async fn create<E: From<Error>>(
         if let Some(range) = cutter.finish() {
             ranges.write(range, &mut manifest, &mut written).await?;
         }
-        while ranges.take_first(&mut manifest, &mut written).await? {}
+        while ranges.finish_oldest(&mut manifest, &mut written).await? {}
         drop(progress);
         manifest.ended_ms = now_ms();
         let name = publish(target, &lock, &manifest).await?;
@@ -162,7 +162,7 @@ async fn last_intact(
     observer: &dyn Observer,
 ) -> Result<Option<Arc<Manifest>>, Error> {
     let chunks = Chunks::of(target).await?;
-    let mut of_another = None;
+    let mut fallback = None;
     for name in names(target).await?.iter().rev() {
         let Ok(manifest) = load(target, name).await? else { continue };
         if chunks.missing(&manifest) > 0 {
@@ -174,17 +174,17 @@ async fn last_intact(
         if manifest.cluster == cluster {
             return Ok(Some(Arc::new(manifest)));
         }
-        of_another = of_another.or(Some(Arc::new(manifest)));
+        fallback = fallback.or(Some(Arc::new(manifest)));
     }
-    Ok(of_another)
+    Ok(fallback)
 }
 
 /// Writes ranges to the target concurrently, and adds them to the manifest in order.
 struct Writer {
     target: Target,
     observer: Arc<dyn Observer>,
-    last: Option<Arc<Manifest>>,
-    waiting: VecDeque<JoinHandle<Result<WrittenRange, Error>>>,
+    base: Option<Arc<Manifest>>,
+    in_flight: VecDeque<JoinHandle<Result<WrittenRange, Error>>>,
 }
 
 impl Writer {
@@ -194,26 +194,26 @@ impl Writer {
         manifest: &mut Manifest,
         written: &mut u64,
     ) -> Result<(), Error> {
-        if self.waiting.len() >= CONCURRENT_WRITES {
-            self.take_first(manifest, written).await?;
+        if self.in_flight.len() >= CONCURRENT_WRITES {
+            self.finish_oldest(manifest, written).await?;
         }
         let writing = ranges::write(
             self.target.clone(),
-            self.last.clone(),
+            self.base.clone(),
             range,
             Arc::clone(&self.observer),
         );
-        self.waiting.push_back(tokio::spawn(writing));
+        self.in_flight.push_back(tokio::spawn(writing));
         Ok(())
     }
 
     /// Waits for the oldest write in flight and adds its range to the manifest. Returns `false` if no write is in flight.
-    async fn take_first(
+    async fn finish_oldest(
         &mut self,
         manifest: &mut Manifest,
         written: &mut u64,
     ) -> Result<bool, Error> {
-        let Some(first) = self.waiting.pop_front() else { return Ok(false) };
+        let Some(first) = self.in_flight.pop_front() else { return Ok(false) };
         let range = first.await.map_err(|interrupted| Error::other(interrupted.to_string()))??;
         *written += range.bytes;
         manifest.content.merge(&range.entry.content);

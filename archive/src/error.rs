@@ -22,9 +22,9 @@ impl Error {
     /// Returns the suggested next step. If a request failed, `request_hint` gives the caller's advice for that failure, which takes precedence over general advice.
     pub fn into_hint(
         self,
-        of_request: impl FnOnce(ClientError) -> Option<String>,
+        request_hint: impl FnOnce(ClientError) -> Option<String>,
     ) -> Option<String> {
-        let specific = self.hint.or_else(|| of_request(*self.cause?));
+        let specific = self.hint.or_else(|| request_hint(*self.cause?));
         specific.or(self.fallback_hint.map(str::to_owned))
     }
 
@@ -71,9 +71,9 @@ mod tests {
             let cause = ClientError::Unknown { reason: String::new() };
             Error::from(cause).or_hint("inner").or_hint("outer")
         };
-        let of_request = |_| Some("request".to_owned());
-        assert_eq!(error().with_hint("own").into_hint(of_request).unwrap(), "own");
-        assert_eq!(error().into_hint(of_request).unwrap(), "request");
+        let request_hint = |_| Some("request".to_owned());
+        assert_eq!(error().with_hint("own").into_hint(request_hint).unwrap(), "own");
+        assert_eq!(error().into_hint(request_hint).unwrap(), "request");
         assert_eq!(error().into_hint(|_| None).unwrap(), "inner");
     }
 }

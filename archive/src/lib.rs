@@ -24,7 +24,7 @@ mod verify;
 pub use catalog::{Entry, find, list, load, names};
 pub use create::{CreateOptions, Created, create};
 pub use error::Error;
-pub use lock::{LockInfo, Work, unfinished};
+pub use lock::{LockInfo, LockKind, unfinished};
 pub use mirror::{CutOver, Mirror, Side, Snapshots};
 pub use prune::{Pruned, prune};
 pub use ranges::Damage;

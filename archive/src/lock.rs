@@ -20,7 +20,7 @@ const EXPIRY_MS: u64 = 15 * 60 * 1000;
 /// The operation that holds a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Work {
+pub enum LockKind {
     /// Creating a backup.
     Create,
     /// Deleting backups and chunks.
@@ -30,7 +30,7 @@ pub enum Work {
 /// The content of a lock file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockInfo {
-    pub work: Work,
+    pub work: LockKind,
     /// When the lock was acquired, in Unix milliseconds.
     pub began_ms: u64,
     /// When the lock was last renewed, in Unix milliseconds.
@@ -56,7 +56,7 @@ impl Lock {
     /// Locks a target. Fails if another process holds a conflicting lock.
     pub async fn acquire(
         target: &Target,
-        work: Work,
+        work: LockKind,
         observer: &Arc<dyn Observer>,
     ) -> Result<Self, Error> {
         let began_ms = now_ms();
@@ -85,11 +85,11 @@ impl Lock {
         // An owner that was only stalled finds its lock missing at its next check.
         delete_expired(target).await?;
         let others = locks(target).await?.into_iter().filter(|(path, _)| *path != lock.path);
-        let excluded = others.map(|(_, info)| info).find(|other| {
+        let conflicting = others.map(|(_, info)| info).find(|other| {
             // Concurrent backups do not conflict.
-            (work, other.work) != (Work::Create, Work::Create)
+            (work, other.work) != (LockKind::Create, LockKind::Create)
         });
-        let Some(other) = excluded else { return Ok(lock) };
+        let Some(other) = conflicting else { return Ok(lock) };
         lock.release().await?;
         let (what, since) = (other.work.describe(), utc(other.began_ms));
         let message = format!("{what} in {target} since {since}; nothing was changed");
@@ -111,7 +111,7 @@ impl Lock {
     }
 }
 
-impl Work {
+impl LockKind {
     /// Describes the operation for messages.
     pub fn describe(self) -> &'static str {
         match self {
@@ -141,14 +141,15 @@ pub async fn locks(target: &Target) -> Result<Vec<(String, LockInfo)>, Error> {
     for file in target.list(LOCKS).await? {
         let path = format!("{LOCKS}/{}", file.name);
         if let Some(bytes) = target.read(&path).await? {
-            let unknown = LockInfo { work: Work::Create, began_ms: now_ms(), seen_ms: now_ms() };
+            let unknown =
+                LockInfo { work: LockKind::Create, began_ms: now_ms(), seen_ms: now_ms() };
             locks.push((path, serde_json::from_slice(&bytes).unwrap_or(unknown)));
         }
     }
     Ok(locks)
 }
 
-async fn write(target: &Target, path: &str, work: Work, began_ms: u64) -> Result<(), Error> {
+async fn write(target: &Target, path: &str, work: LockKind, began_ms: u64) -> Result<(), Error> {
     let info = LockInfo { work, began_ms, seen_ms: now_ms() };
     let json = serde_json::to_vec(&info).expect("a lock has only strings and numbers");
     target.write(path, json.into()).await

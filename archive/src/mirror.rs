@@ -25,7 +25,7 @@ use std::time::Instant;
 use kvapi::moment::now_ms;
 use kvapi::{Client, ErrorKind};
 
-use crate::restore::{VERSIONS_SINCE, encoded};
+use crate::restore::{VERSION_HEADROOM, encode_records};
 use crate::source::Source;
 use crate::{Error, Observer};
 
@@ -76,7 +76,7 @@ pub struct Mirror {
 #[derive(Debug)]
 enum Stop {
     /// The watch has lost events, so both clusters must be compared again. Holds the last resume token.
-    Missed(Option<String>),
+    EventsLost(Option<String>),
     Failed(Error),
 }
 
@@ -114,7 +114,7 @@ impl Mirror {
         &self,
         then: impl AsyncFn(&Changes, &mut Claim, &mut Lag) -> Result<T, Stop>,
     ) -> Result<T, Error> {
-        let mut claim = Claim::take(self).await?;
+        let mut claim = Claim::acquire(self).await?;
         loop {
             let followed = async {
                 let changes = Changes::listen(self.from.client(), claim.token()).await?;
@@ -138,7 +138,7 @@ impl Mirror {
                     ));
                 }
                 Err(Stop::Failed(error)) => return Err(error),
-                Err(Stop::Missed(seen)) => {
+                Err(Stop::EventsLost(seen)) => {
                     claim.start_over(seen).await?;
                     claim.check_source(&self.from).await?;
                     let name = &self.from.name;
@@ -185,17 +185,17 @@ impl Mirror {
         lag: &mut Lag,
     ) -> Result<(), Stop> {
         let complete_at = changes.status().age().and_then(|age| Instant::now().checked_sub(age));
-        let news = changes.take()?;
-        let count = news.keys.len();
+        let batch = changes.take()?;
+        let count = batch.keys.len();
         let copy = async {
             if count > 0 {
                 claim.record_seen(changes.seen()).await?;
             }
-            self.copy(news.keys).await
+            self.copy(batch.keys).await
         };
         lag.report_during(Box::pin(copy), self.observer.as_ref()).await?;
-        lag.note(count, news.since, complete_at);
-        if let Some(token) = news.token {
+        lag.record(count, batch.since, complete_at);
+        if let Some(token) = batch.token {
             lag.report_during(Box::pin(claim.advance(token)), self.observer.as_ref()).await?;
         }
         Ok(())
@@ -210,9 +210,9 @@ impl Mirror {
     async fn raise_versions(&self) -> Result<(), Error> {
         let snapshots = self.from.source.snapshots(0).await?;
         let newest = snapshots.iter().map(|contents| contents.head.version).max();
-        let above = newest.unwrap_or_default().saturating_add(VERSIONS_SINCE);
+        let above = newest.unwrap_or_default().saturating_add(VERSION_HEADROOM);
         // Also stay above the time in microseconds, as a restore does, so that the versions of an earlier destination are not repeated.
         let above = above.max(now_ms().saturating_mul(1000));
-        Ok(self.writer().restore(above, encoded(&[])).await?)
+        Ok(self.writer().restore(above, encode_records(&[])).await?)
     }
 }

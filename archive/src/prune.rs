@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use serde::Serialize;
 
 use super::catalog::{Chunks, load, names};
-use super::lock::{Lock, Work};
+use super::lock::{Lock, LockKind};
 use super::target::Target;
 use crate::{Error, Observer};
 
@@ -33,7 +33,7 @@ pub struct Pruned {
 /// A backup and the chunks that it references.
 struct Candidate {
     name: String,
-    made_at_ms: u64,
+    created_at_ms: u64,
     chunks: Vec<ChunkId>,
     is_complete: bool,
 }
@@ -49,7 +49,7 @@ pub async fn prune(
         return sweep(target, retention, None).await;
     }
     target.free_reserve().await?;
-    let lock = Lock::acquire(target, Work::Prune, observer).await?;
+    let lock = Lock::acquire(target, LockKind::Prune, observer).await?;
     let pruned = sweep(target, retention, Some(&lock)).await;
     lock.release().await?;
     pruned
@@ -77,14 +77,14 @@ async fn sweep(
         let chunks = manifest.ranges.iter().flat_map(|range| &range.chunks);
         let chunks = chunks.map(|chunk| chunk.id).collect();
         let is_complete = stored.missing(&manifest) == 0 && manifest.missing_partitions.is_empty();
-        let backup = Candidate { name, made_at_ms: manifest.began_ms, chunks, is_complete };
+        let backup = Candidate { name, created_at_ms: manifest.began_ms, chunks, is_complete };
         by_cluster.entry(manifest.cluster).or_default().push(backup);
     }
     let (mut pruned, mut needed) = (Pruned::default(), BTreeSet::new());
     for backups in by_cluster.into_values() {
         // A backup that lacks chunks or partitions never displaces a complete one.
-        let mut kept = chosen(retention, backups.iter().collect());
-        kept.extend(chosen(retention, backups.iter().filter(|it| it.is_complete).collect()));
+        let mut kept = retained(retention, backups.iter().collect());
+        kept.extend(retained(retention, backups.iter().filter(|it| it.is_complete).collect()));
         for Candidate { name, chunks, .. } in backups {
             if kept.contains(&name) {
                 needed.extend(chunks);
@@ -125,9 +125,9 @@ async fn sweep(
 }
 
 /// Returns the names of the backups that the policy retains.
-fn chosen(retention: Retention, backups: Vec<&Candidate>) -> BTreeSet<String> {
-    let made_at_ms: Vec<u64> = backups.iter().map(|it| it.made_at_ms).collect();
-    retention.kept(&made_at_ms).into_iter().map(|place| backups[place].name.clone()).collect()
+fn retained(retention: Retention, backups: Vec<&Candidate>) -> BTreeSet<String> {
+    let created_at_ms: Vec<u64> = backups.iter().map(|it| it.created_at_ms).collect();
+    retention.kept(&created_at_ms).into_iter().map(|index| backups[index].name.clone()).collect()
 }
 
 #[cfg(test)]
@@ -148,16 +148,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_stood_still_deletes_no_chunk_of_a_backup_that_went_ahead() {
+    async fn a_prune_that_lost_its_lock_deletes_no_chunks() {
         let directory = tempfile::tempdir().unwrap();
         let target = Target::open(directory.path()).unwrap();
         let observer: Arc<dyn Observer> = Arc::new(Silent);
-        let pruning = Lock::acquire(&target, Work::Prune, &observer).await.unwrap();
+        let pruning = Lock::acquire(&target, LockKind::Prune, &observer).await.unwrap();
         let (path, info) = locks(&target).await.unwrap().remove(0);
         let old = serde_json::to_vec(&LockInfo { seen_ms: 0, ..info }).unwrap();
         target.write(&path, old.into()).await.unwrap();
 
-        let _backup = Lock::acquire(&target, Work::Create, &observer).await.unwrap();
+        let _backup = Lock::acquire(&target, LockKind::Create, &observer).await.unwrap();
         let chunk = backup::ChunkFile::pack(&[]);
         target.write(&chunk_path(chunk.id), chunk.bytes).await.unwrap();
         let retention = Retention { last: 1, daily: 0, weekly: 0 };

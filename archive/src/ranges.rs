@@ -74,11 +74,11 @@ pub async fn records(
 /// Writes a range, and reuses the chunks of the `base` backup where possible.
 pub async fn write(
     target: Target,
-    last: Option<Arc<Manifest>>,
+    base: Option<Arc<Manifest>>,
     RangeContent { range, items }: RangeContent,
     observer: Arc<dyn Observer>,
 ) -> Result<WrittenRange, Error> {
-    let before = last.as_ref().and_then(|last| last.range_covering(range));
+    let before = base.as_ref().and_then(|base| base.range_covering(range));
     let layers = before.map(|entry| entry.chunks.clone()).unwrap_or_default();
     let (items, content) = run_blocking(move || {
         let content = digest(&items);
@@ -104,9 +104,9 @@ pub async fn write(
 /// Returns how many of the old chunks to keep, and the new chunk to add after them, if any.
 fn packed(range: Range, unpacked: &[Vec<Item>], items: &[Item]) -> (usize, Option<ChunkFile>) {
     match layers::change(range, unpacked, items) {
-        Change::Nothing => (unpacked.len(), None),
+        Change::Unchanged => (unpacked.len(), None),
         Change::Patch { after, items } => (after, Some(ChunkFile::pack(&items))),
-        Change::Whole => (0, Some(ChunkFile::pack(items))),
+        Change::Full => (0, Some(ChunkFile::pack(items))),
     }
 }
 

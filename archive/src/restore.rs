@@ -19,7 +19,7 @@ use super::target::Target;
 use crate::{Error, Observer};
 
 /// How many more versions a partition may issue while it is mirrored.
-pub const VERSIONS_SINCE: u64 = 1 << 32;
+pub const VERSION_HEADROOM: u64 = 1 << 32;
 /// Maximum size of the records in one request. A larger record is sent alone.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
 /// Number of ranges that are restored concurrently.
@@ -69,7 +69,7 @@ pub struct Restored {
 
 /// Fails if a restore into the cluster is unfinished, because the cluster's data is then incomplete.
 pub async fn reject_unfinished_restore(client: &Client) -> Result<(), Error> {
-    let Some((Marker { backup, .. }, _)) = marker(client).await? else { return Ok(()) };
+    let Some((Marker { backup, .. }, _)) = read_marker(client).await? else { return Ok(()) };
     let message = format!("the restore of {backup} into this cluster is not finished");
     let hint = format!("finish it with `kvctl restore`, or abandon it with `kvctl del {MARKER}`");
     Err(Error::conflict(message).with_hint(hint))
@@ -84,16 +84,16 @@ pub async fn restore(
     let RestoreOptions { target, name, manifest, skip_damaged } = options;
     let source = &source.clone().pin().await?;
     let partitions = source.partitions().await?;
-    let (mut at, is_resumed) = begin(&source.client, name).await?;
-    let client = &source.client.with_claim(Claim { key: MARKER, run: at.run });
+    let (mut marker, is_resumed) = begin(&source.client, name).await?;
+    let client = &source.client.with_claim(Claim { key: MARKER, run: marker.run });
     let above = version_floor(manifest, now_ms());
-    client.restore(above, encoded(&[])).await?;
+    client.restore(above, encode_records(&[])).await?;
 
     let progress = observer.start(manifest.ranges.len(), "ranges restored");
-    progress(at.ranges);
+    progress(marker.ranges);
     let mut checkpointed = Instant::now();
-    let left = manifest.ranges.get(at.ranges..).unwrap_or_default();
-    let stored = left.iter().map(async |range| match ranges::records(target, range).await? {
+    let remaining = manifest.ranges.get(marker.ranges..).unwrap_or_default();
+    let stored = remaining.iter().map(async |range| match ranges::records(target, range).await? {
         Ok(records) => store(client, above, records).await.map(|()| None),
         Err(damage) if skip_damaged => Ok(Some(damage)),
         Err(damage) => Err(damaged(&damage, range.content.records)),
@@ -103,18 +103,18 @@ pub async fn restore(
         if let Some(damage) = damage? {
             observer.note(&format!("skipped: {damage}"));
         }
-        at.ranges += 1;
-        progress(at.ranges);
+        marker.ranges += 1;
+        progress(marker.ranges);
         if checkpointed.elapsed() >= CHECKPOINT_INTERVAL {
-            checkpoint(client, &at).await?;
+            checkpoint(client, &marker).await?;
             checkpointed = Instant::now();
         }
     }
     drop(progress);
-    let mark = checkpoint(client, &at).await?;
+    let marker_record = checkpoint(client, &marker).await?;
 
     let (content, damages, records_lost) =
-        compare(source, options, &partitions, &mark, observer).await?;
+        compare(source, options, &partitions, &marker_record, observer).await?;
     client.delete(MARKER.as_bytes(), Precondition::None).await?;
     Ok(Restored { content, damages, records_lost, is_resumed })
 }
@@ -126,14 +126,14 @@ fn version_floor(manifest: &Manifest, now_ms: u64) -> u64 {
         // The clock is wrong, or the backup is of a recently mirrored cluster.
         _ => {
             let age = now_ms.saturating_sub(manifest.began_ms).saturating_mul(1000);
-            manifest.version.saturating_add(VERSIONS_SINCE).saturating_add(age)
+            manifest.version.saturating_add(VERSION_HEADROOM).saturating_add(age)
         }
     }
 }
 
 /// Writes the marker. The cluster must be empty, or have an unfinished restore of the same backup. Returns the marker, and whether an earlier attempt is resumed.
 async fn begin(client: &Client, name: &str) -> Result<(Marker, bool), Error> {
-    let (ranges, precondition) = match marker(client).await? {
+    let (ranges, precondition) = match read_marker(client).await? {
         Some((marker, version)) if marker.backup == name => {
             (marker.ranges, Precondition::Version(version))
         }
@@ -174,7 +174,7 @@ pub async fn require_empty(client: &Client, hint: &str) -> Result<(), Error> {
 }
 
 /// Reads the marker and its version.
-async fn marker(client: &Client) -> Result<Option<(Marker, u64)>, Error> {
+async fn read_marker(client: &Client) -> Result<Option<(Marker, u64)>, Error> {
     let found = client.get(MARKER.as_bytes(), GetOptions::default()).await?;
     let Some(value) = found.into_value() else { return Ok(None) };
     match serde_json::from_slice(&value.bytes) {
@@ -187,8 +187,8 @@ async fn marker(client: &Client) -> Result<Option<(Marker, u64)>, Error> {
 }
 
 /// Saves the progress. Returns the marker as a record, for the final comparison.
-async fn checkpoint(client: &Client, at: &Marker) -> Result<Item, Error> {
-    let value = json(at);
+async fn checkpoint(client: &Client, marker: &Marker) -> Result<Item, Error> {
+    let value = json(marker);
     let options = PutOptions { once: true, ..PutOptions::default() };
     client.put(MARKER.as_bytes(), value.clone(), &options).await?;
     let content = Content { value: &value, content_type: None, expires_at_ms: None };
@@ -211,7 +211,7 @@ async fn store(client: &Client, above: u64, mut records: Vec<Item>) -> Result<()
             is_first || bytes <= REQUEST_BYTES_MAX
         });
         let (first, later) = rest.split_at(count.count());
-        client.restore(above, encoded(first)).await.map_err(|error| {
+        client.restore(above, encode_records(first)).await.map_err(|error| {
             let is_too_large = error.problem().is_some_and(|it| it.status == 413);
             match (Error::from(error), is_too_large) {
                 (error, true) => error.with_hint(
@@ -226,7 +226,7 @@ async fn store(client: &Client, above: u64, mut records: Vec<Item>) -> Result<()
 }
 
 /// Encodes records as the body of `PUT /v1/admin/contents`.
-pub fn encoded(records: &[Item]) -> Bytes {
+pub fn encode_records(records: &[Item]) -> Bytes {
     let length = records.iter().map(|record| record.as_bytes().len()).sum::<usize>();
     let mut bytes = BytesMut::with_capacity(length + backup::END_BYTES);
     records.iter().for_each(|record| bytes.extend_from_slice(record.as_bytes()));
@@ -247,15 +247,15 @@ async fn compare(
     source: &Source,
     options: RestoreOptions<'_>,
     partitions: &[placement::PartitionId],
-    mark: &Item,
+    marker_record: &Item,
     observer: &dyn Observer,
 ) -> Result<(ContentDigest, Vec<Damage>, u64), Error> {
     let RestoreOptions { target, manifest, .. } = options;
     let began_ms = now_ms();
-    let (there, alive_at_ms) = loop {
+    let (actual, alive_at_ms) = loop {
         // Each attempt allows for twice the time spent so far. Otherwise a large cluster would never finish.
         let alive_at_ms = now_ms() + CLOCK_SKEW_MS_MAX + 2 * now_ms().saturating_sub(began_ms);
-        let mut there = ContentDigest::default();
+        let mut actual = ContentDigest::default();
         let mut clock_ms = 0;
         let progress = observer.start(partitions.len(), "partitions compared");
         let read = partitions.iter().map(|it| source.clone().digest(*it, alive_at_ms));
@@ -263,7 +263,7 @@ async fn compare(
         let mut done = 0;
         while let Some(digest) = read.next().await {
             let (head, digest) = digest?;
-            there.merge(&digest);
+            actual.merge(&digest);
             clock_ms = clock_ms.max(head.clock_ms);
             done += 1;
             progress(done);
@@ -271,7 +271,7 @@ async fn compare(
         drop(progress);
         // If a partition's clock has passed `alive_at_ms`, a record that should count may have expired.
         if clock_ms <= alive_at_ms {
-            break (there, alive_at_ms);
+            break (actual, alive_at_ms);
         }
         observer.note("verification took longer than expected; starting it again");
     };
@@ -297,12 +297,12 @@ async fn compare(
     }
     drop(progress);
     let content = want;
-    want.add(mark.as_bytes());
-    if there != want {
+    want.add(marker_record.as_bytes());
+    if actual != want {
         let message = format!(
             "the cluster has {} records with digest {}, but the backup has {} records with \
              digest {}",
-            there.records, there.sum, want.records, want.sum
+            actual.records, actual.sum, want.records, want.sum
         );
         return Err(Error::other(message).with_hint(
             "this is expected if clients wrote during the restore; otherwise restore into a new \
@@ -317,9 +317,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_restore_of_a_backup_starts_above_the_versions_of_the_one_before() {
+    fn each_restore_starts_above_the_versions_of_the_previous_restore() {
         let began_ms = 1_800_000_000_000;
-        for version in [7, began_ms * 1000 + VERSIONS_SINCE] {
+        for version in [7, began_ms * 1000 + VERSION_HEADROOM] {
             let mut manifest = Manifest::new("c".to_owned(), began_ms);
             manifest.version = version;
             let [first, second] =

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use backup::{ContentDigest, Item, Piece, Sorted, Sorter};
+use backup::{ContentDigest, Item, Sorted, Sorter, StreamElement};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -22,7 +22,7 @@ const SORTED_BYTES_MAX: usize = 48 << 20;
 /// Number of snapshot requests that are sent concurrently.
 const CONCURRENT_SNAPSHOTS: usize = 64;
 /// Delay before a retry, after all nodes have failed to serve a partition.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// An unreachable address is tried last for this long.
 const AVOIDED_FOR: Duration = Duration::from_secs(60);
 
@@ -32,11 +32,11 @@ pub struct Source {
     pub(crate) client: Client,
     pub(crate) options: ReadOptions,
     /// The partitions without a majority, set when the first read times out. Later reads of these partitions are stale reads without waiting.
-    lost: Arc<OnceLock<Vec<PartitionId>>>,
+    without_majority: Arc<OnceLock<Vec<PartitionId>>>,
     /// When each address was last unreachable. From outside a container network, all advertised addresses are unreachable.
     unreachable: Arc<Mutex<HashMap<Arc<str>, Instant>>>,
     /// The directory for temporary files.
-    temporary: PathBuf,
+    temp_dir: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,21 +62,21 @@ pub struct Fetched {
 
 /// Why a partition could not be read.
 #[derive(Debug)]
-pub enum Unread {
+pub enum ReadError {
     /// No node could serve this partition. Other partitions may be readable.
     Partition(Error),
     /// The failure would affect every partition.
     Any(Error),
 }
 
-impl From<Error> for Unread {
+impl From<Error> for ReadError {
     fn from(error: Error) -> Self {
         Self::Any(error)
     }
 }
 
-impl From<Unread> for Error {
-    fn from((Unread::Partition(error) | Unread::Any(error)): Unread) -> Self {
+impl From<ReadError> for Error {
+    fn from((ReadError::Partition(error) | ReadError::Any(error)): ReadError) -> Self {
         error
     }
 }
@@ -87,9 +87,9 @@ impl Source {
         Self {
             client,
             options,
-            lost: Arc::default(),
+            without_majority: Arc::default(),
             unreachable: Arc::default(),
-            temporary: std::env::temp_dir(),
+            temp_dir: std::env::temp_dir(),
         }
     }
 
@@ -105,11 +105,11 @@ impl Source {
     }
 
     /// Reads all records of a partition.
-    pub(crate) async fn fetch(self, partition: PartitionId) -> Result<Fetched, Unread> {
+    pub(crate) async fn fetch(self, partition: PartitionId) -> Result<Fetched, ReadError> {
         let params = self.params(partition);
-        let sorter = || Sorter::new(SORTED_BYTES_MAX, self.temporary.clone());
+        let sorter = || Sorter::new(SORTED_BYTES_MAX, self.temp_dir.clone());
         let (head, _, sorter, may_be_old) = self.read(params, sorter, take).await?;
-        let records = sorter.finish().map_err(|error| self.no_temporary(&error))?;
+        let records = sorter.finish().map_err(|error| self.temp_file_error(&error))?;
         Ok(Fetched { head, may_be_old, records })
     }
 
@@ -136,8 +136,8 @@ impl Source {
                     Err(error) => last = Some(more_informative(last, error)),
                 }
             }
-            let error = why_unread(last);
-            Err(missing(partition, error))
+            let error = read_failure(last);
+            Err(partition_error(partition, error))
         });
         stream::iter(taken).buffered(CONCURRENT_SNAPSHOTS).try_collect().await
     }
@@ -188,9 +188,9 @@ impl Source {
         params: ContentsParams,
         begin: impl Fn() -> T,
         take: impl Fn(&mut T, Item) -> std::io::Result<()>,
-    ) -> Result<(PartitionHead, ContentDigest, T, bool), Unread> {
+    ) -> Result<(PartitionHead, ContentDigest, T, bool), ReadError> {
         let deadline = Instant::now() + self.options.timeout;
-        if self.lost.get().is_some_and(|lost| lost.contains(&params.partition)) {
+        if self.without_majority.get().is_some_and(|lost| lost.contains(&params.partition)) {
             return self.read_stale(params, begin, take).await;
         }
         loop {
@@ -203,24 +203,24 @@ impl Source {
                 };
                 match read {
                     Ok((head, content, taken)) => return Ok((head, content, taken, false)),
-                    Err(error) if is_final(&error) => return Err(Unread::Any(error.into())),
+                    Err(error) if is_permanent(&error) => return Err(ReadError::Any(error.into())),
                     Err(error) => last = Some(more_informative(last, error)),
                 }
             }
             if let Some(error) = last.take_if(|error| is_other_history(error)) {
-                return Err(Unread::Any(error.into()));
+                return Err(ReadError::Any(error.into()));
             }
             if Instant::now() >= deadline {
-                let error = why_unread(last);
+                let error = read_failure(last);
                 if !self.options.stale {
-                    return Err(Unread::Partition(missing(params.partition, error)));
+                    return Err(ReadError::Partition(partition_error(params.partition, error)));
                 }
                 if let Ok(status) = self.client.status().await {
-                    let _ = self.lost.set(status.availability.without_majority);
+                    let _ = self.without_majority.set(status.availability.without_majority);
                 }
                 return self.read_stale(params, begin, take).await;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_PAUSE).await;
             // The membership may have changed. If the refresh fails, keep using the old ring.
             let _ = self.client.refresh().await;
         }
@@ -232,7 +232,7 @@ impl Source {
         params: ContentsParams,
         begin: impl Fn() -> T,
         take: impl Fn(&mut T, Item) -> std::io::Result<()>,
-    ) -> Result<(PartitionHead, ContentDigest, T, bool), Unread> {
+    ) -> Result<(PartitionHead, ContentDigest, T, bool), ReadError> {
         let params = ContentsParams { stale: true, ..params };
         let (mut newest, mut last): (Option<Contents>, _) = (None, None);
         for address in self.addresses(params.partition) {
@@ -249,9 +249,9 @@ impl Source {
                 Ok((head, content, taken)) => return Ok((head, content, taken, true)),
                 Err(error) => error.into(),
             },
-            None => why_unread(last),
+            None => read_failure(last),
         };
-        Err(Unread::Partition(missing(params.partition, error)))
+        Err(ReadError::Partition(partition_error(params.partition, error)))
     }
 
     /// Reads a response to its end. The outer error is a local failure; the inner error is a failure of the node.
@@ -282,16 +282,16 @@ impl Source {
                 Err(error) => return Ok(Err(error)),
             };
             loop {
-                match Piece::take(&mut bytes) {
+                match StreamElement::take(&mut bytes) {
                     Ok(None) => break,
-                    Ok(Some(Piece::Item(item))) => {
+                    Ok(Some(StreamElement::Item(item))) => {
                         digest.add(item.as_bytes());
-                        take(&mut taken, item).map_err(|error| self.no_temporary(&error))?;
+                        take(&mut taken, item).map_err(|error| self.temp_file_error(&error))?;
                     }
-                    Ok(Some(Piece::End(end))) if is_digest || end == digest => {
+                    Ok(Some(StreamElement::End(end))) if is_digest || end == digest => {
                         return Ok(Ok((contents.head, end, taken)));
                     }
-                    Ok(Some(Piece::End(_))) | Err(_) => {
+                    Ok(Some(StreamElement::End(_))) | Err(_) => {
                         return broken("checksum mismatch in the received records");
                     }
                 }
@@ -308,8 +308,8 @@ impl Source {
             let mut indexes: Vec<usize> = routes.owners(partition).collect();
             if indexes.len() > 1 {
                 let leader = indexes.remove(0);
-                let turn = partition.as_usize() % indexes.len();
-                indexes.rotate_left(turn);
+                let offset = partition.as_usize() % indexes.len();
+                indexes.rotate_left(offset);
                 indexes.push(leader);
             }
             // Try unhealthy nodes last, because a hung node would cost a timeout for each partition.
@@ -328,9 +328,9 @@ impl Source {
         addresses
     }
 
-    fn no_temporary(&self, error: &std::io::Error) -> Error {
+    fn temp_file_error(&self, error: &std::io::Error) -> Error {
         let message =
-            format!("cannot write a temporary file in {}: {error}", self.temporary.display());
+            format!("cannot write a temporary file in {}: {error}", self.temp_dir.display());
         Error::other(message).with_hint("set TMPDIR to a directory with more free space")
     }
 }
@@ -340,7 +340,7 @@ fn take(sorter: &mut Sorter, item: Item) -> std::io::Result<()> {
 }
 
 /// Converts the most informative error of all nodes to the reason why a partition cannot be read.
-fn why_unread(error: Option<ClientError>) -> Error {
+fn read_failure(error: Option<ClientError>) -> Error {
     let has_no_replica =
         |error: &ClientError| error.problem().is_some_and(|it| it.code == ProblemCode::NotLeader);
     match error {
@@ -351,7 +351,7 @@ fn why_unread(error: Option<ClientError>) -> Error {
     }
 }
 
-fn missing(partition: PartitionId, error: Error) -> Error {
+fn partition_error(partition: PartitionId, error: Error) -> Error {
     let message = format!("partition {partition} cannot be read: {}", error.message);
     Error { message, ..error }.or_hint("kvctl status")
 }
@@ -372,7 +372,7 @@ fn is_other_history(error: &ClientError) -> bool {
 }
 
 /// Returns whether every node would return this error, now and on any retry.
-fn is_final(error: &ClientError) -> bool {
+fn is_permanent(error: &ClientError) -> bool {
     match error {
         ClientError::Problem(problem) => matches!(
             problem.code,

@@ -126,7 +126,7 @@ mod tests {
     use kvapi::ErrorKind;
 
     #[test]
-    fn no_url_is_taken_for_a_directory() {
+    fn a_url_is_never_treated_as_a_directory() {
         for url in [
             "gs://bucket/prefix",
             "https://example.org",

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::item::{Item, Piece};
+use crate::item::{Item, StreamElement};
 
 const MAGIC: &[u8] = b"ringkv chunk 1\n";
 /// The zstd level. Twice as fast as the next level, with nearly the same ratio.
@@ -73,9 +73,9 @@ impl ChunkFile {
         let _ = plain.split_to(MAGIC.len());
         let mut items = Vec::new();
         while !plain.is_empty() {
-            match Piece::take(&mut plain) {
-                Ok(Some(Piece::Item(item))) => items.push(item),
-                Ok(Some(Piece::End(_)) | None) | Err(_) => return Err(ChunkError::Format),
+            match StreamElement::take(&mut plain) {
+                Ok(Some(StreamElement::Item(item))) => items.push(item),
+                Ok(Some(StreamElement::End(_)) | None) | Err(_) => return Err(ChunkError::Format),
             }
         }
         Ok(items)

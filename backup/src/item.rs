@@ -15,7 +15,7 @@ const EXPIRES: u8 = 2;
 const HAS_TYPE: u8 = 4;
 
 /// Sent in place of a key length.
-const NOTHING: u16 = u16::MAX;
+const KEEPALIVE: u16 = u16::MAX;
 
 const KEY_BYTES_MAX: usize = 4096;
 const VALUE_BYTES_MAX: usize = 16 << 20;
@@ -47,7 +47,7 @@ pub struct MalformedItem;
 
 /// One element of a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Piece {
+pub enum StreamElement {
     Item(Item),
     /// The end of the stream, with the sender's digest of the preceding items.
     End(ContentDigest),
@@ -79,8 +79,8 @@ pub fn encode(bytes: &mut BytesMut, key: &[u8], content: Option<Content<'_>>) {
 }
 
 /// Encodes a keepalive, which readers skip.
-pub fn encode_nothing(bytes: &mut BytesMut) {
-    bytes.put_u16_le(NOTHING);
+pub fn encode_keepalive(bytes: &mut BytesMut) {
+    bytes.put_u16_le(KEEPALIVE);
 }
 
 /// Encodes the end-of-stream marker, with the digest of the preceding items.
@@ -107,7 +107,7 @@ impl Item {
 
     /// Returns the key by which items are sorted.
     #[must_use]
-    pub fn place(&self) -> (Position, &[u8]) {
+    pub fn sort_key(&self) -> (Position, &[u8]) {
         (self.position, self.key())
     }
 
@@ -165,10 +165,10 @@ impl Item {
     }
 }
 
-impl Piece {
+impl StreamElement {
     /// Consumes the next element of a stream. Returns `None` if it is still incomplete.
     pub fn take(bytes: &mut Bytes) -> Result<Option<Self>, MalformedItem> {
-        while bytes.starts_with(&NOTHING.to_le_bytes()) {
+        while bytes.starts_with(&KEEPALIVE.to_le_bytes()) {
             bytes.advance(2);
         }
         let mut head = &bytes[..];

@@ -11,7 +11,7 @@ use crate::position::Range;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Nothing: the existing chunks are up to date.
-    Nothing,
+    Unchanged,
     /// A new patch on top of the first `after` chunks.
     Patch {
         /// The number of existing chunks that stay in use.
@@ -20,7 +20,7 @@ pub enum Change {
         items: Vec<Item>,
     },
     /// All records, as a new base chunk.
-    Whole,
+    Full,
 }
 
 /// Merges `layers`, oldest first, into the records of `range`. The layers may extend beyond the range.
@@ -60,10 +60,10 @@ pub fn difference(before: &[Item], now: &[Item]) -> Vec<Item> {
 /// A new patch absorbs the preceding patches that are no larger, so there are few patches and each record is rewritten only a few times. The range is rewritten in full once its patches reach a threshold between a quarter and three quarters of its size. The threshold varies by range, so that the rewrites do not all fall on the same day.
 #[must_use]
 pub fn change(range: Range, layers: &[Vec<Item>], now: &[Item]) -> Change {
-    let Some(base) = layers.first() else { return Change::Whole };
+    let Some(base) = layers.first() else { return Change::Full };
     let mut items = difference(&merge(range, layers), now);
     if items.is_empty() {
-        return Change::Nothing;
+        return Change::Unchanged;
     }
     let mut after = layers.len();
     let mut bytes = size(&items);
@@ -80,7 +80,7 @@ pub fn change(range: Range, layers: &[Vec<Item>], now: &[Item]) -> Change {
     let in_range = base.iter().filter(|item| range.contains(item.position())).count();
     let is_shared_by_many = in_range * 3 < base.len();
     if patches * 16 > size(now) * sixteenths || is_shared_by_many {
-        return Change::Whole;
+        return Change::Full;
     }
     Change::Patch { after, items }
 }
@@ -93,7 +93,7 @@ fn size(items: &[Item]) -> usize {
 fn join<'a>(
     left: &'a [Item],
     right: &'a [Item],
-    mut see: impl FnMut(Option<&'a Item>, Option<&'a Item>),
+    mut visit: impl FnMut(Option<&'a Item>, Option<&'a Item>),
 ) {
     let (mut left, mut right) = (left.iter().peekable(), right.iter().peekable());
     loop {
@@ -101,12 +101,12 @@ fn join<'a>(
             (None, None) => return,
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
-            (Some(left), Some(right)) => left.place().cmp(&right.place()),
+            (Some(left), Some(right)) => left.sort_key().cmp(&right.sort_key()),
         };
         match order {
-            Ordering::Less => see(left.next(), None),
-            Ordering::Greater => see(None, right.next()),
-            Ordering::Equal => see(left.next(), right.next()),
+            Ordering::Less => visit(left.next(), None),
+            Ordering::Greater => visit(None, right.next()),
+            Ordering::Equal => visit(left.next(), right.next()),
         }
     }
 }

@@ -19,7 +19,7 @@ pub use chunk::{ChunkError, ChunkFile, ChunkId};
 pub use cut::{Cutter, RangeContent};
 pub use digest::{ContentDigest, Sum};
 pub use item::{
-    Content, END_BYTES, Item, MalformedItem, Piece, encode, encode_end, encode_nothing,
+    Content, END_BYTES, Item, MalformedItem, StreamElement, encode, encode_end, encode_keepalive,
 };
 pub use manifest::{Layer, Manifest, ManifestError, PartitionPoint, RangeEntry};
 pub use position::{Position, Range, RangeError};

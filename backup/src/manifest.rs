@@ -145,10 +145,10 @@ impl Manifest {
         if self.ranges.iter().any(|range| range.chunks.is_empty()) {
             return Err("a range has no chunk");
         }
-        let is_apart = |pair: &[RangeEntry]| {
+        let are_disjoint = |pair: &[RangeEntry]| {
             pair[0].range.end().is_some_and(|end| end <= pair[1].range.start())
         };
-        match self.ranges.windows(2).all(is_apart) {
+        match self.ranges.windows(2).all(are_disjoint) {
             true => Ok(()),
             false => Err("the ranges overlap"),
         }

@@ -89,7 +89,7 @@ impl Range {
 
 impl fmt::Display for Range {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let bit = |place| if self.first >> (BITS_MAX - 1 - place) & 1 == 1 { '1' } else { '0' };
+        let bit = |index| if self.first >> (BITS_MAX - 1 - index) & 1 == 1 { '1' } else { '0' };
         formatter.write_str(&(0..self.bits).map(bit).collect::<String>())
     }
 }
@@ -100,9 +100,9 @@ impl FromStr for Range {
     fn from_str(text: &str) -> Result<Self, RangeError> {
         let error = || RangeError(text.to_owned());
         let mut range = Self::ALL;
-        for letter in text.chars() {
+        for digit in text.chars() {
             let (lower, upper) = range.halves().ok_or_else(error)?;
-            range = match letter {
+            range = match digit {
                 '0' => lower,
                 '1' => upper,
                 _ => return Err(error()),

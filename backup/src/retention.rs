@@ -18,19 +18,19 @@ pub struct Retention {
 impl Retention {
     /// Returns the indexes of the backups to keep, given their creation times in Unix milliseconds.
     #[must_use]
-    pub fn kept(&self, made_at_ms: &[u64]) -> BTreeSet<usize> {
-        let mut newest_first: Vec<usize> = (0..made_at_ms.len()).collect();
-        newest_first.sort_by_key(|&place| std::cmp::Reverse(made_at_ms[place]));
+    pub fn kept(&self, created_at_ms: &[u64]) -> BTreeSet<usize> {
+        let mut newest_first: Vec<usize> = (0..created_at_ms.len()).collect();
+        newest_first.sort_by_key(|&index| std::cmp::Reverse(created_at_ms[index]));
         let mut kept: BTreeSet<usize> = newest_first.iter().copied().take(self.last).collect();
         // The first of January 1970 was a Thursday.
         for (count, days, offset) in [(self.daily, 1, 0), (self.weekly, 7, 3)] {
             let mut seen = BTreeSet::new();
-            for &place in &newest_first {
+            for &index in &newest_first {
                 if seen.len() == count {
                     break;
                 }
-                if seen.insert((made_at_ms[place] / DAY_MS + offset) / days) {
-                    kept.insert(place);
+                if seen.insert((created_at_ms[index] / DAY_MS + offset) / days) {
+                    kept.insert(index);
                 }
             }
         }

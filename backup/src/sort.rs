@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use crate::item::{Item, Piece};
+use crate::item::{Item, StreamElement};
 
 /// The memory overhead of an item beyond its encoded bytes.
 const OVERHEAD_BYTES: usize = 64;
@@ -40,7 +40,7 @@ struct Next {
 
 impl Ord for Next {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.item.place(), self.run).cmp(&(other.item.place(), other.run))
+        (self.item.sort_key(), self.run).cmp(&(other.item.sort_key(), other.run))
     }
 }
 
@@ -91,7 +91,7 @@ impl Sorter {
     }
 
     fn sort(&mut self) {
-        self.items.sort_unstable_by(|left, right| left.place().cmp(&right.place()));
+        self.items.sort_unstable_by(|left, right| left.sort_key().cmp(&right.sort_key()));
     }
 
     fn write_run(&mut self) -> io::Result<()> {
@@ -138,9 +138,9 @@ fn read_item(file: &mut BufReader<File>) -> io::Result<Option<Item>> {
     }
     let mut item = vec![0; u32::from_le_bytes(length) as usize];
     file.read_exact(&mut item)?;
-    match Piece::take(&mut Bytes::from(item)) {
-        Ok(Some(Piece::Item(item))) => Ok(Some(item)),
-        Ok(Some(Piece::End(_)) | None) | Err(_) => Err(io::Error::new(
+    match StreamElement::take(&mut Bytes::from(item)) {
+        Ok(Some(StreamElement::Item(item))) => Ok(Some(item)),
+        Ok(Some(StreamElement::End(_)) | None) | Err(_) => Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "a temporary file was modified or is corrupt",
         )),

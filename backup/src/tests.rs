@@ -32,7 +32,7 @@ fn sorted(records: &Records) -> Vec<Item> {
         Item::new(key, Some(Content { value, content_type, expires_at_ms: *expires_at_ms }))
     };
     let mut items: Vec<_> = records.iter().map(item).collect();
-    items.sort_by(|left, right| left.place().cmp(&right.place()));
+    items.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
     items
 }
 
@@ -49,12 +49,12 @@ fn size(items: &[Item]) -> usize {
 
 proptest! {
     #[test]
-    fn a_stream_gives_back_what_was_written_however_it_arrives(all in records(20), step in 1..50_usize) {
+    fn a_stream_round_trips_however_it_is_split(all in records(20), step in 1..50_usize) {
         let mut written = BytesMut::new();
         let mut digest = ContentDigest::default();
         for (key, (value, content_type, expires_at_ms)) in &all {
             let before = written.len();
-            encode_nothing(&mut written);
+            encode_keepalive(&mut written);
             let before = before + 2;
             let content_type = content_type.as_deref();
             encode(&mut written, key, Some(Content { value, content_type, expires_at_ms: *expires_at_ms }));
@@ -65,10 +65,10 @@ proptest! {
         for part in written.chunks(step) {
             arrived.extend_from_slice(part);
             let mut bytes = arrived.split().freeze();
-            while let Some(piece) = Piece::take(&mut bytes).unwrap() {
+            while let Some(piece) = StreamElement::take(&mut bytes).unwrap() {
                 match piece {
-                    Piece::End(digest) => end = Some(digest),
-                    Piece::Item(item) => {
+                    StreamElement::End(digest) => end = Some(digest),
+                    StreamElement::Item(item) => {
                         let Content { value, content_type, expires_at_ms } = item.content().unwrap();
                         prop_assert_eq!(item.expires_at_ms(), expires_at_ms);
                         prop_assert_eq!(&item.shared_value().unwrap()[..], value);
@@ -84,8 +84,8 @@ proptest! {
     }
 
     #[test]
-    fn bytes_of_strangers_are_refused_without_a_panic(bytes in vec(any::<u8>(), 0..200)) {
-        let _ = Piece::take(&mut Bytes::from(bytes.clone()));
+    fn arbitrary_bytes_are_rejected_without_a_panic(bytes in vec(any::<u8>(), 0..200)) {
+        let _ = StreamElement::take(&mut Bytes::from(bytes.clone()));
         let _ = ChunkFile::unpack(ChunkId::of(&bytes), &bytes);
         let _ = Manifest::decode("", &bytes);
     }
@@ -117,20 +117,20 @@ proptest! {
         let mut all = Records::new();
         for step in steps {
             // Every fourth key is deleted if it already exists.
-            for (place, (key, content)) in step.into_iter().enumerate() {
-                if place % 4 == 3 && all.remove(&key).is_some() {
+            for (index, (key, content)) in step.into_iter().enumerate() {
+                if index % 4 == 3 && all.remove(&key).is_some() {
                     continue;
                 }
                 all.insert(key, content);
             }
             let now = sorted(&all);
             match layers::change(Range::ALL, &chunks, &now) {
-                Change::Nothing => {}
+                Change::Unchanged => {}
                 Change::Patch { after, items } => {
                     chunks.truncate(after);
                     chunks.push(items);
                 }
-                Change::Whole => chunks = vec![now.clone()],
+                Change::Full => chunks = vec![now.clone()],
             }
             prop_assert_eq!(&layers::merge(Range::ALL, &chunks), &now);
             // Each half of the range can be read from the same chunks.
@@ -152,7 +152,7 @@ proptest! {
     }
 
     #[test]
-    fn the_digest_depends_on_content_and_not_on_order(all in records(20), place in 0..20_usize) {
+    fn the_digest_depends_on_content_and_not_on_order(all in records(20), index in 0..20_usize) {
         let digest = |items: &[Item]| {
             let mut digest = ContentDigest::default();
             items.iter().for_each(|item| digest.add(item.as_bytes()));
@@ -162,7 +162,7 @@ proptest! {
         let before = digest(&items);
         items.reverse();
         prop_assert_eq!(digest(&items), before);
-        if let Some(item) = items.get_mut(place) {
+        if let Some(item) = items.get_mut(index) {
             let Content { content_type, expires_at_ms, value } = item.content().unwrap();
             let expires_at_ms = Some(expires_at_ms.map_or(1, |it| it ^ 1));
             *item = Item::new(item.key(), Some(Content { value, content_type, expires_at_ms }));
@@ -181,7 +181,7 @@ fn numbered(count: u32, changed_from: u32) -> Vec<Item> {
             Item::new(format!("key {number}").as_bytes(), Some(content))
         })
         .collect();
-    items.sort_by(|left, right| left.place().cmp(&right.place()));
+    items.sort_by(|left, right| left.sort_key().cmp(&right.sort_key()));
     items
 }
 
@@ -206,7 +206,7 @@ fn if_a_hundredth_of_all_records_changes_about_as_much_is_written() {
 #[test]
 fn a_hundred_small_changes_need_few_patches_and_little_writing() {
     let mut chunks = vec![numbered(10_000, 10_000)];
-    let (mut written, mut most) = (0, 0);
+    let (mut written, mut chunks_max) = (0, 0);
     for step in 1..=100 {
         let now = numbered(10_000, 10_000 - step * 10);
         match layers::change(Range::ALL, &chunks, &now) {
@@ -217,16 +217,16 @@ fn a_hundred_small_changes_need_few_patches_and_little_writing() {
             }
             other => panic!("{step}: {other:?}"),
         }
-        most = most.max(chunks.len());
+        chunks_max = chunks_max.max(chunks.len());
         assert_eq!(layers::merge(Range::ALL, &chunks), now);
     }
     // A tenth of the records changed, a thousandth at a time.
-    assert!(most <= 9, "{most} chunks at a time");
+    assert!(chunks_max <= 9, "{chunks_max} chunks at a time");
     assert!(written < size(&chunks[0]), "{written} of {}", size(&chunks[0]));
 }
 
 #[test]
-fn a_chunk_is_named_by_its_file_and_damage_is_found() {
+fn a_chunk_is_named_by_its_contents_and_corruption_is_detected() {
     let items = numbered(100, 100);
     let ChunkFile { id, bytes } = ChunkFile::pack(&items);
     assert_eq!(ChunkFile::pack(&items).id, id);
@@ -240,7 +240,7 @@ fn a_chunk_is_named_by_its_file_and_damage_is_found() {
 }
 
 #[test]
-fn the_bytes_of_a_record_stay_what_they_are() {
+fn the_record_encoding_is_stable() {
     let content = Content { value: b"xyz", content_type: Some("a/b"), expires_at_ms: Some(7) };
     let item = Item::new(b"key", Some(content));
     let want = b"\x03\x00key\x07\x07\0\0\0\0\0\0\0\x03\x00a/b\x03\0\0\0xyz";
@@ -249,7 +249,7 @@ fn the_bytes_of_a_record_stay_what_they_are() {
 }
 
 #[test]
-fn a_manifest_comes_back_and_one_that_was_changed_does_not() {
+fn a_manifest_round_trips_and_a_modified_manifest_is_rejected() {
     let mut manifest = Manifest::new("c".to_owned(), 5);
     for RangeContent { range, items } in cut(&numbered(1000, 1000), 50_000) {
         let mut content = ContentDigest::default();
@@ -272,24 +272,24 @@ fn a_manifest_comes_back_and_one_that_was_changed_does_not() {
         Manifest::decode(&name, text.replace('7', "8").as_bytes()),
         Err(ManifestError::Checksum)
     ));
-    let refused = |text: String| {
+    let rejected = |text: String| {
         let name = ChunkId::of(text.as_bytes()).to_string();
         Manifest::decode(&name[..12], text.as_bytes()).unwrap_err().to_string()
     };
-    assert!(refused(text.replace("\"format\":1", "\"format\":2")).contains("format 2"));
-    assert!(refused(text.replacen("\"records\":", "\"records\":1", 2)).contains("do not add up"));
-    assert!(refused("{}".to_owned()).contains("format"));
+    assert!(rejected(text.replace("\"format\":1", "\"format\":2")).contains("format 2"));
+    assert!(rejected(text.replacen("\"records\":", "\"records\":1", 2)).contains("do not add up"));
+    assert!(rejected("{}".to_owned()).contains("format"));
 }
 
 #[test]
 fn backups_are_kept_by_number_day_and_week() {
     let hour = 3600 * 1000;
     // Twice a day for 30 days, the oldest first.
-    let made_at_ms: Vec<u64> =
+    let created_at_ms: Vec<u64> =
         (0..60).map(|number| 20_000 * 24 * hour + number * 12 * hour).collect();
     let kept = |last, daily, weekly| {
         let retention = Retention { last, daily, weekly };
-        retention.kept(&made_at_ms).into_iter().collect::<Vec<_>>()
+        retention.kept(&created_at_ms).into_iter().collect::<Vec<_>>()
     };
     assert!(kept(0, 0, 0).is_empty());
     assert_eq!(kept(3, 0, 0), [57, 58, 59]);

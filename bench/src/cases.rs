@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use crate::cluster::System;
-use crate::results::{Bar, Case, Figure, Spread};
+use crate::results::{Case, Figure, FigureTarget, Spread};
 use crate::session::Session;
 
 /// Node arguments for the cases whose results would otherwise depend on the machine's memory.
@@ -67,7 +67,7 @@ pub struct Sizes {
     /// Bytes on each node in `background`.
     background_bytes: u64,
     /// How long latency is measured after a move.
-    aftermath: Duration,
+    after_move: Duration,
     /// Keys that are listed in `many-partitions`.
     listed_keys: u64,
 }
@@ -87,7 +87,7 @@ impl Sizes {
         overwrite: Duration::from_secs(600),
         joined_bytes: 2 << 30,
         background_bytes: 512 << 20,
-        aftermath: Duration::from_secs(60),
+        after_move: Duration::from_secs(60),
         listed_keys: 1_000_000,
     };
     /// Small sizes for a smoke test.
@@ -104,7 +104,7 @@ impl Sizes {
         overwrite: Duration::from_secs(8),
         joined_bytes: 64 << 20,
         background_bytes: 256 << 20,
-        aftermath: Duration::from_secs(3),
+        after_move: Duration::from_secs(3),
         listed_keys: 50_000,
     };
 }
@@ -113,7 +113,7 @@ impl Sizes {
 pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
     let started = Instant::now();
     let mut run = Run { session, case, sizes: options.sizes };
-    let ended = match case {
+    let result = match case {
         Case::SlowReads => slow_reads::run(&mut run),
         Case::Gets => gets::run(&mut run),
         Case::Listing => listing::run(&mut run),
@@ -127,11 +127,11 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::Shards => cpu::shards(&mut run),
     };
     // Record the error as a missed target. Otherwise a case that stopped early could appear to pass.
-    if let Err(error) = &ended {
-        run.judge("the case stopped", format!("{error:#}"), "runs to its end", false);
+    if let Err(error) = &result {
+        run.record_with_target("the case stopped", format!("{error:#}"), "runs to its end", false);
     }
     eprintln!("  ({:.0} s)", started.elapsed().as_secs_f64());
-    ended
+    result
 }
 
 /// Returns the median of the rounds, and a string with the median and the range.
@@ -149,20 +149,20 @@ struct Run<'a> {
 
 impl Run<'_> {
     /// Records a figure that has no target.
-    fn note(&mut self, name: &str, value: String) {
+    fn record(&mut self, name: &str, value: String) {
         println!("  {name}: {value}");
-        self.keep(name, value, None);
+        self.push_figure(name, value, None);
     }
 
     /// Records a figure with its target.
-    fn judge(&mut self, name: &str, value: String, bar: &str, is_met: bool) {
-        let bar = Bar { text: bar.to_owned(), is_met };
-        println!("  {name}: {value} [bar: {}] {}", bar.text, bar.verdict());
-        self.keep(name, value, Some(bar));
+    fn record_with_target(&mut self, name: &str, value: String, target: &str, is_met: bool) {
+        let target = FigureTarget { text: target.to_owned(), is_met };
+        println!("  {name}: {value} [bar: {}] {}", target.text, target.verdict());
+        self.push_figure(name, value, Some(target));
     }
 
-    fn keep(&mut self, name: &str, value: String, bar: Option<Bar>) {
-        let figure = Figure { case: self.case, name: name.to_owned(), value, bar };
+    fn push_figure(&mut self, name: &str, value: String, target: Option<FigureTarget>) {
+        let figure = Figure { case: self.case, name: name.to_owned(), value, bar: target };
         self.session.results.figures.push(figure);
     }
 
@@ -170,16 +170,16 @@ impl Run<'_> {
         self.session.results.effort.rounds
     }
 
-    fn has(&self, wanted: System) -> bool {
+    fn has_system(&self, wanted: System) -> bool {
         self.session.results.systems.iter().any(|(system, _)| *system == wanted)
     }
 
     /// Sleeps, unless the user interrupts the run.
     fn sleep(&self, duration: Duration) -> Result<()> {
         let until = Instant::now() + duration;
-        while let Some(left) = until.checked_duration_since(Instant::now()) {
-            self.session.check()?;
-            std::thread::sleep(left.min(Duration::from_millis(100)));
+        while let Some(remaining) = until.checked_duration_since(Instant::now()) {
+            self.session.check_interrupted()?;
+            std::thread::sleep(remaining.min(Duration::from_millis(100)));
         }
         Ok(())
     }

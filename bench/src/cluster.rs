@@ -11,26 +11,26 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use kvapi::{ClientOptions, Endpoint};
-use loadgen::{Intensity, Report, RingkvClient, Route, Routing, Schedule, Target};
+use loadgen::{Report, RingkvClient, Route, Routing, RunOptions, Schedule, Target};
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::plans::Moved;
+pub use self::plans::TransferStats;
 use crate::etcd::{self, EtcdClient};
-use crate::folder::Folder;
 use crate::http::get;
 use crate::machine::Usage;
 use crate::redis::{self, RedisClient};
 use crate::session::{Load, SentTo};
+use crate::temp_dir::TempDir;
 
 /// Request timeout under load.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a cluster to become ready, and for a process to exit before it is killed.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of attempts to start ringkv.
-const ATTEMPTS: usize = 3;
-const LOOK: Duration = Duration::from_millis(50);
+const START_ATTEMPTS: usize = 3;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A benchmarked system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,16 +61,16 @@ impl System {
     }
 
     /// Returns the installed version, or a message if the system is not installed.
-    pub fn version(self, programs: &Path) -> Result<String, &'static str> {
-        let (program, word, missing) = match self {
-            Self::Ringkv => (programs.join("kvnode"), 1, "kvnode was not found; see --binaries"),
+    pub fn version(self, binaries: &Path) -> Result<String, &'static str> {
+        let (binary, word, missing) = match self {
+            Self::Ringkv => (binaries.join("kvnode"), 1, "kvnode was not found; see --binaries"),
             Self::Etcd => ("etcd".into(), 2, "etcd is not installed (Debian: etcd-server)"),
             Self::Redis => {
                 ("redis-server".into(), 2, "redis-server is not installed (Debian: redis-server)")
             }
             Self::Kvrocks => ("kvrocks".into(), 2, "kvrocks is not in PATH (conda-forge: kvrocks)"),
         };
-        let output = Command::new(program).arg("--version").output().map_err(|_| missing)?;
+        let output = Command::new(binary).arg("--version").output().map_err(|_| missing)?;
         let text = String::from_utf8_lossy(&output.stdout);
         let version = text.split_whitespace().nth(word).unwrap_or("of unknown version");
         Ok(version.trim_start_matches("v=").to_owned())
@@ -79,11 +79,11 @@ impl System {
 
 /// The binaries, directory and ports used to run a cluster.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct ClusterConfig {
     /// The directory with `kvnode` and `kvctl`.
-    pub programs: PathBuf,
+    pub binaries: PathBuf,
     /// The parent of each cluster's data directory.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// The first port. Each cluster uses a range of 100 ports.
     pub port: u16,
     /// Additional environment variables of ringkv's nodes.
@@ -98,8 +98,8 @@ pub struct Cluster {
     /// Client addresses, as `host:port`.
     addresses: Vec<String>,
     access: Access,
-    place: Place,
-    folder: Folder,
+    config: ClusterConfig,
+    dir: TempDir,
 }
 
 /// How the load generator reaches a cluster.
@@ -115,20 +115,20 @@ enum Access {
 /// The child processes, and the PIDs of the servers, which are children or grandchildren.
 #[derive(Default)]
 struct Processes {
-    started: Vec<Child>,
+    children: Vec<Child>,
     servers: Vec<u32>,
 }
 
 impl Drop for Processes {
     fn drop(&mut self) {
-        for child in &self.started {
+        for child in &self.children {
             // Ignore errors: the process may have exited already.
             let _ = rustix::process::kill_process(Pid::from_child(child), Signal::TERM);
         }
-        let deadline = Instant::now() + PATIENCE;
-        for child in &mut self.started {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        for child in &mut self.children {
             while matches!(child.try_wait(), Ok(None)) && Instant::now() < deadline {
-                std::thread::sleep(LOOK);
+                std::thread::sleep(POLL_INTERVAL);
             }
             let _ = child.kill();
             let _ = child.wait();
@@ -138,44 +138,43 @@ impl Drop for Processes {
 
 impl Cluster {
     /// Starts a system with its default settings, except for durability.
-    pub fn start(system: System, place: &Place) -> Result<Self> {
+    pub fn start(system: System, config: &ClusterConfig) -> Result<Self> {
         match system {
-            System::Ringkv => Self::ringkv(place, &[]),
-            System::Etcd => Self::etcd(place),
-            System::Redis => Self::redis(place),
-            System::Kvrocks => Self::kvrocks(place, &[]),
+            System::Ringkv => Self::ringkv(config, &[]),
+            System::Etcd => Self::etcd(config),
+            System::Redis => Self::redis(config),
+            System::Kvrocks => Self::kvrocks(config, &[]),
         }
     }
 
     /// Starts three ringkv nodes, passing `arguments` to `kvctl dev up`.
-    pub fn ringkv(place: &Place, arguments: &[&str]) -> Result<Self> {
-        Self::ringkv_in(Folder::create(place.folder.join("ringkv"))?, place, arguments)
+    pub fn ringkv(config: &ClusterConfig, arguments: &[&str]) -> Result<Self> {
+        Self::ringkv_in(TempDir::create(config.dir.join("ringkv"))?, config, arguments)
     }
 
     /// Like [`Cluster::ringkv`], but in a directory that the caller has prepared.
-    pub fn ringkv_in(folder: Folder, place: &Place, arguments: &[&str]) -> Result<Self> {
-        let (processes, addresses) = start_ringkv(place, folder.path(), arguments)?;
-        let access = reach_ringkv(&addresses)?;
-        let place = place.clone();
-        Ok(Self { system: System::Ringkv, processes, addresses, access, place, folder })
+    pub fn ringkv_in(dir: TempDir, config: &ClusterConfig, arguments: &[&str]) -> Result<Self> {
+        let (processes, addresses) = start_ringkv(config, dir.path(), arguments)?;
+        let access = connect_ringkv(&addresses)?;
+        let config = config.clone();
+        Ok(Self { system: System::Ringkv, processes, addresses, access, config, dir })
     }
 
     /// Restarts ringkv or Kvrocks on the existing data, passing `arguments` to `kvctl dev up` or `kvrocks`.
     pub fn restart(&mut self, arguments: &[&str]) -> Result<()> {
         self.processes = Processes::default();
         if self.system == System::Kvrocks {
-            self.processes = kvrocks::start(&self.place, self.folder.path(), arguments)?;
+            self.processes = kvrocks::start(&self.config, self.dir.path(), arguments)?;
             return Ok(());
         }
-        (self.processes, self.addresses) =
-            start_ringkv(&self.place, self.folder.path(), arguments)?;
-        self.access = reach_ringkv(&self.addresses)?;
+        (self.processes, self.addresses) = start_ringkv(&self.config, self.dir.path(), arguments)?;
+        self.access = connect_ringkv(&self.addresses)?;
         Ok(())
     }
 
-    fn etcd(place: &Place) -> Result<Self> {
-        let folder = Folder::create(place.folder.join("etcd"))?;
-        let ports = [0, 10, 20].map(|step| place.port + 100 + step);
+    fn etcd(config: &ClusterConfig) -> Result<Self> {
+        let dir = TempDir::create(config.dir.join("etcd"))?;
+        let ports = [0, 10, 20].map(|step| config.port + 100 + step);
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let members: Vec<String> =
             ports.iter().map(|port| format!("m{port}={}", url(port + 1))).collect();
@@ -185,27 +184,27 @@ impl Cluster {
             let mut command = Command::new("etcd");
             command
                 .args(["--name", &format!("m{port}"), "--data-dir"])
-                .arg(folder.path().join(port.to_string()))
+                .arg(dir.path().join(port.to_string()))
                 .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
                 .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
                 .args(["--initial-cluster", &members.join(","), "--logger", "zap"])
                 // A long benchmark exceeds the default quota.
                 .args(["--quota-backend-bytes", "8589934592"]);
-            processes.start(command, &folder.path().join(format!("{port}.log")))?;
+            processes.start(command, &dir.path().join(format!("{port}.log")))?;
         }
         let addresses = ports.map(|port| format!("127.0.0.1:{port}")).to_vec();
         etcd_leader(&addresses)?;
         let access = Access::Etcd;
-        let place = place.clone();
-        Ok(Self { system: System::Etcd, processes, addresses, access, place, folder })
+        let config = config.clone();
+        Ok(Self { system: System::Etcd, processes, addresses, access, config, dir })
     }
 
-    fn redis(place: &Place) -> Result<Self> {
-        let folder = Folder::create(place.folder.join("redis"))?;
-        let ports = [0, 10, 20].map(|step| place.port + 200 + step);
+    fn redis(config: &ClusterConfig) -> Result<Self> {
+        let dir = TempDir::create(config.dir.join("redis"))?;
+        let ports = [0, 10, 20].map(|step| config.port + 200 + step);
         let mut processes = Processes::default();
         for port in ports {
-            let data = folder.path().join(port.to_string());
+            let data = dir.path().join(port.to_string());
             fs::create_dir(&data)?;
             let mut command = Command::new("redis-server");
             command
@@ -213,32 +212,34 @@ impl Cluster {
                 .args(["--cluster-enabled", "yes", "--cluster-port", &(port + 1).to_string()])
                 .args(["--appendonly", "yes", "--appendfsync", "always", "--dir"])
                 .arg(data);
-            processes.start(command, &folder.path().join(format!("{port}.log")))?;
+            processes.start(command, &dir.path().join(format!("{port}.log")))?;
         }
         let masters = ports.map(|port| format!("127.0.0.1:{port}")).to_vec();
         let target = redis::Target { masters: masters.clone(), timeout: TIMEOUT };
-        let ask = |port: u16, words: &str| {
+        let redis_cli = |port: u16, words: &str| {
             let mut command = Command::new("redis-cli");
             command.args(["-p", &port.to_string()]).args(words.split(' '));
             let output = command.output().map_err(|error| anyhow!("redis-cli: {error}"))?;
             Ok::<_, anyhow::Error>(String::from_utf8_lossy(&output.stdout).into_owned())
         };
         for (master, port) in ports.into_iter().enumerate() {
-            wait("Redis", || ask(port, "ping").ok().filter(|answer| answer.starts_with("PONG")))?;
+            wait("Redis", || {
+                redis_cli(port, "ping").ok().filter(|reply| reply.starts_with("PONG"))
+            })?;
             let (first, last) = target.slots_of(master);
-            ask(port, &format!("cluster addslotsrange {first} {last}"))?;
-            ask(port, &format!("cluster set-config-epoch {}", master + 1))?;
+            redis_cli(port, &format!("cluster addslotsrange {first} {last}"))?;
+            redis_cli(port, &format!("cluster set-config-epoch {}", master + 1))?;
         }
         for port in &ports[1..] {
-            ask(ports[0], &format!("cluster meet 127.0.0.1 {port} {}", port + 1))?;
+            redis_cli(ports[0], &format!("cluster meet 127.0.0.1 {port} {}", port + 1))?;
         }
-        let is_whole = |port: u16| {
-            let info = ask(port, "cluster info").unwrap_or_default();
+        let is_formed = |port: u16| {
+            let info = redis_cli(port, "cluster info").unwrap_or_default();
             info.contains("cluster_state:ok") && info.contains("cluster_known_nodes:3")
         };
-        wait("Redis Cluster", || ports.into_iter().all(is_whole).then_some(()))?;
-        let (access, place) = (Access::Redis(Arc::new(target)), place.clone());
-        Ok(Self { system: System::Redis, processes, addresses: masters, access, place, folder })
+        wait("Redis Cluster", || ports.into_iter().all(is_formed).then_some(()))?;
+        let (access, config) = (Access::Redis(Arc::new(target)), config.clone());
+        Ok(Self { system: System::Redis, processes, addresses: masters, access, config, dir })
     }
 
     /// Runs a load against the cluster.
@@ -247,7 +248,7 @@ impl Cluster {
         load: &Load,
         seed: u64,
         schedule: Schedule,
-        intensity: &Intensity,
+        options: &RunOptions,
     ) -> Result<Report> {
         let plan = &load.plan(seed);
         let report = match &self.access {
@@ -257,7 +258,7 @@ impl Cluster {
                     SentTo::AnyNode => Route::Any(self.addresses.clone().into()),
                 };
                 let target = Arc::new(Target { route, ..Target::clone(target) });
-                loadgen::run(plan, schedule, intensity, |number| {
+                loadgen::run(plan, schedule, options, |number| {
                     RingkvClient::new(Arc::clone(&target), Arc::clone(plan), number)
                 })
             }
@@ -269,11 +270,11 @@ impl Cluster {
                 let targets =
                     addresses.iter().map(|it| etcd::Target::new(it, TIMEOUT).map(Arc::new));
                 let targets = targets.collect::<Result<Vec<_>, _>>()?;
-                loadgen::run(plan, schedule, intensity, |number| {
+                loadgen::run(plan, schedule, options, |number| {
                     EtcdClient::new(Arc::clone(&targets[number % targets.len()]), Arc::clone(plan))
                 })
             }
-            Access::Redis(target) => loadgen::run(plan, schedule, intensity, |_| {
+            Access::Redis(target) => loadgen::run(plan, schedule, options, |_| {
                 RedisClient::new(Arc::clone(target), Arc::clone(plan))
             }),
         };
@@ -282,7 +283,7 @@ impl Cluster {
 
     /// Reads all of the cluster's files, so that they are in the page cache.
     pub fn fill_page_cache(&self) -> Result<()> {
-        for mut file in files_in(self.folder.path()).into_iter().flat_map(File::open) {
+        for mut file in files_in(self.dir.path()).into_iter().flat_map(File::open) {
             std::io::copy(&mut file, &mut std::io::sink())?;
         }
         Ok(())
@@ -290,7 +291,7 @@ impl Cluster {
 
     /// Returns the total size of a ringkv node's files.
     pub fn disk_bytes_of(&self, node: &str) -> u64 {
-        let files = files_in(&self.folder.path().join(node));
+        let files = files_in(&self.dir.path().join(node));
         files.into_iter().flat_map(fs::metadata).map(|file| file.len()).sum()
     }
 
@@ -334,27 +335,27 @@ impl Cluster {
 
     /// Runs `kvctl` against this cluster and returns its stdout.
     pub fn kvctl(&self, arguments: &[&str]) -> Result<String> {
-        let mut command = Command::new(self.place.programs.join("kvctl"));
+        let mut command = Command::new(self.config.binaries.join("kvctl"));
         command.args(arguments).env("KVCTL_ENDPOINTS", self.addresses.join(","));
         if arguments[0] == "dev" {
-            command.arg("--dir").arg(self.folder.path());
+            command.arg("--dir").arg(self.dir.path());
         }
         let output = command.stdin(Stdio::null()).output().context("cannot start kvctl")?;
         if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr);
-            bail!("kvctl {} failed: {}", arguments.join(" "), said.trim());
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            bail!("kvctl {} failed: {}", arguments.join(" "), stderr.trim());
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     /// Sends a `GET` to ringkv's admin API and parses the JSON response.
-    pub fn ask(&self, path: &str) -> Result<Value> {
+    pub fn admin_get(&self, path: &str) -> Result<Value> {
         Ok(serde_json::from_str(&get(&self.addresses[0], path)?)?)
     }
 
     /// Returns the PID of a ringkv node.
     pub fn pid_of(&self, node: &str) -> Result<u32> {
-        Ok(fs::read_to_string(self.folder.path().join(node).join("pid"))?.trim().parse()?)
+        Ok(fs::read_to_string(self.dir.path().join(node).join("pid"))?.trim().parse()?)
     }
 }
 
@@ -364,7 +365,7 @@ impl Processes {
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let child = command.spawn().with_context(|| format!("cannot start {command:?}"))?;
         self.servers.push(child.id());
-        self.started.push(child);
+        self.children.push(child);
         Ok(())
     }
 }
@@ -377,50 +378,50 @@ fn files_in(directory: &Path) -> Vec<PathBuf> {
 
 /// Starts the nodes, or restarts the nodes that exist in `dir`. With thousands of partitions on a busy machine, `kvctl` can time out; a retry continues from the existing state.
 fn start_ringkv(
-    place: &Place,
-    folder: &Path,
+    config: &ClusterConfig,
+    dir: &Path,
     arguments: &[&str],
 ) -> Result<(Processes, Vec<String>)> {
     let mut attempt = 1;
     loop {
-        match try_start_ringkv(place, folder, arguments) {
-            Err(_) if attempt < ATTEMPTS => attempt += 1,
-            ended => return ended,
+        match try_start_ringkv(config, dir, arguments) {
+            Err(_) if attempt < START_ATTEMPTS => attempt += 1,
+            result => return result,
         }
     }
 }
 
 fn try_start_ringkv(
-    place: &Place,
-    folder: &Path,
+    config: &ClusterConfig,
+    dir: &Path,
     arguments: &[&str],
 ) -> Result<(Processes, Vec<String>)> {
-    let log = place.folder.join("ringkv.log");
-    let mut command = Command::new(place.programs.join("kvctl"));
+    let log = config.dir.join("ringkv.log");
+    let mut command = Command::new(config.binaries.join("kvctl"));
     command
-        .args(["--output", "json", "dev", "up", "--port", &place.port.to_string(), "--dir"])
-        .arg(folder)
+        .args(["--output", "json", "dev", "up", "--port", &config.port.to_string(), "--dir"])
+        .arg(dir)
         .args(arguments)
-        .envs(place.environment.iter().cloned())
+        .envs(config.environment.iter().cloned())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(File::create(&log)?);
     let mut child = command.spawn().context("cannot start kvctl")?;
     let stdout = child.stdout.take().context("kvctl has no output")?;
-    let mut processes = Processes { started: vec![child], servers: Vec::new() };
+    let mut processes = Processes { children: vec![child], servers: Vec::new() };
     // `kvctl` prints a JSON description of the nodes once they are ready.
     let mut documents = serde_json::Deserializer::from_reader(stdout).into_iter::<Value>();
-    let Some(Ok(told)) = documents.next() else {
+    let Some(Ok(description)) = documents.next() else {
         bail!("ringkv did not start: {}", fs::read_to_string(log)?.trim());
     };
-    let nodes = told["nodes"].as_array().context("kvctl names no nodes")?;
+    let nodes = description["nodes"].as_array().context("kvctl names no nodes")?;
     let pids = nodes.iter().filter_map(|node| u32::try_from(node["pid"].as_u64()?).ok());
     processes.servers.extend(pids);
     let addresses = nodes.iter().filter_map(|node| node["client_address"].as_str());
     Ok((processes, addresses.map(str::to_owned).collect()))
 }
 
-fn reach_ringkv(addresses: &[String]) -> Result<Access> {
+fn connect_ringkv(addresses: &[String]) -> Result<Access> {
     let endpoints = addresses.iter().map(|address| address.parse::<Endpoint>());
     let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
     let client = kvapi::Client::new(&endpoints, ClientOptions::default());
@@ -431,20 +432,20 @@ fn reach_ringkv(addresses: &[String]) -> Result<Access> {
 }
 
 fn etcd_leader(addresses: &[String]) -> Result<String> {
-    let leads = |address: &&String| metric(address, "etcd_server_is_leader") == Some(1.0);
-    wait("etcd", || addresses.iter().find(leads).cloned())
+    let is_leader = |address: &&String| metric(address, "etcd_server_is_leader") == Some(1.0);
+    wait("etcd", || addresses.iter().find(is_leader).cloned())
 }
 
 /// Calls `poll` until it returns `Some`. Fails after `WAIT_TIMEOUT`.
-pub fn wait<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T> {
-    let deadline = Instant::now() + PATIENCE;
+pub fn wait<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> Result<T> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while Instant::now() < deadline {
-        if let Some(seen) = look() {
-            return Ok(seen);
+        if let Some(value) = poll() {
+            return Ok(value);
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
-    bail!("{what} did not get ready within {} s", PATIENCE.as_secs())
+    bail!("{what} did not get ready within {} s", WAIT_TIMEOUT.as_secs())
 }
 
 /// Returns the value of a metric that has no labels.

@@ -14,7 +14,7 @@ use crate::session::{Load, SentTo, Session};
 /// Number of clients for the peak throughput loads.
 const CLIENTS: usize = 128;
 /// How long `strace` counts system calls.
-const COUNTING: Duration = Duration::from_secs(2);
+const STRACE_DURATION: Duration = Duration::from_secs(2);
 
 /// Runs the put and get loads and the YCSB workloads, if `parts` includes them.
 pub fn run(session: &mut Session, parts: &[Part]) -> Result<()> {
@@ -47,11 +47,11 @@ pub fn run(session: &mut Session, parts: &[Part]) -> Result<()> {
             continue;
         }
         eprintln!("starting {}", system.name());
-        let cluster = Cluster::start(system, &session.place)?;
+        let cluster = Cluster::start(system, &session.config)?;
         for (_, loads) in &loads {
             session.preload(&cluster, &loads[0])?;
         }
-        session.watch_idle(&cluster, None)?;
+        session.measure_idle(&cluster, None)?;
         clusters.push(cluster);
     }
     let rounds = session.results.effort.rounds;
@@ -60,9 +60,9 @@ pub fn run(session: &mut Session, parts: &[Part]) -> Result<()> {
             eprintln!("{part:?}: round {round} of {rounds}");
             for load in *loads {
                 // Redis Cluster nodes do not forward requests.
-                let takes =
+                let supports_load =
                     |it: &&Cluster| (it.system, load.sent_to) != (System::Redis, SentTo::AnyNode);
-                for cluster in clusters.iter().filter(takes) {
+                for cluster in clusters.iter().filter(supports_load) {
                     session.measure(*part, cluster, load, load.clients as f64)?;
                 }
             }
@@ -80,7 +80,7 @@ pub fn run(session: &mut Session, parts: &[Part]) -> Result<()> {
 
 /// Returns the number of fsyncs per put. Uses a separate run, because `strace` slows the servers down.
 fn count_syncs(session: &Session, cluster: &Cluster, load: &Load) -> Result<f64> {
-    let file = session.place.folder.join("strace");
+    let file = session.config.dir.join("strace");
     let mut command = Command::new("strace");
     command.args(["-f", "-c", "-e", "trace=fsync,fdatasync", "-o"]).arg(&file);
     for server in cluster.servers() {
@@ -88,15 +88,16 @@ fn count_syncs(session: &Session, cluster: &Cluster, load: &Load) -> Result<f64>
     }
     let mut strace = command.stderr(Stdio::null()).spawn().context("strace is not installed")?;
     std::thread::sleep(Duration::from_millis(500));
-    let report = session.load(cluster, load, Schedule::Closed(COUNTING));
+    let report = session.load(cluster, load, Schedule::Closed(STRACE_DURATION));
     rustix::process::kill_process(Pid::from_child(&strace), Signal::INT)?;
     strace.wait()?;
-    let calls = calls_of(&std::fs::read_to_string(file)?).context("strace counted nothing")?;
+    let calls =
+        parse_sync_calls(&std::fs::read_to_string(file)?).context("strace counted nothing")?;
     Ok(calls as f64 / report?.operations.max(1) as f64)
 }
 
 /// Sums the `calls` column (the fourth) over the fsync and fdatasync rows of an `strace -c` summary.
-fn calls_of(summary: &str) -> Option<u64> {
+fn parse_sync_calls(summary: &str) -> Option<u64> {
     let rows = summary.lines().filter(|row| row.trim_end().ends_with("sync"));
     let calls: Vec<u64> =
         rows.filter_map(|row| row.split_whitespace().nth(3)?.parse().ok()).collect();
@@ -115,7 +116,7 @@ mod tests {
               1.00    0.001234          12         3         1 fsync\n\
             ------ ----------- ----------- --------- --------- ----------------\n\
             100.00    0.124690          12     10291         1 total\n";
-        assert_eq!(calls_of(summary), Some(10_291));
-        assert_eq!(calls_of(""), None);
+        assert_eq!(parse_sync_calls(summary), Some(10_291));
+        assert_eq!(parse_sync_calls(""), None);
     }
 }

@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, Request, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use loadgen::{Client, End, Kind, Operation, Plan, Watchdog};
+use loadgen::{Client, Completion, Kind, Operation, Plan, Watchdog};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
@@ -56,7 +56,7 @@ impl EtcdClient {
 }
 
 impl Client for EtcdClient {
-    async fn perform(&mut self, index: u64, operation: Operation) -> (End, u64) {
+    async fn perform(&mut self, index: u64, operation: Operation) -> (Completion, u64) {
         self.plan.write_key(operation.key, &mut self.key);
         let (uri, body) = match operation.kind {
             Kind::Get => (&self.target.range, message(&[(KEY, &self.key)])),
@@ -68,11 +68,11 @@ impl Client for EtcdClient {
         let sender = self.sender.take();
         let call = call(sender, &self.target.address, uri.clone(), body);
         match self.watchdog.limit(Instant::now(), call).await {
-            None => (End::Timeout, 0),
-            Some(Err(end)) => (end, 0),
-            Some(Ok((sender, answer))) => {
+            None => (Completion::Timeout, 0),
+            Some(Err(completion)) => (completion, 0),
+            Some(Ok((sender, response))) => {
                 self.sender = Some(sender);
-                (answer.end(operation.kind), 0)
+                (response.classify(operation.kind), 0)
             }
         }
     }
@@ -80,19 +80,19 @@ impl Client for EtcdClient {
 
 /// The parts of a response that are needed to classify it.
 #[derive(Debug, Default)]
-struct Answer {
+struct Response {
     is_ok: bool,
     bytes: usize,
     /// Size of the gRPC prefix and the `ResponseHeader`. A get whose response is no longer than this is a miss.
-    bytes_of_header: usize,
+    header_bytes: usize,
 }
 
-impl Answer {
-    fn end(&self, kind: Kind) -> End {
+impl Response {
+    fn classify(&self, kind: Kind) -> Completion {
         match (self.is_ok, kind) {
-            (false, _) => End::Rejected,
-            (true, Kind::Get) if self.bytes <= self.bytes_of_header => End::Miss,
-            (true, _) => End::Done,
+            (false, _) => Completion::Rejected,
+            (true, Kind::Get) if self.bytes <= self.header_bytes => Completion::Miss,
+            (true, _) => Completion::Done,
         }
     }
 
@@ -103,7 +103,7 @@ impl Answer {
     fn read_data(&mut self, data: &[u8]) {
         // The `ResponseHeader` is the first field and is shorter than 128 bytes, so its length is a one-byte varint.
         if let (0, Some(length)) = (self.bytes, data.get(PREFIX_BYTES + 1)) {
-            self.bytes_of_header = PREFIX_BYTES + 2 + usize::from(*length);
+            self.header_bytes = PREFIX_BYTES + 2 + usize::from(*length);
         }
         self.bytes += data.len();
     }
@@ -116,26 +116,26 @@ async fn call(
     address: &str,
     uri: Uri,
     body: Bytes,
-) -> Result<(Sender, Answer), End> {
+) -> Result<(Sender, Response), Completion> {
     let mut sender = match sender {
         Some(sender) => sender,
-        None => connect(address).await.map_err(|_| End::Connect)?,
+        None => connect(address).await.map_err(|_| Completion::Connect)?,
     };
-    let mut request = Request::post(uri).body(Full::new(body)).map_err(|_| End::Rejected)?;
+    let mut request = Request::post(uri).body(Full::new(body)).map_err(|_| Completion::Rejected)?;
     let headers = request.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(header::TE, HeaderValue::from_static("trailers"));
-    let reply = sender.send_request(request).await.map_err(|_| End::Broken)?;
-    let mut answer = Answer::default();
-    answer.read_status(reply.headers());
-    let mut body = reply.into_body();
+    let http_response = sender.send_request(request).await.map_err(|_| Completion::Broken)?;
+    let mut response = Response::default();
+    response.read_status(http_response.headers());
+    let mut body = http_response.into_body();
     while let Some(frame) = body.frame().await {
-        match frame.map_err(|_| End::Broken)?.into_data() {
-            Ok(data) => answer.read_data(&data),
-            Err(frame) => answer.read_status(frame.trailers_ref().ok_or(End::Broken)?),
+        match frame.map_err(|_| Completion::Broken)?.into_data() {
+            Ok(data) => response.read_data(&data),
+            Err(frame) => response.read_status(frame.trailers_ref().ok_or(Completion::Broken)?),
         }
     }
-    Ok((sender, answer))
+    Ok((sender, response))
 }
 
 async fn connect(address: &str) -> Result<Sender, Box<dyn std::error::Error + Send + Sync>> {
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_what_protobuf_and_grpc_make_of_it() {
+    fn messages_are_encoded_as_protobuf_with_a_grpc_prefix() {
         assert_eq!(message(&[(KEY, b"k1")]).as_ref(), b"\0\0\0\0\x04\x0a\x02k1");
         let put = message(&[(KEY, b"k"), (VALUE, &[7; 300])]);
         assert_eq!(put[..11], *b"\0\0\0\x01\x32\x0a\x01k\x12\xac\x02");
@@ -184,14 +184,14 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_a_value_is_a_miss() {
-        let mut answer = Answer { is_ok: true, ..Answer::default() };
-        answer.read_data(b"\0\0\0\0\x04\x0a\x02xx");
-        assert_eq!(answer.end(Kind::Get), End::Miss);
-        assert_eq!(answer.end(Kind::Put), End::Done);
-        answer.read_data(b"\x12\x01v");
-        assert_eq!(answer.end(Kind::Get), End::Done);
-        answer.is_ok = false;
-        assert_eq!(answer.end(Kind::Get), End::Rejected);
+    fn a_response_without_a_value_is_a_miss() {
+        let mut response = Response { is_ok: true, ..Response::default() };
+        response.read_data(b"\0\0\0\0\x04\x0a\x02xx");
+        assert_eq!(response.classify(Kind::Get), Completion::Miss);
+        assert_eq!(response.classify(Kind::Put), Completion::Done);
+        response.read_data(b"\x12\x01v");
+        assert_eq!(response.classify(Kind::Get), Completion::Done);
+        response.is_ok = false;
+        assert_eq!(response.classify(Kind::Get), Completion::Rejected);
     }
 }

@@ -33,7 +33,7 @@ pub struct Machine {
 
 impl Machine {
     /// Describes this machine and the disk that holds `dir`.
-    pub fn here(folder: &Path) -> io::Result<Self> {
+    pub fn detect(dir: &Path) -> io::Result<Self> {
         let field = |path, name| {
             let text: String = fs::read_to_string(path)?;
             Ok::<_, io::Error>(value_of(&text, name).map(str::to_owned))
@@ -44,7 +44,7 @@ impl Machine {
             processor: field("/proc/cpuinfo", "model name")?
                 .map(|model| model.trim_start_matches(':').trim().to_owned()),
             memory_bytes: kibibytes(&memory) << 10,
-            disk: disk_of(&fs::read_to_string("/proc/mounts")?, &fs::canonicalize(folder)?),
+            disk: disk_of(&fs::read_to_string("/proc/mounts")?, &fs::canonicalize(dir)?),
             kernel: fs::read_to_string("/proc/sys/kernel/osrelease")?.trim().to_owned(),
             distribution: field("/etc/os-release", "PRETTY_NAME=")
                 .ok()
@@ -64,11 +64,11 @@ fn kibibytes(text: &str) -> u64 {
 }
 
 /// Returns the file system and device of the innermost mount that contains `dir`.
-fn disk_of(mounts: &str, folder: &Path) -> String {
+fn disk_of(mounts: &str, dir: &Path) -> String {
     let mounts = mounts.lines().filter_map(|line| {
         let mut words = line.split(' ');
         let (device, point, kind) = (words.next()?, words.next()?, words.next()?);
-        folder.starts_with(point).then_some((point.len(), format!("{kind} on {device}")))
+        dir.starts_with(point).then_some((point.len(), format!("{kind} on {device}")))
     });
     mounts.max_by_key(|(length, _)| *length).map_or_else(|| "unknown".to_owned(), |(_, disk)| disk)
 }
@@ -76,7 +76,7 @@ fn disk_of(mounts: &str, folder: &Path) -> String {
 /// The resource usage of processes. The counters are cumulative since process start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    pub processor: Duration,
+    pub cpu_time: Duration,
     /// Bytes written to disk (`write_bytes`).
     pub written_bytes: u64,
     /// Bytes passed to `write` calls (`wchar`). Bytes passed to `send` are not included.
@@ -96,7 +96,7 @@ impl Usage {
             let (Ok(stat), Ok(io), Ok(status)) = (read("stat"), read("io"), read("status")) else {
                 continue;
             };
-            sum.processor += processor_time(&stat).unwrap_or_default();
+            sum.cpu_time += parse_cpu_time(&stat).unwrap_or_default();
             let bytes = |name| value_of(&io, name).and_then(|it| it.parse().ok()).unwrap_or(0);
             sum.written_bytes += bytes("write_bytes:");
             sum.write_call_bytes += bytes("wchar:");
@@ -112,27 +112,27 @@ pub fn thread_times(process: u32, name: &str) -> BTreeMap<PathBuf, Duration> {
     let threads = fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
     let time = |thread: PathBuf| {
         let stat = fs::read_to_string(thread.join("stat")).ok()?;
-        stat.split_once('(')?.1.starts_with(name).then_some((thread, processor_time(&stat)?))
+        stat.split_once('(')?.1.starts_with(name).then_some((thread, parse_cpu_time(&stat)?))
     };
     threads.filter_map(|thread| time(thread.path())).collect()
 }
 
 /// Returns the machine's busy CPU time since boot, including steal time.
-pub fn busy() -> Duration {
+pub fn busy_cpu_time() -> Duration {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
-    busy_time(&stat).unwrap_or_default()
+    parse_busy_time(&stat).unwrap_or_default()
 }
 
 /// Sums the first line of `/proc/stat`, except idle, iowait and the guest fields, which user time already includes.
-fn busy_time(stat: &str) -> Option<Duration> {
+fn parse_busy_time(stat: &str) -> Option<Duration> {
     let fields = value_of(stat, "cpu ")?.split_whitespace().take(8).enumerate();
-    let fields = fields.filter(|(place, _)| !matches!(place, 3 | 4));
+    let fields = fields.filter(|(index, _)| !matches!(index, 3 | 4));
     let ticks = fields.map(|(_, ticks)| ticks.parse::<u64>()).sum::<Result<u64, _>>().ok()?;
     Some(Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND))
 }
 
 /// Sums utime, stime, cutime and cstime from `/proc/PID/stat`. This includes child processes, such as Redis's AOF rewrite.
-fn processor_time(stat: &str) -> Option<Duration> {
+fn parse_cpu_time(stat: &str) -> Option<Duration> {
     // The process name, which precedes the fields, may contain spaces and parentheses.
     let (_, fields) = stat.rsplit_once(") ")?;
     let ticks = fields.split(' ').skip(11).take(4).map(str::parse::<u64>);
@@ -149,8 +149,8 @@ pub struct SyncTime {
 
 impl SyncTime {
     /// Measures the sync latency of the disk that holds `dir`.
-    pub fn measure(folder: &Path) -> io::Result<Self> {
-        let path = folder.join("sync-probe");
+    pub fn measure(dir: &Path) -> io::Result<Self> {
+        let path = dir.join("sync-probe");
         let mut file = File::create(&path)?;
         let mut times = Vec::with_capacity(PROBE_SYNCS);
         for _ in 0..PROBE_SYNCS {
@@ -166,12 +166,12 @@ impl SyncTime {
 }
 
 /// Measures the sequential write speed in `dir` in bytes per second, including the final sync.
-pub fn disk_speed(folder: &Path) -> io::Result<f64> {
-    let path = folder.join("speed-probe");
-    let (mut file, piece) = (File::create(&path)?, vec![b'x'; 1 << 20]);
+pub fn disk_speed(dir: &Path) -> io::Result<f64> {
+    let path = dir.join("speed-probe");
+    let (mut file, chunk) = (File::create(&path)?, vec![b'x'; 1 << 20]);
     let started = Instant::now();
     for _ in 0..PROBE_MEBIBYTES {
-        file.write_all(&piece)?;
+        file.write_all(&chunk)?;
     }
     file.sync_data()?;
     let speed = (PROBE_MEBIBYTES << 20) as f64 / started.elapsed().as_secs_f64();
@@ -184,21 +184,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processor_time_is_read_behind_any_name() {
+    fn cpu_time_is_parsed_after_any_process_name() {
         let stat = "7 (a) b (c) S 1 7 7 0 -1 4194304 9 8 7 6 150 25 5 0 20 0 3 0 99 1 2";
-        assert_eq!(processor_time(stat), Some(Duration::from_millis(1800)));
-        assert_eq!(processor_time("7 (a"), None);
+        assert_eq!(parse_cpu_time(stat), Some(Duration::from_millis(1800)));
+        assert_eq!(parse_cpu_time("7 (a"), None);
     }
 
     #[test]
-    fn a_machine_is_not_busy_while_it_idles_or_waits_for_its_disk() {
+    fn busy_time_excludes_idle_and_iowait() {
         let stat = "cpu  100 20 30 9000 700 4 5 6 50 0\ncpu0 1 2 3 4 5 6 7 8 0 0\n";
-        assert_eq!(busy_time(stat), Some(Duration::from_millis(1650)));
-        assert_eq!(busy_time(""), None);
+        assert_eq!(parse_busy_time(stat), Some(Duration::from_millis(1650)));
+        assert_eq!(parse_busy_time(""), None);
     }
 
     #[test]
-    fn a_folder_lies_on_the_innermost_mount() {
+    fn a_directory_belongs_to_the_innermost_mount() {
         let mounts = "/dev/a / ext4 rw 0 0\ntmpfs /tmp tmpfs rw 0 0\n/dev/b /tmp/data xfs rw 0 0\n";
         assert_eq!(disk_of(mounts, Path::new("/var/tmp/x")), "ext4 on /dev/a");
         assert_eq!(disk_of(mounts, Path::new("/tmp/x")), "tmpfs on tmpfs");

@@ -7,7 +7,6 @@ mod changes;
 mod cluster;
 mod compare;
 mod etcd;
-mod folder;
 mod http;
 mod machine;
 mod page;
@@ -15,6 +14,7 @@ mod redis;
 mod results;
 mod session;
 mod sweep;
+mod temp_dir;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,11 +27,11 @@ use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cluster::{Place, System};
-use crate::folder::Folder;
+use crate::cluster::{ClusterConfig, System};
 use crate::machine::{Machine, SyncTime};
 use crate::results::{Case, Effort, Part, Results};
 use crate::session::Session;
+use crate::temp_dir::TempDir;
 
 /// Benchmark ringkv, and etcd and Redis Cluster if they are installed, and write an HTML page with charts.
 #[derive(Debug, Parser)]
@@ -90,20 +90,20 @@ fn main() -> ExitCode {
 fn run(args: &Args) -> Result<()> {
     if let Some(file) = &args.from {
         let results = serde_json::from_slice(&fs::read(file)?).context("not a file of figures")?;
-        return show(&results, &args.output);
+        return write_page(&results, &args.output);
     }
     let session = measure(args)?;
-    let ended = session.check();
+    let result = session.check_interrupted();
     // An interrupted run must not overwrite the results of a complete run.
-    let output = match ended {
+    let output = match result {
         Ok(()) => args.output.clone(),
         Err(_) => args.output.with_extension("partial.html"),
     };
     fs::write(output.with_extension("json"), serde_json::to_vec_pretty(&session.results)?)?;
-    show(&session.results, &output).and(ended)
+    write_page(&session.results, &output).and(result)
 }
 
-fn show(results: &Results, output: &Path) -> Result<()> {
+fn write_page(results: &Results, output: &Path) -> Result<()> {
     fs::write(output, page::page(results))?;
     print!("{}", page::summary(results));
     println!("page: {}", output.display());
@@ -111,26 +111,27 @@ fn show(results: &Results, output: &Path) -> Result<()> {
 }
 
 fn measure(args: &Args) -> Result<Session> {
-    let own = std::env::current_exe()?;
-    let programs = args.binaries.as_deref().or(own.parent()).context("pass --binaries")?.to_owned();
-    let folder = Folder::create(args.dir.join(format!("ringkv-bench.{}", std::process::id())))?;
-    let place = Place {
-        programs,
-        folder: folder.path().to_owned(),
+    let current_exe = std::env::current_exe()?;
+    let binaries =
+        args.binaries.as_deref().or(current_exe.parent()).context("pass --binaries")?.to_owned();
+    let dir = TempDir::create(args.dir.join(format!("ringkv-bench.{}", std::process::id())))?;
+    let config = ClusterConfig {
+        binaries,
+        dir: dir.path().to_owned(),
         port: args.port,
         environment: Vec::new(),
     };
-    let is_ended = end_on_interrupt()?;
+    let is_interrupted = interrupt_flag()?;
     let mut effort = if args.quick { Effort::QUICK } else { Effort::FULL };
     effort.rounds = args.rounds.map_or(effort.rounds, usize::from);
     let mut results = Results {
         began: now()?,
-        machine: Machine::here(folder.path())?,
+        machine: Machine::detect(dir.path())?,
         effort,
         systems: Vec::new(),
         left_out: Vec::new(),
-        sync_times: vec![SyncTime::measure(folder.path())?],
-        disk_bytes_per_second: machine::disk_speed(folder.path())?,
+        sync_times: vec![SyncTime::measure(dir.path())?],
+        disk_bytes_per_second: machine::disk_speed(dir.path())?,
         idle: Vec::new(),
         samples: Vec::new(),
         redis_syncs: None,
@@ -147,7 +148,7 @@ fn measure(args: &Args) -> Result<Session> {
     };
     let kvrocks = chosen.contains(&Part::Large).then_some(System::Kvrocks);
     for system in System::ALL.into_iter().chain(kvrocks) {
-        match system.version(&place.programs) {
+        match system.version(&config.binaries) {
             Ok(version) => results.systems.push((system, version)),
             Err(reason) => {
                 eprintln!("left out: {reason}");
@@ -155,7 +156,7 @@ fn measure(args: &Args) -> Result<Session> {
             }
         }
     }
-    let mut session = Session { place, results, is_ended, idle_share: 0.0 };
+    let mut session = Session { config, results, is_interrupted, idle_share: 0.0 };
     let compared = |session: &mut Session| compare::run(session, &chosen);
     run_part(&mut session, "comparison", compared);
     for part in chosen {
@@ -169,7 +170,7 @@ fn measure(args: &Args) -> Result<Session> {
             Part::Large | Part::Scale | Part::Cpu => run_cases(&mut session, part, args),
         }
     }
-    session.results.sync_times.push(SyncTime::measure(folder.path())?);
+    session.results.sync_times.push(SyncTime::measure(dir.path())?);
     Ok(session)
 }
 
@@ -188,7 +189,7 @@ fn run_cases(session: &mut Session, part: Part, args: &Args) {
 
 /// Runs a part. If the part fails or is interrupted, the page shows the partial results.
 fn run_part(session: &mut Session, name: &str, run: impl FnOnce(&mut Session) -> Result<()>) {
-    if session.check().is_err() {
+    if session.check_interrupted().is_err() {
         return;
     }
     eprintln!("{name}");
@@ -200,20 +201,20 @@ fn run_part(session: &mut Session, name: &str, run: impl FnOnce(&mut Session) ->
 }
 
 /// Returns a flag that SIGINT, SIGTERM and SIGHUP set. The run then stops its clusters and removes their data.
-fn end_on_interrupt() -> Result<Arc<AtomicBool>> {
+fn interrupt_flag() -> Result<Arc<AtomicBool>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let is_ended = Arc::new(AtomicBool::new(false));
+    let is_interrupted = Arc::new(AtomicBool::new(false));
     for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
         let signals = runtime.block_on(async { signal(kind) });
         let mut signals = signals.context("cannot listen for signals")?;
-        let flag = Arc::clone(&is_ended);
+        let flag = Arc::clone(&is_interrupted);
         runtime.spawn(async move {
             signals.recv().await;
             flag.store(true, Ordering::Relaxed);
         });
     }
     std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
-    Ok(is_ended)
+    Ok(is_interrupted)
 }
 
 fn now() -> Result<String> {

@@ -23,7 +23,7 @@ const OTHERS_SHARE_MAX: f64 = 0.1;
 
 /// Renders the HTML document.
 pub fn page(results: &Results) -> String {
-    let parts = [small_values(results), ycsb(results), compared(results)];
+    let parts = [small_values(results), ycsb(results), systems_section(results)];
     let sweeps = [value_sizes(results), clients(results), partitions(results), caches(results)];
     let rest =
         [changes(results), large(results), scale(results), cpu(results), Some(method(results))];
@@ -33,7 +33,7 @@ pub fn page(results: &Results) -> String {
         "{}{} All servers and the load generator share one machine with {} cores: compare the systems with each other, \
          not with figures from elsewhere. Measured on {}.",
         headline(results),
-        disturbance(results).map_or(String::new(), |warning| format!(" {warning}")),
+        noise_warning(results).map_or(String::new(), |warning| format!(" {warning}")),
         machine.cores,
         results.began.get(..10).unwrap_or_default(),
     );
@@ -53,7 +53,7 @@ pub fn headline(results: &Results) -> String {
 }
 
 /// Returns a warning if other processes used enough CPU time to skew the results.
-fn disturbance(results: &Results) -> Option<String> {
+fn noise_warning(results: &Results) -> Option<String> {
     let share = Spread::of(results.samples.iter().map(|it| it.others_share))?.median;
     (share > OTHERS_SHARE_MAX).then(|| {
         format!(
@@ -83,7 +83,7 @@ fn ratio(results: &Results, load: &str, one: System, other: System) -> Option<f6
     Spread::of(ratios).map(|ratio| ratio.median)
 }
 
-fn compared(results: &Results) -> Option<Study> {
+fn systems_section(results: &Results) -> Option<Study> {
     // The comparison measures each cluster while idle, and records no partition count for it.
     let idle = results.idle.iter().filter(|it| it.partitions.is_none());
     let columns = [
@@ -146,7 +146,7 @@ fn bars(
             value: Ok(spread.median),
             expected: None,
             range: Some((spread.low, spread.high)),
-            colour: colour_of(*system),
+            color: color_of(*system),
         })
     };
     let bars: Vec<Bar> = results.systems.iter().filter_map(bar).collect();
@@ -154,7 +154,7 @@ fn bars(
 }
 
 /// Returns the system's color index in the style sheet. Unreplicated systems are gray.
-fn colour_of(system: System) -> usize {
+fn color_of(system: System) -> usize {
     match system {
         System::Ringkv => 0,
         System::Etcd => 1,
@@ -276,7 +276,7 @@ fn details(results: &Results, part: Part) -> Option<Sheet> {
 }
 
 /// Notes that explain the columns and how they were measured.
-const EXPLAINED: [&str; 5] = [
+const COLUMN_NOTES: [&str; 5] = [
     "\"latency\" is the median: half of the requests take longer. \"p99\" is exceeded by one request in a hundred. \
      In a mix, both are those of the slower kind.",
     "\"server CPU\" is the CPU time that all servers together spend on a request, and \"client CPU\" that of the load \
@@ -290,12 +290,12 @@ const EXPLAINED: [&str; 5] = [
 fn method(results: &Results) -> Study {
     let machine = &results.machine;
     let mut sheet = Sheet::new("Machine", &["", "value"]);
-    let told = |text: &Option<String>| text.clone().unwrap_or_else(|| "unknown".to_owned());
+    let or_unknown = |text: &Option<String>| text.clone().unwrap_or_else(|| "unknown".to_owned());
     let mut rows = vec![
-        ("CPU", format!("{} cores, {}", machine.cores, told(&machine.processor))),
+        ("CPU", format!("{} cores, {}", machine.cores, or_unknown(&machine.processor))),
         ("memory", in_bytes(machine.memory_bytes)),
         ("disk", machine.disk.clone()),
-        ("system", format!("{}, Linux {}", told(&machine.distribution), machine.kernel)),
+        ("system", format!("{}, Linux {}", or_unknown(&machine.distribution), machine.kernel)),
     ];
     let names = ["sync of 4 KiB, before", "sync of 4 KiB, after"];
     for (name, time) in names.into_iter().zip(&results.sync_times) {
@@ -316,7 +316,7 @@ fn method(results: &Results) -> Study {
             effort.rounds,
             effort.rounds_alone,
         ),
-        notes: EXPLAINED.map(str::to_owned).into_iter().chain(left_out).collect(),
+        notes: COLUMN_NOTES.map(str::to_owned).into_iter().chain(left_out).collect(),
         sheets: vec![sheet],
         settings: json!(results.effort),
         ..Study::default()
@@ -327,8 +327,8 @@ fn method(results: &Results) -> Study {
 fn thousands(number: f64) -> String {
     let digits = format!("{number:.0}");
     let mut text = String::new();
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place) % 3 == 0 {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index) % 3 == 0 {
             text.push(',');
         }
         text.push(digit);
@@ -349,7 +349,7 @@ fn micros(micros: f64) -> String {
 /// Returns a short summary of the results for the terminal.
 pub fn summary(results: &Results) -> String {
     let mut text = format!("{}\n", headline(results));
-    if let Some(warning) = disturbance(results) {
+    if let Some(warning) = noise_warning(results) {
         text.push_str(&format!("{warning}\n"));
     }
     for (load, name) in [("put", "writes, 128 clients"), ("get", "reads, 128 clients")] {
@@ -377,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_written_for_people() {
+    fn numbers_are_formatted_readably() {
         let written = [0.4, 999.0, 1000.0, 1_234_567.0].map(thousands);
         assert_eq!(written, ["0", "999", "1,000", "1,234,567"]);
         let written = [12.3, 1500.0, 25_000.0, 2_500_000.0].map(micros);

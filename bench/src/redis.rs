@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use loadgen::{Client, End, Kind, Operation, Plan, Watchdog};
+use loadgen::{Client, Completion, Kind, Operation, Plan, Watchdog};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -56,7 +56,7 @@ impl RedisClient {
 }
 
 impl Client for RedisClient {
-    async fn perform(&mut self, index: u64, operation: Operation) -> (End, u64) {
+    async fn perform(&mut self, index: u64, operation: Operation) -> (Completion, u64) {
         self.plan.write_key(operation.key, &mut self.key);
         self.buffer.clear();
         match operation.kind {
@@ -70,20 +70,20 @@ impl Client for RedisClient {
         let stream = self.streams[master].take();
         let call = call(stream, &self.target.masters[master], &mut self.buffer);
         match self.watchdog.limit(Instant::now(), call).await {
-            None => (End::Timeout, 0),
-            Some(Err(end)) => (end, 0),
-            Some(Ok((stream, end))) => {
+            None => (Completion::Timeout, 0),
+            Some(Err(completion)) => (completion, 0),
+            Some(Ok((stream, completion))) => {
                 self.streams[master] = Some(stream);
-                (end, 0)
+                (completion, 0)
             }
         }
     }
 }
 
 /// Sends one command on a new blocking connection, and fails unless the command succeeds.
-pub fn execute(address: &str, words: &[&[u8]]) -> Result<()> {
+pub fn execute(address: &str, arguments: &[&[u8]]) -> Result<()> {
     let mut buffer = Vec::new();
-    write_command(words, &mut buffer);
+    write_command(arguments, &mut buffer);
     // `QUIT` makes the server close the connection, so the reply can be read to EOF without parsing it.
     write_command(&[b"QUIT"], &mut buffer);
     let mut stream = std::net::TcpStream::connect(address)?;
@@ -101,20 +101,20 @@ async fn call(
     stream: Option<TcpStream>,
     address: &str,
     buffer: &mut Vec<u8>,
-) -> Result<(TcpStream, End), End> {
+) -> Result<(TcpStream, Completion), Completion> {
     let mut stream = match stream {
         Some(stream) => stream,
-        None => connect(address).await.map_err(|_| End::Connect)?,
+        None => connect(address).await.map_err(|_| Completion::Connect)?,
     };
-    stream.write_all(buffer).await.map_err(|_| End::Broken)?;
+    stream.write_all(buffer).await.map_err(|_| Completion::Broken)?;
     buffer.clear();
     loop {
         match stream.read_buf(buffer).await {
-            Ok(0) | Err(_) => return Err(End::Broken),
+            Ok(0) | Err(_) => return Err(Completion::Broken),
             Ok(_) => {}
         }
-        if let Some(end) = end_of(buffer) {
-            return Ok((stream, end));
+        if let Some(completion) = classify(buffer) {
+            return Ok((stream, completion));
         }
     }
 }
@@ -125,26 +125,26 @@ async fn connect(address: &str) -> std::io::Result<TcpStream> {
     Ok(stream)
 }
 
-fn write_command(words: &[&[u8]], buffer: &mut Vec<u8>) {
-    buffer.extend_from_slice(format!("*{}\r\n", words.len()).as_bytes());
-    for word in words {
-        buffer.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        buffer.extend_from_slice(word);
+fn write_command(arguments: &[&[u8]], buffer: &mut Vec<u8>) {
+    buffer.extend_from_slice(format!("*{}\r\n", arguments.len()).as_bytes());
+    for argument in arguments {
+        buffer.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
+        buffer.extend_from_slice(argument);
         buffer.extend_from_slice(b"\r\n");
     }
 }
 
 /// Classifies a reply. Returns `None` if the reply is incomplete.
-fn end_of(reply: &[u8]) -> Option<End> {
+fn classify(reply: &[u8]) -> Option<Completion> {
     let line = reply.windows(2).position(|pair| pair == b"\r\n")?;
     match reply[0] {
-        b'+' => Some(End::Done),
-        b'$' if reply[1..line] == *b"-1" => Some(End::Miss),
+        b'+' => Some(Completion::Done),
+        b'$' if reply[1..line] == *b"-1" => Some(Completion::Miss),
         b'$' => {
             let length: usize = std::str::from_utf8(&reply[1..line]).ok()?.parse().ok()?;
-            (reply.len() >= line + 2 + length + 2).then_some(End::Done)
+            (reply.len() >= line + 2 + length + 2).then_some(Completion::Done)
         }
-        _ => Some(End::Rejected),
+        _ => Some(Completion::Rejected),
     }
 }
 
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_have_the_slots_that_redis_gives_them() {
+    fn key_slots_match_redis() {
         assert_eq!(crc16(b"123456789"), 0x31c3);
         // The expected slots come from `CLUSTER KEYSLOT`.
         for (key, slot) in [("foo", 12182), ("bar", 5061), ("hello", 866), ("", 0)] {
@@ -201,19 +201,19 @@ mod tests {
     }
 
     #[test]
-    fn replies_end_where_they_end() {
-        let table: [(&[u8], Option<End>); 8] = [
-            (b"+OK\r\n", Some(End::Done)),
+    fn replies_are_classified_only_when_complete() {
+        let table: [(&[u8], Option<Completion>); 8] = [
+            (b"+OK\r\n", Some(Completion::Done)),
             (b"+OK", None),
-            (b"$-1\r\n", Some(End::Miss)),
-            (b"$3\r\nabc\r\n", Some(End::Done)),
+            (b"$-1\r\n", Some(Completion::Miss)),
+            (b"$3\r\nabc\r\n", Some(Completion::Done)),
             (b"$3\r\nabc\r", None),
-            (b"$0\r\n\r\n", Some(End::Done)),
-            (b"-MOVED 1 127.0.0.1:1\r\n", Some(End::Rejected)),
+            (b"$0\r\n\r\n", Some(Completion::Done)),
+            (b"-MOVED 1 127.0.0.1:1\r\n", Some(Completion::Rejected)),
             (b"", None),
         ];
-        for (reply, end) in table {
-            assert_eq!(end_of(reply), end, "{}", String::from_utf8_lossy(reply));
+        for (reply, completion) in table {
+            assert_eq!(classify(reply), completion, "{}", String::from_utf8_lossy(reply));
         }
         let mut command = Vec::new();
         write_command(&[b"GET", b"k1"], &mut command);

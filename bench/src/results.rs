@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use loadgen::{Latency, Moment, Schedule};
+use loadgen::{Latency, Schedule, SlotSummary};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::System;
@@ -102,18 +102,18 @@ pub struct Figure {
     /// The result, with its unit.
     pub value: String,
     /// The figure's target. `None` for figures that only give context.
-    pub bar: Option<Bar>,
+    pub bar: Option<FigureTarget>,
 }
 
 /// The target for a figure. The output calls it a "bar".
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Bar {
+pub struct FigureTarget {
     /// The target as display text.
     pub text: String,
     pub is_met: bool,
 }
 
-impl Bar {
+impl FigureTarget {
     /// Returns `met` or `MISSED`.
     pub fn verdict(&self) -> &'static str {
         if self.is_met { "met" } else { "MISSED" }
@@ -244,13 +244,13 @@ pub struct Change {
     /// Operations started per second.
     pub rate: f64,
     /// Latency over time.
-    pub timeline: Vec<Moment>,
+    pub timeline: Vec<SlotSummary>,
     /// Start and end of the change, in seconds since the start of the load.
     pub span: (f64, f64),
     /// Reads scheduled before, during and after the change.
-    pub gets: [Moment; 3],
+    pub gets: [SlotSummary; 3],
     /// Writes scheduled before, during and after the change.
-    pub puts: [Moment; 3],
+    pub puts: [SlotSummary; 3],
     /// Bytes transferred between nodes.
     pub copied_bytes: u64,
     /// Resident memory of all nodes before the change, and its peak during the change.
@@ -285,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_lies_in_the_middle() {
+    fn spread_has_the_median_and_range() {
         let spread = |values: &[f64]| Spread::of(values.iter().copied());
         assert_eq!(spread(&[]), None);
         assert_eq!(spread(&[3.0]), Some(Spread { median: 3.0, low: 3.0, high: 3.0 }));

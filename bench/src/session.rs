@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use loadgen::{Distribution, Intensity, Plan, PlanOptions, Report, Schedule, UNFINISHED};
+use loadgen::{Distribution, Plan, PlanOptions, Report, RunOptions, Schedule, UNFINISHED};
 
-use crate::cluster::{Cluster, Place};
+use crate::cluster::{Cluster, ClusterConfig};
 use crate::machine::{self, Usage};
 use crate::results::{Cost, Idle, Part, Results, Sample};
 
@@ -19,20 +19,20 @@ const QUIET_SHARE: f64 = 0.2;
 /// Maximum wait for background work to finish after a load.
 const SETTLE_MAX: Duration = Duration::from_secs(15);
 /// Interval between CPU usage samples while a cluster settles.
-const SETTLE_LOOK: Duration = Duration::from_millis(250);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of clients, and of bytes in flight, during a preload.
 const PRELOAD_CLIENTS: usize = 128;
 const PRELOAD_BYTES: usize = 4 << 20;
 const PRELOAD_ATTEMPTS: usize = 3;
 /// How long an idle cluster is measured.
-const IDLE: Duration = Duration::from_secs(3);
+const IDLE_DURATION: Duration = Duration::from_secs(3);
 
 /// A benchmark run in progress.
 pub struct Session {
-    pub place: Place,
+    pub config: ClusterConfig,
     pub results: Results,
     /// Set when the user interrupts the run.
-    pub is_ended: Arc<AtomicBool>,
+    pub is_interrupted: Arc<AtomicBool>,
     /// Idle CPU usage of the current cluster as a fraction of one core, or 0 if it is negligible.
     pub idle_share: f64,
 }
@@ -100,21 +100,22 @@ impl Session {
         load: &Load,
         varied: f64,
     ) -> Result<()> {
-        self.check()?;
+        self.check_interrupted()?;
         let (usage, syncs, own) = (cluster.usage(), cluster.syncs(), own_usage());
-        let (busy, started) = (machine::busy(), Instant::now());
+        let (busy, started) = (machine::busy_cpu_time(), Instant::now());
         let schedule = self.results.effort.schedule();
         let seed = self.results.samples.len() as u64;
-        let report = cluster.load(load, seed, schedule, &self.intensity(load.clients))?;
-        let client = own_usage().processor.saturating_sub(own.processor);
-        let server = cluster.usage().processor.saturating_sub(usage.processor);
-        let others = (machine::busy() - busy).saturating_sub(client + server).as_secs_f64();
+        let report = cluster.load(load, seed, schedule, &self.run_options(load.clients))?;
+        let client = own_usage().cpu_time.saturating_sub(own.cpu_time);
+        let server = cluster.usage().cpu_time.saturating_sub(usage.cpu_time);
+        let others =
+            (machine::busy_cpu_time() - busy).saturating_sub(client + server).as_secs_f64();
         let capacity = started.elapsed().as_secs_f64() * self.results.machine.cores as f64;
         // Include the background work caused by the load in its cost.
         self.settle(cluster)?;
         let (usage_now, syncs_now) = (cluster.usage(), cluster.syncs());
         let operations = report.operations.max(1) as f64;
-        let server = usage_now.processor.saturating_sub(usage.processor);
+        let server = usage_now.cpu_time.saturating_sub(usage.cpu_time);
         let written = usage_now.written_bytes.saturating_sub(usage.written_bytes);
         let cost = Cost {
             server_micros: server.as_secs_f64() * 1e6 / operations,
@@ -142,7 +143,7 @@ impl Session {
 
     /// Runs a load against a cluster without recording a sample.
     pub fn load(&self, cluster: &Cluster, load: &Load, schedule: Schedule) -> Result<Report> {
-        cluster.load(load, 0, schedule, &self.intensity(load.clients))
+        cluster.load(load, 0, schedule, &self.run_options(load.clients))
     }
 
     /// Writes every key of a load. Repeats the preload if some writes fail, which can happen on a busy machine.
@@ -151,7 +152,7 @@ impl Session {
         let clients = (PRELOAD_BYTES / load.value_bytes).clamp(1, PRELOAD_CLIENTS);
         let mut errors = BTreeMap::new();
         for _ in 0..PRELOAD_ATTEMPTS {
-            let report = cluster.load(load, 0, Schedule::Preload, &self.intensity(clients))?;
+            let report = cluster.load(load, 0, Schedule::Preload, &self.run_options(clients))?;
             self.settle(cluster)?;
             if report.operations >= load.keys {
                 return Ok(());
@@ -162,15 +163,15 @@ impl Session {
     }
 
     /// Records the resource usage of an idle cluster.
-    pub fn watch_idle(&mut self, cluster: &Cluster, partitions: Option<u32>) -> Result<()> {
+    pub fn measure_idle(&mut self, cluster: &Cluster, partitions: Option<u32>) -> Result<()> {
         self.settle(cluster)?;
         let (before, started) = (cluster.usage(), Instant::now());
-        std::thread::sleep(IDLE);
+        std::thread::sleep(IDLE_DURATION);
         let now = cluster.usage();
         self.results.idle.push(Idle {
             system: cluster.system,
             partitions,
-            processor_share: share(before, now, started),
+            processor_share: cpu_share(before, now, started),
             resident_bytes: now.resident_bytes,
         });
         Ok(())
@@ -181,33 +182,33 @@ impl Session {
         let deadline = Instant::now() + SETTLE_MAX;
         let mut before = cluster.usage();
         while Instant::now() < deadline {
-            self.check()?;
+            self.check_interrupted()?;
             let started = Instant::now();
-            std::thread::sleep(SETTLE_LOOK);
+            std::thread::sleep(SETTLE_POLL_INTERVAL);
             let now = cluster.usage();
-            if share(before, now, started) < self.idle_share + QUIET_SHARE {
+            if cpu_share(before, now, started) < self.idle_share + QUIET_SHARE {
                 break;
             }
             before = now;
         }
-        self.check()
+        self.check_interrupted()
     }
 
     /// Fails if the run was interrupted.
-    pub fn check(&self) -> Result<()> {
-        match self.is_ended.load(Ordering::Relaxed) {
+    pub fn check_interrupted(&self) -> Result<()> {
+        match self.is_interrupted.load(Ordering::Relaxed) {
             true => bail!("interrupted"),
             false => Ok(()),
         }
     }
 
     /// Returns the options for a load with `clients` connections that stops when the run is interrupted.
-    pub fn intensity(&self, clients: usize) -> Intensity {
-        Intensity {
+    pub fn run_options(&self, clients: usize) -> RunOptions {
+        RunOptions {
             connections: clients,
             threads: self.results.machine.cores.min(THREADS_MAX),
-            slot: None,
-            is_ended: Arc::clone(&self.is_ended),
+            slot_width: None,
+            should_stop: Arc::clone(&self.is_interrupted),
         }
     }
 }
@@ -216,7 +217,7 @@ fn own_usage() -> Usage {
     Usage::of([std::process::id()])
 }
 
-fn share(before: Usage, now: Usage, started: Instant) -> f64 {
-    let used = now.processor.saturating_sub(before.processor);
+fn cpu_share(before: Usage, now: Usage, started: Instant) -> f64 {
+    let used = now.cpu_time.saturating_sub(before.cpu_time);
     used.as_secs_f64() / started.elapsed().as_secs_f64()
 }

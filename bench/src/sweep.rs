@@ -15,17 +15,17 @@ const PARTITIONS: [u32; 4] = [64, 256, 1024, 4096];
 /// Cache sizes as a fraction of the data size.
 const CACHE_SHARES: [f64; 4] = [0.1, 0.3, 0.9, 2.7];
 /// Client counts for the other sweeps. The value size sweep uses fewer clients, because nodes reject requests that exceed their memory budget.
-const CLIENTS_USUAL: usize = 64;
-const CLIENTS_OF_LARGE: usize = 16;
+const CLIENTS_DEFAULT: usize = 64;
+const CLIENTS_LARGE_VALUES: usize = 16;
 /// Maximum size of the data set for each value size.
-const BYTES_OF_SIZE: usize = 128 << 20;
+const DATA_BYTES_MAX: usize = 128 << 20;
 
 /// Sweeps the value size. Each size gets a new cluster, so that small values do not pay for the compaction of large values.
 pub fn value_sizes(session: &mut Session) -> Result<()> {
     for value_bytes in VALUE_BYTES {
-        let cluster = Cluster::ringkv(&session.place, &[])?;
-        let keys = session.results.effort.keys.min((BYTES_OF_SIZE / value_bytes) as u64);
-        let loads = puts_and_gets(CLIENTS_OF_LARGE, keys, value_bytes);
+        let cluster = Cluster::ringkv(&session.config, &[])?;
+        let keys = session.results.effort.keys.min((DATA_BYTES_MAX / value_bytes) as u64);
+        let loads = puts_and_gets(CLIENTS_LARGE_VALUES, keys, value_bytes);
         session.preload(&cluster, &loads[0])?;
         for _ in 0..session.results.effort.rounds_alone {
             for load in &loads {
@@ -38,7 +38,7 @@ pub fn value_sizes(session: &mut Session) -> Result<()> {
 
 /// Sweeps the number of clients.
 pub fn clients(session: &mut Session) -> Result<()> {
-    let cluster = Cluster::ringkv(&session.place, &[])?;
+    let cluster = Cluster::ringkv(&session.config, &[])?;
     let keys = session.results.effort.keys;
     let loads = CLIENTS.map(|clients| puts_and_gets(clients, keys, 256));
     session.preload(&cluster, &loads[0][0])?;
@@ -53,9 +53,9 @@ pub fn clients(session: &mut Session) -> Result<()> {
 /// Sweeps the number of partitions, with a new cluster for each step.
 pub fn partitions(session: &mut Session) -> Result<()> {
     for partitions in PARTITIONS {
-        let cluster = Cluster::ringkv(&session.place, &["--partitions", &partitions.to_string()])?;
-        let loads = puts_and_gets(CLIENTS_USUAL, session.results.effort.keys, 256);
-        session.watch_idle(&cluster, Some(partitions))?;
+        let cluster = Cluster::ringkv(&session.config, &["--partitions", &partitions.to_string()])?;
+        let loads = puts_and_gets(CLIENTS_DEFAULT, session.results.effort.keys, 256);
+        session.measure_idle(&cluster, Some(partitions))?;
         session.idle_share = session.results.idle.last().map_or(0.0, |idle| idle.processor_share);
         session.preload(&cluster, &loads[0])?;
         for _ in 0..session.results.effort.rounds_alone {
@@ -69,9 +69,9 @@ pub fn partitions(session: &mut Session) -> Result<()> {
 
 /// Sweeps the block cache size, restarting the nodes on the same data for each step.
 pub fn caches(session: &mut Session) -> Result<()> {
-    let mut cluster = Cluster::ringkv(&session.place, &[])?;
+    let mut cluster = Cluster::ringkv(&session.config, &[])?;
     let keys = session.results.effort.keys_of_data;
-    let [put, get] = puts_and_gets(CLIENTS_USUAL, keys, 1000);
+    let [put, get] = puts_and_gets(CLIENTS_DEFAULT, keys, 1000);
     session.preload(&cluster, &put)?;
     let data_bytes = (keys as usize * put.value_bytes) as f64;
     for share in CACHE_SHARES {

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use fuzz::trio::Trio;
-use fuzz::{SEPARATOR, cluster_of, node_id};
+use fuzz::{SEPARATOR, decode_cluster, node_id};
 use integration_tests::simulation::disk::Disk;
 use integration_tests::simulation::{Profile, Setup, World};
 use kvcore::cluster::{ClusterCommand, ClusterState, apply};
@@ -14,8 +14,8 @@ use kvcore::partition::EntryPayload;
 use kvcore::{GroupId, Level, Revision, Settings, codec};
 use kvnode::rpc::events::EventCursor;
 use kvnode::rpc::listing::KeyRange;
-use kvnode::rpc::messages::{PeerAnswer, PeerRequest};
-use kvnode::transport::body::{append_answer, append_message, append_request};
+use kvnode::rpc::messages::{PeerRequest, PeerResponse};
+use kvnode::transport::body::{append_message, append_request, append_response};
 use kvnode::transport::frame::{FrameKind, Sender, append_frame};
 use placement::{Epoch, PartitionId};
 use raft::eraftpb::EntryType;
@@ -86,8 +86,8 @@ fn main() -> io::Result<()> {
         let (profile, founders, spares, zones) = (Profile::plans(), 4, 2, 2);
         let setup = Setup { settings, profile, founders, spares, zones, ..Setup::of_seed(seed) };
         let mut world = World::new(Setup { partition_bits: 2, ..setup });
-        world.run_to_the_end().expect("the simulated cluster works");
-        assert_eq!(*world.founding, cluster_of(founders, 2), "the commands are for that state");
+        world.run_and_check().expect("the simulated cluster works");
+        assert_eq!(*world.founding, decode_cluster(founders, 2), "the commands are for that state");
         write_logs(seed, &world)?;
     }
     write_messages(false)?;
@@ -187,7 +187,7 @@ fn write_messages(is_published: bool) -> io::Result<()> {
 }
 
 fn write_requests() -> io::Result<()> {
-    let state = || Box::new(cluster_of(3, 1));
+    let state = || Box::new(decode_cluster(3, 1));
     let partition = PartitionId::new(1);
     let mut partitions: Vec<PathBuf> = fs::read_dir(folder("partition_log"))?
         .map(|entry| Ok(entry?.path()))
@@ -213,14 +213,14 @@ fn write_requests() -> io::Result<()> {
     let writes = commands.into_iter().map(|command| PeerRequest::Write { partition, command });
     let others = [
         PeerRequest::Identify,
-        PeerRequest::AcceptFounding(state()),
+        PeerRequest::AcceptBootstrap(state()),
         PeerRequest::Register(registration),
         PeerRequest::Cluster(ClusterCommand::Scrub { at_ms: 1 }),
         PeerRequest::List {
             partitions: vec![partition],
             range: range.to_forward().expect("it has no upper bound"),
         },
-        PeerRequest::ListRange {
+        PeerRequest::ScanRange {
             partitions: vec![partition],
             range: KeyRange { before: Some(Bytes::from_static(b"kz")), reverse: true, ..range },
         },
@@ -239,13 +239,13 @@ fn write_requests() -> io::Result<()> {
         write("nodes", &number.to_string(), [&hello, &request])?;
     }
     let answers = [
-        PeerAnswer::View { newer: Some(state()), confirmed: true },
-        PeerAnswer::Report(Box::default()),
-        PeerAnswer::SupportedLevel(4),
+        PeerResponse::View { newer: Some(state()), confirmed: true },
+        PeerResponse::Report(Box::default()),
+        PeerResponse::SupportedLevel(4),
     ];
     for (number, answer) in answers.iter().enumerate() {
         let mut body = Vec::new();
-        append_answer(&mut body, 1, answer);
+        append_response(&mut body, 1, answer);
         write("frames", &format!("answer-{number}"), [&frame(FrameKind::Answers, &body)])?;
     }
     Ok(())

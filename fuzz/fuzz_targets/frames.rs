@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 
 use fuzz::{seal_frame, sealed};
 use kvnode::transport::body::{
-    append_answer, append_message, append_request, message_items, message_size, parse_answers,
-    parse_messages, parse_requests,
+    append_message, append_request, append_response, message_items, message_size, parse_messages,
+    parse_requests, parse_responses,
 };
 use kvnode::transport::frame::{Frame, FrameKind, FrameReader};
 use libfuzzer_sys::fuzz_target;
@@ -28,7 +28,7 @@ fuzz_target!(|input: &[u8]| {
 fn read(Frame { kind, sender: _, body }: &Frame) {
     let mut again = Vec::new();
     match kind {
-        FrameKind::Hello | FrameKind::HelloAnswer | FrameKind::Meeting => {}
+        FrameKind::Hello | FrameKind::HelloResponse | FrameKind::Meeting => {}
         FrameKind::Messages => {
             let Ok(messages) = parse_messages(body) else { return };
             for message in &messages {
@@ -50,15 +50,15 @@ fn read(Frame { kind, sender: _, body }: &Frame) {
             }
         }
         FrameKind::Answers => {
-            let Ok(answers) = parse_answers(body) else { return };
+            let Ok(answers) = parse_responses(body) else { return };
             for (id, answer) in answers {
                 let Ok(answer) = answer else { continue };
                 let _ = (answer.size(), answer.supported_level());
                 again.clear();
-                append_answer(&mut again, id, &answer);
-                let (_, read) = parse_answers(&again).expect("as it was written").remove(0);
+                append_response(&mut again, id, &answer);
+                let (_, read) = parse_responses(&again).expect("as it was written").remove(0);
                 assert_eq!(read.expect("as it was written"), answer);
-                let _ = answer.into_refusal();
+                let _ = answer.into_rejection();
             }
         }
     }

@@ -3,12 +3,12 @@
 
 use std::sync::LazyLock;
 
-use fuzz::{cluster_of, parts, sealed};
+use fuzz::{decode_cluster, parts, sealed};
 use kvcore::cluster::{ClusterCommand, ClusterState, apply};
 use kvcore::{Revision, codec};
 use libfuzzer_sys::fuzz_target;
 
-static FOUNDING: LazyLock<ClusterState> = LazyLock::new(|| cluster_of(4, 2));
+static FOUNDING: LazyLock<ClusterState> = LazyLock::new(|| decode_cluster(4, 2));
 
 fuzz_target!(|input: &[u8]| {
     let mut state = FOUNDING.clone();

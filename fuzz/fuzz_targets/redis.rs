@@ -23,7 +23,7 @@ const CONTEXT: Context =
 thread_local!(static LUA: RefCell<Lua> = RefCell::new(Lua::new().expect("an interpreter")));
 
 fuzz_target!(|input: &[u8]| {
-    let Some((&piece, rest)) = input.split_first() else { return };
+    let Some((&chunk, rest)) = input.split_first() else { return };
     let limits = ParserLimits {
         argument_bytes_max: VALUE_BYTES_MAX,
         request_bytes_max: 16 * VALUE_BYTES_MAX,
@@ -32,8 +32,8 @@ fuzz_target!(|input: &[u8]| {
     let (mut state, mut rows) = (PartitionState::default(), RecordMap::default());
     let (mut queued, mut is_queueing, mut database) = (Vec::new(), false, Database::ZERO);
     state.advance_clock(NOW_MS);
-    for piece in rest.chunks(usize::from(piece).max(1)) {
-        buffer.extend_from_slice(piece);
+    for chunk in rest.chunks(usize::from(chunk).max(1)) {
+        buffer.extend_from_slice(chunk);
         loop {
             let words = match parser.next(&mut buffer) {
                 Ok(Some(Request::Command(words))) => words,
@@ -59,7 +59,7 @@ fn exec(state: &mut PartitionState, rows: &mut RecordMap, queued: Vec<Queued>) {
     };
     let mut replies: Vec<_> = parts.iter().map(|part| run(state, rows, part)).collect();
     for reply in slots.into_iter().filter_map(|slot| slot.resolve(&mut replies).ok()) {
-        reply.write(Protocol::Three, &mut BytesMut::new());
+        reply.write(Protocol::Resp3, &mut BytesMut::new());
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use fuzz::{parts, sealed};
 use kvcore::cluster::{
-    ClusterCommand, ClusterState, apply, check_successor, node_state, refounded, rollback_order,
+    ClusterCommand, ClusterState, apply, check_successor, node_state, refounded, rollback_proposal,
 };
 use kvcore::identity::Incarnation;
 use kvcore::{Revision, codec};
@@ -34,10 +34,10 @@ fn look_at(state: &ClusterState) {
         let _ = (state.participants(group), state.members(group));
     }
     for node in state.nodes.keys() {
-        let _ = (node_state(state, *node), state.predecessor(*node), state.waited_for());
+        let _ = (node_state(state, *node), state.predecessor(*node), state.awaited_nodes());
     }
     for plan in &state.plans {
-        let _ = rollback_order(state, plan.id, 0);
+        let _ = rollback_proposal(state, plan.id, 0);
     }
     if let Some(node) = state.nodes.keys().next() {
         let _ = refounded(state, (*node, Incarnation::default()), &BTreeSet::new(), 0);

@@ -65,7 +65,7 @@ pub fn node_id(number: usize) -> NodeId {
 }
 
 /// Returns the bootstrap state of a cluster whose nodes are in two zones.
-pub fn cluster_of(nodes: usize, partition_bits: u8) -> ClusterState {
+pub fn decode_cluster(nodes: usize, partition_bits: u8) -> ClusterState {
     let founder = |number: usize| Registration {
         id: node_id(number),
         name: NodeName::parse(&format!("n{number}")).expect("a legal name"),

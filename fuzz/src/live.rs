@@ -5,7 +5,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvcore::decisions::bootstrap::FoundingOptions;
+use kvcore::decisions::bootstrap::BootstrapOptions;
 use kvcore::{Faults, Settings};
 use kvnode::frontend::limits::ClientLimits;
 use kvnode::frontend::state::Frontend;
@@ -19,7 +19,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 /// A response counts as complete when the node sends nothing for this long.
-const SILENCE: Duration = Duration::from_millis(50);
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A running node.
 pub struct Live {
@@ -64,7 +64,7 @@ impl Live {
             });
             let node = Arc::new(node.await.expect("the node starts"));
             let peer_address = node.peer_address();
-            let options = FoundingOptions {
+            let options = BootstrapOptions {
                 partition_bits: PartitionBits::new(2).expect("few partitions"),
                 replication_factor: ReplicationFactor::DEFAULT,
                 vnodes_per_node: 4,
@@ -94,7 +94,7 @@ impl Live {
 /// Sends `bytes` on a new connection, and reads and discards the response.
 pub fn send(address: SocketAddr, bytes: &[u8]) {
     let mut connection = TcpStream::connect(address).expect("the node listens");
-    connection.set_read_timeout(Some(SILENCE)).expect("it is more than nothing");
+    connection.set_read_timeout(Some(SILENCE_TIMEOUT)).expect("it is more than nothing");
     // The node may close the connection before it has read everything.
     let _ = connection.write_all(bytes).and_then(|()| connection.shutdown(Shutdown::Write));
     let mut answer = [0; 1 << 16];

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvcore::cluster::{
-    self, ClusterCommand, ClusterOutcome, ClusterState, FOUNDING_REVISION, PlanProposal,
+    self, BOOTSTRAP_REVISION, ClusterCommand, ClusterOutcome, ClusterState, PlanProposal,
 };
 use kvcore::message::PeerMessage;
 use kvcore::partition::{Command, Condition};
@@ -16,7 +16,7 @@ use kvcore::{Core, CoreConfig, Effect, Event, Faults, GroupId, Settings, Snapsho
 use migration::{Advance, MoveId, Step, Transition};
 use placement::{Change, Epoch, NodeId, PartitionId, PlanRules, TokenPolicy};
 
-use crate::{cluster_of, node_id};
+use crate::{decode_cluster, node_id};
 
 /// Two partitions.
 const PARTITION_BITS: u8 = 1;
@@ -36,7 +36,7 @@ struct Node {
     core: Core<()>,
     disk: MemoryStore,
     inbox: Vec<Event<()>>,
-    has_ended: bool,
+    is_removed: bool,
 }
 
 impl Trio {
@@ -78,15 +78,15 @@ impl Trio {
         for _ in 0..ROUNDS_PER_TICK {
             for number in 0..self.nodes.len() {
                 let (node, mut effects) = (&mut self.nodes[number], Vec::new());
-                if node.has_ended {
+                if node.is_removed {
                     continue;
                 }
                 let turn = node.core.turn(self.now, &mut node.inbox, &mut node.disk, &mut effects);
                 match turn {
                     Ok(()) => {}
                     // A peer claimed that this node had acknowledged entries missing from its log. The node must trust that claim and stop.
-                    Err(error) if error.what == kvcore::storage::StoreError::FORGOTTEN => {
-                        node.has_ended = true
+                    Err(error) if error.what == kvcore::storage::StoreError::LOST_ENTRIES => {
+                        node.is_removed = true
                     }
                     Err(error) => panic!("a node ends: {error}"),
                 }
@@ -110,7 +110,7 @@ impl Trio {
 
 fn boot(number: usize, disk: MemoryStore, settings: &Settings, now: Time) -> Node {
     let config = CoreConfig {
-        provenance: kvcore::identity::Provenance::default(),
+        provenance: kvcore::identity::IdentityState::default(),
         node: node_id(number),
         settings: settings.clone(),
         faults: Faults::NONE,
@@ -120,17 +120,17 @@ fn boot(number: usize, disk: MemoryStore, settings: &Settings, now: Time) -> Nod
         logger: None,
     };
     let core = Core::boot(config, disk.boot(), &mut Vec::new());
-    Node { core, disk, inbox: Vec::new(), has_ended: false }
+    Node { core, disk, inbox: Vec::new(), is_removed: false }
 }
 
 /// Returns the bootstrap state with a drain plan. The plan's transfers are in progress or, if `is_published`, its ring is published.
 fn with_plan(is_published: bool) -> ClusterState {
-    let mut state = cluster_of(4, PARTITION_BITS);
+    let mut state = decode_cluster(4, PARTITION_BITS);
     let changes = vec![Change::Drain(node_id(3))];
     let rules = PlanRules { policy: TokenPolicy::Balanced, vnodes_per_node: 4 };
     let plan = placement::plan(&state.ring, &changes, &rules).expect("three nodes are enough");
     let order = Box::new(PlanProposal::of(&plan, 0));
-    let mut apply = |command| cluster::apply(&mut state, FOUNDING_REVISION, command);
+    let mut apply = |command| cluster::apply(&mut state, BOOTSTRAP_REVISION, command);
     let _ = apply(ClusterCommand::StageAll(changes));
     let ClusterOutcome::Planned(plan) = apply(ClusterCommand::Apply(order)) else {
         panic!("the plan is legal")
@@ -172,7 +172,7 @@ fn snapshot(store: &MemoryStore, group: GroupId) -> Option<BuiltSnapshot> {
         checksum: 1,
         system_chunks: 0,
         is_streamed: false,
-        tenures: record.tenures.clone(),
+        term_ranges: record.term_ranges.clone(),
     };
     Some(BuiltSnapshot { position: progress.applied, manifest })
 }

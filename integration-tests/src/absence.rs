@@ -27,10 +27,10 @@ const ATTEMPTS: usize = 20;
 /// Timeout of the catch-up, for each attempt at a snapshot.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(120);
 /// Interval between samples of the nodes' memory.
-const SAMPLE: Duration = Duration::from_millis(50);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// The node that goes down, and a node that stays up.
-const AWAY: usize = 2;
-const STAYS: usize = 0;
+const ABSENT: usize = 2;
+const PRESENT: usize = 0;
 
 #[derive(Clone, Copy, Debug)]
 pub struct AbsenceOptions {
@@ -40,17 +40,17 @@ pub struct AbsenceOptions {
     pub value_bytes: usize,
     /// How many times every key is written. Each round grows the log, but not the snapshot.
     pub rounds: u64,
-    pub midway: Midway,
+    pub fault: TransferFault,
 }
 
 /// The fault to inject during the snapshot transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Midway {
-    Nothing,
+pub enum TransferFault {
+    None,
     /// The receiver is killed and restarted.
-    ItIsKilled,
+    KillReceiver,
     /// The sender is killed, and stays down until the receiver has caught up.
-    ItsSourceIsKilled,
+    KillSender,
 }
 
 /// The measurements of a run.
@@ -80,8 +80,8 @@ pub async fn run(options: AbsenceOptions) -> anyhow::Result<Report> {
     let cluster = Cluster::start(cluster_options).await?;
     // Pausing moves must not pause the snapshot that a voter needs to catch up.
     kvctl_ok(&cluster, &["migrate", "throttle", "--bytes-per-second", "0"]).await?;
-    let before = replica(&cluster, AWAY).await?;
-    cluster.node(AWAY).kill()?;
+    let before = replica(&cluster, ABSENT).await?;
+    cluster.node(ABSENT).kill()?;
     for round in 0..options.rounds {
         fill(&cluster, options, round).await?;
     }
@@ -90,15 +90,15 @@ pub async fn run(options: AbsenceOptions) -> anyhow::Result<Report> {
     let peak = Arc::new([const { AtomicU64::new(0) }; 3]);
     let is_done = AtomicBool::new(false);
     let sampling = sample(&cluster, &peak, &is_done);
-    let returning = async {
-        let returned = come_back(&cluster, options).await;
+    let catching_up = async {
+        let result = restart_and_catch_up(&cluster, options).await;
         is_done.store(true, Ordering::Relaxed);
-        returned
+        result
     };
-    let ((), returned) = tokio::join!(sampling, returning);
-    let (killed_at_bytes, caught_up) = returned?;
+    let ((), result) = tokio::join!(sampling, catching_up);
+    let (killed_at_bytes, caught_up) = result?;
 
-    let after = replica(&cluster, AWAY).await?;
+    let after = replica(&cluster, ABSENT).await?;
     ensure!(
         after.generation > before.generation,
         "the node caught up without a snapshot: its log was retained, so the test proves nothing ({after:?})"
@@ -117,26 +117,29 @@ pub async fn run(options: AbsenceOptions) -> anyhow::Result<Report> {
 }
 
 /// Starts the node, injects the fault, and waits until the node has applied as much as the other nodes. Returns the size of its data directory at the fault, and the catch-up time.
-async fn come_back(cluster: &Cluster, options: AbsenceOptions) -> anyhow::Result<(u64, Duration)> {
-    let node = cluster.node(AWAY);
+async fn restart_and_catch_up(
+    cluster: &Cluster,
+    options: AbsenceOptions,
+) -> anyhow::Result<(u64, Duration)> {
+    let node = cluster.node(ABSENT);
     let mut killed_at = 0;
-    let leader = cluster.leader_of(STAYS, b"absent-0").await?;
-    let other = (0..cluster.nodes().len()).find(|it| ![AWAY, leader].contains(it));
-    let stays = match options.midway {
-        Midway::Nothing | Midway::ItIsKilled => STAYS,
-        Midway::ItsSourceIsKilled => other.context("there are three nodes")?,
+    let leader = cluster.leader_of(PRESENT, b"absent-0").await?;
+    let other = (0..cluster.nodes().len()).find(|it| ![ABSENT, leader].contains(it));
+    let present = match options.fault {
+        TransferFault::None | TransferFault::KillReceiver => PRESENT,
+        TransferFault::KillSender => other.context("there are three nodes")?,
     };
-    let mark = replica(cluster, stays).await?.applied_index;
-    if options.midway != Midway::Nothing {
+    let target_index = replica(cluster, present).await?.applied_index;
+    if options.fault != TransferFault::None {
         node.start()?;
-        let enough = options.values * options.value_bytes as u64 * 2 / 5;
+        let threshold = options.values * options.value_bytes as u64 * 2 / 5;
         killed_at = wait_for("half a snapshot", CATCH_UP_DEADLINE, async || {
             let bytes = bytes_below(&node.data_dir);
-            if bytes >= enough { Ok(bytes) } else { Err(format!("{bytes} bytes received")) }
+            if bytes >= threshold { Ok(bytes) } else { Err(format!("{bytes} bytes received")) }
         })
         .await?;
-        let dies = if options.midway == Midway::ItIsKilled { AWAY } else { leader };
-        cluster.node(dies).kill()?;
+        let victim = if options.fault == TransferFault::KillReceiver { ABSENT } else { leader };
+        cluster.node(victim).kill()?;
     }
     let started = Instant::now();
     if !node.is_started() {
@@ -144,37 +147,37 @@ async fn come_back(cluster: &Cluster, options: AbsenceOptions) -> anyhow::Result
     }
     wait_for("the node to catch up", CATCH_UP_DEADLINE, async || {
         node.check_running().map_err(|error| error.to_string())?;
-        let replica = replica(cluster, AWAY).await.map_err(|error| format!("{error:#}"))?;
-        if replica.applied_index >= mark { Ok(()) } else { Err(format!("{replica:?}")) }
+        let replica = replica(cluster, ABSENT).await.map_err(|error| format!("{error:#}"))?;
+        if replica.applied_index >= target_index { Ok(()) } else { Err(format!("{replica:?}")) }
     })
     .await?;
     let caught_up = started.elapsed();
-    if options.midway == Midway::ItsSourceIsKilled {
+    if options.fault == TransferFault::KillSender {
         // The receiver must detect the dead sender without waiting for a timeout, however slow the machine is.
         ensure!(!node.log().contains("no chunk received"), "the transfer waited for a dead sender");
         cluster.restart(leader).await?;
     }
-    cluster.wait_node_ready(AWAY).await?;
+    cluster.wait_node_ready(ABSENT).await?;
     Ok((killed_at, caught_up))
 }
 
 /// Checks every value twice: with stale reads of the node's own replica, and with the node as part of the only majority.
 async fn check_values(cluster: &Cluster, options: AbsenceOptions) -> anyhow::Result<()> {
-    read_all(cluster, AWAY, options, "?consistency=stale").await?;
-    cluster.node(STAYS).kill()?;
-    read_all(cluster, AWAY, options, "").await?;
-    cluster.restart(STAYS).await
+    read_all(cluster, ABSENT, options, "?consistency=stale").await?;
+    cluster.node(PRESENT).kill()?;
+    read_all(cluster, ABSENT, options, "").await?;
+    cluster.restart(PRESENT).await
 }
 
 async fn fill(cluster: &Cluster, options: AbsenceOptions, round: u64) -> anyhow::Result<()> {
     let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
-        let mut wire = Wire::new(cluster.node(STAYS).client_address());
+        let mut wire = Wire::new(cluster.node(PRESENT).client_address());
         writers.spawn(async move {
             for number in (writer..options.values).step_by(usize::try_from(WRITERS)?) {
                 let body = value(number, round, options.value_bytes);
                 let request = Request::put(format!("/v1/kv/absent-{number}"), body);
-                surely(&mut wire, &request, 204).await?;
+                send_until_status(&mut wire, &request, 204).await?;
             }
             anyhow::Ok(())
         });
@@ -194,21 +197,25 @@ async fn read_all(
     let mut wire = Wire::new(cluster.node(node).client_address());
     for number in 0..options.values {
         let request = Request::get(format!("/v1/kv/absent-{number}{query}"));
-        let read = surely(&mut wire, &request, 200).await?;
-        let want = value(number, options.rounds - 1, options.value_bytes);
-        ensure!(read == want, "absent-{number} has a wrong value{query}");
+        let read = send_until_status(&mut wire, &request, 200).await?;
+        let expected = value(number, options.rounds - 1, options.value_bytes);
+        ensure!(read == expected, "absent-{number} has a wrong value{query}");
     }
     Ok(())
 }
 
 /// Retries an idempotent request until the response has `status`.
-async fn surely(wire: &mut Wire, request: &Request, status: u16) -> anyhow::Result<Bytes> {
+async fn send_until_status(
+    wire: &mut Wire,
+    request: &Request,
+    status: u16,
+) -> anyhow::Result<Bytes> {
     let mut last = String::new();
     for _ in 0..ATTEMPTS {
         match wire.exchange(request, TIMEOUT).await {
-            Exchange::Answered(reply) if reply.status == status => return Ok(reply.body.into()),
-            Exchange::Answered(reply) => last = reply.to_string(),
-            Exchange::NotSent(why) | Exchange::Lost(why) => last = why,
+            Exchange::Responded(reply) if reply.status == status => return Ok(reply.body.into()),
+            Exchange::Responded(reply) => last = reply.to_string(),
+            Exchange::NotSent(reason) | Exchange::Lost(reason) => last = reason,
         }
     }
     anyhow::bail!("{} {}: {last}", request.method, request.path)
@@ -231,7 +238,7 @@ async fn replica(cluster: &Cluster, node: usize) -> anyhow::Result<ReplicaInfo> 
 }
 
 async fn sample(cluster: &Cluster, peak: &[AtomicU64; 3], is_done: &AtomicBool) {
-    let mut pace = interval(SAMPLE);
+    let mut pace = interval(SAMPLE_INTERVAL);
     while !is_done.load(Ordering::Relaxed) {
         pace.tick().await;
         for (peak, now) in peak.iter().zip(memory(cluster)) {

@@ -19,15 +19,15 @@ pub struct Background {
 }
 
 impl Background {
-    pub fn start(program: &Path, arguments: &[&str]) -> anyhow::Result<Self> {
+    pub fn start(binary: &Path, arguments: &[&str]) -> anyhow::Result<Self> {
         let (stdout, stderr) = (NamedTempFile::new()?, NamedTempFile::new()?);
-        let child = Command::new(program)
+        let child = Command::new(binary)
             .args(arguments)
             .stdout(stdout.reopen()?)
             .stderr(stderr.reopen()?)
             .kill_on_drop(true)
             .spawn()
-            .with_context(|| format!("cannot start {}", program.display()))?;
+            .with_context(|| format!("cannot start {}", binary.display()))?;
         Ok(Self { _child: child, stdout, stderr })
     }
 

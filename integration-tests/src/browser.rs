@@ -14,7 +14,7 @@ use crate::cluster::ports::{self, Reservation};
 use crate::wait::wait_for;
 
 /// Timeout of one WebDriver command. Starting the browser is the slowest.
-const ORDER: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A browser with one tab. It is killed when dropped.
 #[derive(Debug)]
@@ -43,11 +43,11 @@ impl Browser {
             .spawn()
             .context("chromedriver does not start: `make processes` installs it")?;
         let root = format!("http://{}", port.address());
-        let http = crate::plain_http::client().timeout(ORDER).build()?;
+        let http = crate::plain_http::client().timeout(COMMAND_TIMEOUT).build()?;
         let mut browser = Self { http, session: root.clone(), driver, _port: port, _files: files };
         wait_for("chromedriver", READY_DEADLINE, async || {
-            let answer = browser.http.get(format!("{root}/status")).send().await;
-            answer.map(|_| ()).map_err(|error| error.to_string())
+            let response = browser.http.get(format!("{root}/status")).send().await;
+            response.map(|_| ()).map_err(|error| error.to_string())
         })
         .await?;
         let arguments = [
@@ -59,13 +59,13 @@ impl Browser {
             "--remote-debugging-pipe",
             "--window-size=1280,1000",
         ];
-        let wanted = json!({
+        let params = json!({
             "acceptInsecureCerts": true,
             "goog:chromeOptions": { "args": arguments },
             "goog:loggingPrefs": { "browser": "ALL" },
         });
-        let wanted = json!({ "capabilities": { "alwaysMatch": wanted } });
-        let started = browser.order("session", wanted).await?;
+        let params = json!({ "capabilities": { "alwaysMatch": params } });
+        let started = browser.send_command("session", params).await?;
         let id = started["sessionId"].as_str().context("the browser has no session")?;
         browser.session = format!("{root}/session/{id}");
         Ok(browser)
@@ -73,16 +73,16 @@ impl Browser {
 
     /// Opens a page and waits until it has loaded.
     pub async fn open(&self, url: &str) -> anyhow::Result<()> {
-        self.order("url", json!({ "url": url })).await.map(drop)
+        self.send_command("url", json!({ "url": url })).await.map(drop)
     }
 
     /// Runs a script in the page and returns its result.
     pub async fn run(&self, script: &str) -> anyhow::Result<Value> {
-        self.order("execute/sync", json!({ "script": script, "args": [] })).await
+        self.send_command("execute/sync", json!({ "script": script, "args": [] })).await
     }
 
     /// Waits until the element that matches `selector` contains `text`, and returns the element's whole text.
-    pub async fn shows(&self, selector: &str, text: &str) -> anyhow::Result<String> {
+    pub async fn wait_for_text(&self, selector: &str, text: &str) -> anyhow::Result<String> {
         let selected = serde_json::to_string(selector)?;
         let script = format!("return document.querySelector({selected})?.textContent");
         wait_for(&format!("{text:?} in {selector}"), READY_DEADLINE, async || {
@@ -96,27 +96,29 @@ impl Browser {
     }
 
     /// Types text into an element. `\n` presses Enter, which submits a form.
-    pub async fn types(&self, selector: &str, text: &str) -> anyhow::Result<()> {
-        let wanted = json!({ "using": "css selector", "value": selector });
-        let found = self.order("element", wanted).await?;
+    pub async fn type_text(&self, selector: &str, text: &str) -> anyhow::Result<()> {
+        let params = json!({ "using": "css selector", "value": selector });
+        let found = self.send_command("element", params).await?;
         let element = found.as_object().and_then(|it| it.values().next()).and_then(Value::as_str);
         let element = element.with_context(|| format!("no element matches {selector}"))?;
         let text = text.replace('\n', "\u{e007}");
-        self.order(&format!("element/{element}/value"), json!({ "text": text })).await.map(drop)
+        self.send_command(&format!("element/{element}/value"), json!({ "text": text }))
+            .await
+            .map(drop)
     }
 
     /// Enables or disables the page's scripts. Scripts that the test injects always run.
     pub async fn allow_scripts(&self, is_allowed: bool) -> anyhow::Result<()> {
-        let order = json!({
+        let command = json!({
             "cmd": "Emulation.setScriptExecutionDisabled",
             "params": { "value": !is_allowed },
         });
-        self.order("goog/cdp/execute", order).await.map(drop)
+        self.send_command("goog/cdp/execute", command).await.map(drop)
     }
 
     /// Returns the browser's log messages since the last call: script errors, content policy violations and failed requests.
-    pub async fn complaints(&self) -> anyhow::Result<Vec<String>> {
-        let log = self.order("se/log", json!({ "type": "browser" })).await?;
+    pub async fn take_log(&self) -> anyhow::Result<Vec<String>> {
+        let log = self.send_command("se/log", json!({ "type": "browser" })).await?;
         let lines = log.as_array().context("the browser has no log")?.iter();
         Ok(lines.filter_map(|line| Some(line["message"].as_str()?.to_owned())).collect())
     }
@@ -127,10 +129,10 @@ impl Browser {
         Ok(())
     }
 
-    async fn order(&self, path: &str, order: Value) -> anyhow::Result<Value> {
-        let request = self.http.post(format!("{}/{path}", self.session)).json(&order);
-        let mut answer: Value = request.send().await?.json().await?;
-        let value = answer["value"].take();
+    async fn send_command(&self, path: &str, command: Value) -> anyhow::Result<Value> {
+        let request = self.http.post(format!("{}/{path}", self.session)).json(&command);
+        let mut response: Value = request.send().await?.json().await?;
+        let value = response["value"].take();
         match value["error"].as_str() {
             Some(error) => bail!("{path}: {error}: {}", value["message"]),
             None => Ok(value),

@@ -16,7 +16,7 @@ pub struct Caller {
 
 /// The outcome of a call, with the reason for a failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct CallResult {
     pub outcome: Outcome,
     /// Why the outcome is `NotApplied` or `Unknown`. Empty otherwise.
     pub reason: String,
@@ -42,31 +42,31 @@ impl Caller {
         key: &[u8],
         call: Call,
         timeout: Duration,
-    ) -> anyhow::Result<Told> {
+    ) -> anyhow::Result<CallResult> {
         let request = request_of(key, call);
         match self.wires[node].exchange(&request, timeout).await {
-            Exchange::Answered(reply) => {
+            Exchange::Responded(reply) => {
                 let outcome = outcome_of(call, &reply).with_context(|| {
                     format!("{} {} returned {reply}", request.method, request.path)
                 })?;
-                let is_refusal = matches!(outcome, Outcome::NotApplied | Outcome::Unknown);
-                let reason = if is_refusal { reply.to_string() } else { String::new() };
-                Ok(Told { outcome, reason })
+                let is_failure = matches!(outcome, Outcome::NotApplied | Outcome::Unknown);
+                let reason = if is_failure { reply.to_string() } else { String::new() };
+                Ok(CallResult { outcome, reason })
             }
-            Exchange::NotSent(reason) => Ok(Told { outcome: Outcome::NotApplied, reason }),
-            Exchange::Lost(reason) => Ok(Told { outcome: Outcome::Unknown, reason }),
+            Exchange::NotSent(reason) => Ok(CallResult { outcome: Outcome::NotApplied, reason }),
+            Exchange::Lost(reason) => Ok(CallResult { outcome: Outcome::Unknown, reason }),
         }
     }
 
     /// Retries a write on each node in turn until it is acknowledged, and returns its version. Meant for test setup.
-    pub async fn put_surely(&mut self, key: &[u8], value: u64) -> anyhow::Result<u64> {
+    pub async fn put_with_retries(&mut self, key: &[u8], value: u64) -> anyhow::Result<u64> {
         let mut last = String::new();
         for attempt in 0..60 {
             let node = attempt % self.wires.len();
-            let told = self.call(node, key, Call::Put(value), Duration::from_secs(2)).await?;
-            match told.outcome {
+            let result = self.call(node, key, Call::Put(value), Duration::from_secs(2)).await?;
+            match result.outcome {
                 Outcome::Written(version) => return Ok(version),
-                _ => last = told.reason,
+                _ => last = result.reason,
             }
         }
         bail!("no node acknowledged the write; last error: {last}")

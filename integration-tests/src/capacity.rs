@@ -25,10 +25,10 @@ use rand::rngs::SmallRng;
 use tokio::task::JoinSet;
 
 use crate::checker;
-use crate::cluster::{Cluster, ClusterOptions, find_program};
-use crate::growth::{begin, order};
+use crate::churn::{kvctl_with_retries, start_plan};
+use crate::cluster::{Cluster, ClusterOptions, find_binary};
 use crate::history::{Operation, RunClock};
-use crate::hot_keys::{HotClient, Protocol, Shared};
+use crate::hot_keys::{HotKeyClient, Protocol, Shared};
 use crate::outage::{Commits, bulk};
 use crate::plans::wait_plan;
 use crate::wait::{hold, wait_for};
@@ -122,22 +122,23 @@ async fn run_join(options: &Options) -> anyhow::Result<()> {
     let data = Data::new(options.small_keys, (gibibytes * GIB) as u64)?;
     println!("{data}; {} MiB of memory for each node", options.memory_mebibytes);
     let cgroups = Cgroups::create(&NODES, options.memory_mebibytes << 20)?;
-    let program = Some(cgroups.launcher(&find_program("kvnode", "KVNODE")?)?);
-    let shape = ClusterOptions { partitions: options.partitions, program, ..Default::default() };
-    let mut cluster = Cluster::start(shape).await?;
+    let binary = Some(cgroups.launcher(&find_binary("kvnode", "KVNODE")?)?);
+    let cluster_options =
+        ClusterOptions { partitions: options.partitions, binary, ..Default::default() };
+    let mut cluster = Cluster::start(cluster_options).await?;
     cluster.add_spare("z1").await?;
     let clients = Arc::new(Clients::new(cluster.routing_client(CALL_TIMEOUT).await?, data));
 
     let mut monitor = Monitor::new(&cluster, &cgroups);
-    let ended = tokio::select! {
-        ended = Box::pin(phases(&cluster, &clients, options)) => ended,
+    let result = tokio::select! {
+        result = Box::pin(phases(&cluster, &clients, options)) => result,
         exited = monitor.watch(|| clients.meter.progress()) => Err(exited),
     };
-    if ended.is_err() {
+    if result.is_err() {
         clients.meter.end_phase();
     }
     monitor.report();
-    let verdict = checker::check(&ended?, cluster.directory())?;
+    let verdict = checker::check(&result?, cluster.directory())?;
     println!("linearizable: {verdict:?}");
     clients.check()?;
     println!("all {} keys were read back and compared", data.keys());
@@ -172,7 +173,7 @@ async fn phases(
     let mut checked = JoinSet::new();
     for number in 0..CHECKED_CLIENTS {
         let random = SmallRng::seed_from_u64(number.into());
-        let client = HotClient::new(
+        let client = HotKeyClient::new(
             number,
             &cluster.addresses(),
             Protocol::Http,
@@ -210,15 +211,16 @@ async fn phases(
 /// Joins the spare, and ends the grace period so that the old replicas are deleted.
 async fn join(cluster: &Cluster, options: &Options) -> anyhow::Result<()> {
     let started = Instant::now();
-    order(cluster, &["migrate", "throttle", "--bytes-per-second", &options.throttle]).await?;
+    kvctl_with_retries(cluster, &["migrate", "throttle", "--bytes-per-second", &options.throttle])
+        .await?;
     let commands = [vec!["plan", "clear"], vec!["join", NODES[3]], vec!["plan", "apply", "--yes"]];
-    begin(cluster, &commands, 0).await?;
+    start_plan(cluster, &commands, 0).await?;
     let is_over = |plan: &PlanRecord| plan.is_serving() || plan.reason.is_some();
     let plan = wait_plan(cluster, "n4 to serve", 0, STAGE_TIMEOUT, is_over).await?;
     ensure!(plan.reason.is_none(), "the join was aborted: {:?}", plan.reason);
     let (moves, mebibytes) = (plan.moves.len(), plan.bytes_total >> 20);
     println!("n4 serves after {:.1?}: {moves} moves, {mebibytes} MiB", started.elapsed());
-    order(cluster, &["migrate", "finish", "--yes"]).await?;
+    kvctl_with_retries(cluster, &["migrate", "finish", "--yes"]).await?;
     let is_finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
     wait_plan(cluster, "the plan to finish", 0, STAGE_TIMEOUT, is_finished).await?;
     println!("the plan has finished after {:.1?}", started.elapsed());
@@ -231,7 +233,8 @@ async fn restart(cluster: &Cluster) -> anyhow::Result<()> {
     let started = Instant::now();
     cluster.node(KILLED).start()?;
     for path in ["/livez", "/readyz"] {
-        let is_ok = async || cluster.ask(KILLED, path).await.map_err(|error| format!("{error:#}"));
+        let is_ok =
+            async || cluster.http_get(KILLED, path).await.map_err(|error| format!("{error:#}"));
         wait_for(&format!("n2's {path}"), STAGE_TIMEOUT, is_ok).await?;
         println!("n2 returns 200 for {path} after {:.1?}", started.elapsed());
     }

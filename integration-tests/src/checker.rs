@@ -23,7 +23,7 @@ pub const OPERATIONS_PER_KEY_MAX: usize = 300;
 /// Timeout of the search for one key. A timeout fails the check.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many unobserved writes with an unknown outcome each preliminary search includes, and the timeout of each such search.
-const UNSEEN_AT_ONCE: usize = 6;
+const UNSEEN_PER_TRY: usize = 6;
 const TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Statistics of a history that passed the check.
@@ -35,7 +35,7 @@ pub struct Verdict {
     /// Acknowledged writes.
     pub writes: usize,
     /// Conditional writes whose condition failed.
-    pub refused: usize,
+    pub rejected: usize,
     /// Writes that were definitely not applied.
     pub not_applied: usize,
     /// Writes with an unknown outcome.
@@ -64,7 +64,7 @@ pub fn check(history: &[Operation], directory: &Path) -> anyhow::Result<Verdict>
         checked.or_else(|error| {
             let path = directory.join(format!("violation-{key}.json"));
             std::fs::write(&path, serde_json::to_vec_pretty(operations)?)?;
-            explain(operations, &path.with_extension("html"))?;
+            visualize(operations, &path.with_extension("html"))?;
             Err(error.context(format!("key {key}, see {}", path.display())))
         })?;
     }
@@ -78,18 +78,18 @@ fn check_key(operations: &[&Operation], verdict: &mut Verdict) -> anyhow::Result
         "{} operations on one key cannot be searched",
         operations.len()
     );
-    let seen = Seen::of(operations)?;
+    let observed = Observed::of(operations)?;
     verdict.unknown_seen += operations
         .iter()
         .filter(|operation| operation.outcome == Outcome::Unknown)
         .filter_map(|operation| operation.call.value())
-        .filter(|value| seen.values.contains(value))
+        .filter(|value| observed.values.contains(value))
         .count();
     check_order_of_versions(operations)?;
-    if few_unseen_writes_explain(operations, &seen) {
+    if is_linearizable_with_few_unseen(operations, &observed) {
         return Ok(());
     }
-    let steps = model::operations(operations, &seen);
+    let steps = model::operations(operations, &observed);
     // Merging reads only adds constraints, so a linearization of the merged history is valid for the original.
     let merged = model::merge_reads(&steps);
     if check_operations_timeout(&merged, SEARCH_TIMEOUT) == CheckResult::Ok {
@@ -103,15 +103,15 @@ fn check_key(operations: &[&Operation], verdict: &mut Verdict) -> anyhow::Result
 }
 
 /// Searches for a linearization that includes only a few of the unobserved writes with an unknown outcome. Each such write doubles the search space. Any of them may never have taken effect, so a linearization that omits some is valid for the whole history.
-fn few_unseen_writes_explain(operations: &[&Operation], seen: &Seen) -> bool {
+fn is_linearizable_with_few_unseen(operations: &[&Operation], observed: &Observed) -> bool {
     let (mut unseen, others): (Vec<&Operation>, Vec<&Operation>) =
         operations.iter().partition(|it| {
-            let is_seen = it.call.value().is_some_and(|value| seen.values.contains(&value));
+            let is_seen = it.call.value().is_some_and(|value| observed.values.contains(&value));
             it.call.is_write() && it.outcome == Outcome::Unknown && !is_seen
         });
     unseen.sort_by_key(|it| it.called);
-    unseen.windows(UNSEEN_AT_ONCE).any(|few| {
-        let steps = model::merge_reads(&model::operations(&[&others, few].concat(), seen));
+    unseen.windows(UNSEEN_PER_TRY).any(|few| {
+        let steps = model::merge_reads(&model::operations(&[&others, few].concat(), observed));
         check_operations_timeout(&steps, TRY_TIMEOUT) == CheckResult::Ok
     })
 }
@@ -124,7 +124,7 @@ fn count(operations: &[&Operation], verdict: &mut Verdict) {
             (Call::Get, Outcome::Unknown | Outcome::NotApplied) => &mut verdict.reads_lost,
             (_, Outcome::Found { .. } | Outcome::Holds(_) | Outcome::Absent) => &mut verdict.reads,
             (_, Outcome::Written(_) | Outcome::Stored | Outcome::Deleted) => &mut verdict.writes,
-            (_, Outcome::Refused(_) | Outcome::Exists) => &mut verdict.refused,
+            (_, Outcome::Refused(_) | Outcome::Exists) => &mut verdict.rejected,
             (_, Outcome::NotApplied) => &mut verdict.not_applied,
             (_, Outcome::Unknown) => &mut verdict.unknown,
         };
@@ -133,14 +133,14 @@ fn count(operations: &[&Operation], verdict: &mut Verdict) {
 }
 
 /// The values of one key that clients observed.
-struct Seen {
+struct Observed {
     /// Every value that was read or acknowledged.
     values: HashSet<u64>,
     /// The version of each value that a response reported with a version.
     version_of: HashMap<u64, u64>,
 }
 
-impl Seen {
+impl Observed {
     /// Collects the observed values. Fails on anomalies that no order can explain: a value that was never written or whose write was rejected, a value with two versions, or a version with two values.
     fn of(operations: &[&Operation]) -> anyhow::Result<Self> {
         let mut writers: HashMap<u64, &Operation> = HashMap::new();
@@ -218,9 +218,9 @@ fn check_order_of_versions(operations: &[&Operation]) -> anyhow::Result<()> {
 }
 
 /// Writes an HTML visualization of the longest partial linearization.
-fn explain(operations: &[&Operation], path: &Path) -> anyhow::Result<()> {
-    let Ok(seen) = Seen::of(operations) else { return Ok(()) };
-    let operations = model::operations(operations, &seen);
+fn visualize(operations: &[&Operation], path: &Path) -> anyhow::Result<()> {
+    let Ok(observed) = Observed::of(operations) else { return Ok(()) };
+    let operations = model::operations(operations, &observed);
     let (_, info) = check_operations_info_timeout::<KeyModel>(&operations, SEARCH_TIMEOUT);
     porcupine_rs::visualize_path::<KeyModel>(&info, path).context("cannot visualize the history")
 }

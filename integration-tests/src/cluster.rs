@@ -29,7 +29,7 @@ use crate::wire::{Exchange, Request, Wire};
 /// Timeout for started nodes to respond, and for a bootstrapped cluster to become ready.
 pub const READY_DEADLINE: Duration = Duration::from_secs(30);
 /// Timeout of one small query to a node.
-const QUESTION: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of seeds per node.
 const SEEDS_MAX: usize = 16;
 /// Lines of each log that are shown when a test fails.
@@ -43,7 +43,7 @@ pub struct ClusterOptions {
     /// Number of partitions. A small number keeps tests cheap.
     pub partitions: u32,
     /// The node binary. Defaults to `kvnode`, as located by `find_binary`.
-    pub program: Option<PathBuf>,
+    pub binary: Option<PathBuf>,
     /// Extra arguments for every node.
     pub arguments: Vec<String>,
     /// The disk shim to preload into every node.
@@ -58,7 +58,7 @@ impl Default for ClusterOptions {
             nodes: 3,
             zones: 3,
             partitions: 16,
-            program: None,
+            binary: None,
             arguments: Vec::new(),
             preload: None,
             is_secure: std::env::var_os("RINGKV_SECURE").is_some(),
@@ -72,7 +72,7 @@ pub struct Cluster {
     nodes: Vec<Node>,
     partitions: u32,
     client: Client,
-    program: PathBuf,
+    binary: PathBuf,
     arguments: Vec<String>,
     preload: Option<crate::shim::Shim>,
     credentials: Option<Credentials>,
@@ -85,25 +85,25 @@ pub struct Cluster {
 impl Cluster {
     /// Starts and bootstraps a cluster, and waits until every node is ready.
     pub async fn start(options: ClusterOptions) -> anyhow::Result<Self> {
-        let cluster = Self::start_unfounded(options).await?;
-        cluster.found().await?;
+        let cluster = Self::start_without_bootstrap(options).await?;
+        cluster.bootstrap().await?;
         cluster.wait_ready().await?;
         Ok(cluster)
     }
 
     /// Starts the nodes and waits until each is live.
-    pub async fn start_unfounded(options: ClusterOptions) -> anyhow::Result<Self> {
-        let program = match &options.program {
-            Some(program) => program.clone(),
-            None => find_program("kvnode", "KVNODE")?,
+    pub async fn start_without_bootstrap(options: ClusterOptions) -> anyhow::Result<Self> {
+        let binary = match &options.binary {
+            Some(binary) => binary.clone(),
+            None => find_binary("kvnode", "KVNODE")?,
         };
         let directory = tempfile::Builder::new().prefix("ringkv-it-").tempdir()?;
-        let arguments_of_all = options.arguments.clone();
+        let common_arguments = options.arguments.clone();
         let mut nodes = Vec::new();
         for index in 0..options.nodes {
             let name = format!("n{}", index + 1);
             let zone = format!("z{}", index % options.zones + 1);
-            nodes.push(Node::new(directory.path(), name, zone, program.clone())?);
+            nodes.push(Node::new(directory.path(), name, zone, binary.clone())?);
         }
         let credentials = match options.is_secure {
             true => Some(Credentials::create(directory.path(), &mut nodes)?),
@@ -134,8 +134,8 @@ impl Cluster {
             nodes,
             partitions,
             client,
-            program,
-            arguments: arguments_of_all,
+            binary,
+            arguments: common_arguments,
             preload: options.preload,
             credentials,
             directory: Some(directory),
@@ -151,7 +151,7 @@ impl Cluster {
     }
 
     /// Bootstraps the cluster with all its nodes.
-    pub async fn found(&self) -> anyhow::Result<()> {
+    pub async fn bootstrap(&self) -> anyhow::Result<()> {
         let mut request = InitRequest::new(self.nodes.iter().map(Node::peer_address).collect());
         request.partitions = self.partitions;
         self.client.init(&request).await.context("cannot bootstrap the cluster")?;
@@ -168,7 +168,7 @@ impl Cluster {
         let root = self.directory().to_owned();
         let index = self.nodes.len();
         let name = format!("n{}", index + 1);
-        let mut node = Node::new(&root, name, zone.to_owned(), self.program.clone())?;
+        let mut node = Node::new(&root, name, zone.to_owned(), self.binary.clone())?;
         let seeds: Vec<String> =
             self.nodes.iter().map(Node::peer_address).take(SEEDS_MAX).collect();
         node.set_arguments(self.arguments_with(&seeds));
@@ -190,7 +190,7 @@ impl Cluster {
         let (index, original) = (self.nodes.len(), self.node(of));
         let root = self.directory().join(format!("machine{index}"));
         let mut clone =
-            Node::new(&root, name.to_owned(), original.zone.clone(), original.program())?;
+            Node::new(&root, name.to_owned(), original.zone.clone(), original.binary())?;
         original.snapshot(&clone.data_dir)?;
         clone.set_arguments(
             self.arguments_with(&self.nodes.iter().map(Node::peer_address).collect::<Vec<_>>()),
@@ -245,8 +245,8 @@ impl Cluster {
     }
 
     /// Returns the binary that the cluster was started with.
-    pub fn initial_program(&self) -> &Path {
-        &self.program
+    pub fn initial_binary(&self) -> &Path {
+        &self.binary
     }
 
     pub fn nodes(&self) -> &[Node] {
@@ -274,12 +274,12 @@ impl Cluster {
     }
 
     /// Returns the disk shim that the nodes have preloaded, if any.
-    pub fn disks(&self) -> Option<&crate::shim::Shim> {
+    pub fn disk_shim(&self) -> Option<&crate::shim::Shim> {
         self.preload.as_ref()
     }
 
     /// Appends a marker line to every node's log, to help with debugging.
-    pub fn note(&self, what: &str) -> anyhow::Result<()> {
+    pub fn annotate_logs(&self, what: &str) -> anyhow::Result<()> {
         for node in &self.nodes {
             let mut log = File::options().append(true).open(&node.log_path)?;
             log.write_all(format!("--- {what}\n").as_bytes())?;
@@ -336,13 +336,13 @@ impl Cluster {
     /// Queries a node for its state and its replicas.
     pub async fn info(&self, index: usize) -> anyhow::Result<NodeInfo> {
         let path = format!("{}?replicas=true", kvapi::admin::NODE_PATH);
-        let reply = self.ask(index, &path).await?;
+        let reply = self.http_get(index, &path).await?;
         serde_json::from_slice(&reply).context("cannot parse the node info")
     }
 
     /// Queries a node for the location of a key.
     pub async fn locate(&self, index: usize, key: &[u8]) -> anyhow::Result<LocateAnswer> {
-        let reply = self.ask(index, &kvapi::paths::locate_path(key)).await?;
+        let reply = self.http_get(index, &kvapi::paths::locate_path(key)).await?;
         serde_json::from_slice(&reply).context("cannot parse the locate response")
     }
 
@@ -370,17 +370,19 @@ impl Cluster {
 
     /// Queries a node for the cluster status.
     pub async fn status(&self, index: usize) -> anyhow::Result<kvapi::ClusterStatus> {
-        Ok(serde_json::from_slice(&self.ask(index, kvapi::admin::STATUS_PATH).await?)?)
+        Ok(serde_json::from_slice(&self.http_get(index, kvapi::admin::STATUS_PATH).await?)?)
     }
 
     /// Sends a `GET` to a node and returns the body. Fails unless the status is 200.
-    pub async fn ask(&self, index: usize, path: &str) -> anyhow::Result<Vec<u8>> {
+    pub async fn http_get(&self, index: usize, path: &str) -> anyhow::Result<Vec<u8>> {
         let node = self.node(index);
         let mut wire = Wire::new(node.client_address());
-        match wire.exchange(&Request::get(path), QUESTION).await {
-            Exchange::Answered(reply) if reply.status == 200 => Ok(reply.body),
-            Exchange::Answered(reply) => bail!("{} {path}: {reply}", node.name),
-            Exchange::NotSent(why) | Exchange::Lost(why) => bail!("{} {path}: {why}", node.name),
+        match wire.exchange(&Request::get(path), QUERY_TIMEOUT).await {
+            Exchange::Responded(reply) if reply.status == 200 => Ok(reply.body),
+            Exchange::Responded(reply) => bail!("{} {path}: {reply}", node.name),
+            Exchange::NotSent(reason) | Exchange::Lost(reason) => {
+                bail!("{} {path}: {reason}", node.name)
+            }
         }
     }
 
@@ -391,10 +393,10 @@ impl Cluster {
         wait_for(&what, READY_DEADLINE, async || {
             node.check_running().map_err(|error| error.to_string())?;
             let mut wire = Wire::new(node.client_address());
-            match wire.exchange(&Request::get(path), QUESTION).await {
-                Exchange::Answered(reply) if reply.status == status => Ok(()),
-                Exchange::Answered(reply) => Err(reply.to_string()),
-                Exchange::NotSent(why) | Exchange::Lost(why) => Err(why),
+            match wire.exchange(&Request::get(path), QUERY_TIMEOUT).await {
+                Exchange::Responded(reply) if reply.status == status => Ok(()),
+                Exchange::Responded(reply) => Err(reply.to_string()),
+                Exchange::NotSent(reason) | Exchange::Lost(reason) => Err(reason),
             }
         })
         .await
@@ -409,7 +411,7 @@ impl Cluster {
             ensure!(panic.is_none(), "{} panicked: {}", node.name, panic.unwrap_or_default());
         }
         for node in &self.nodes {
-            node.end();
+            node.kill_quietly();
         }
         if let Some(directory) = self.directory.take() {
             directory.close().context("cannot remove the cluster's directory")?;
@@ -437,7 +439,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for node in &self.nodes {
-            node.end();
+            node.kill_quietly();
         }
         let Some(directory) = self.directory.take() else { return };
         self.show_logs();
@@ -453,7 +455,7 @@ impl Drop for Cluster {
 }
 
 /// Locates a binary of this workspace: at the path in the environment variable `variable`, or else next to the current executable.
-pub fn find_program(name: &str, variable: &str) -> anyhow::Result<PathBuf> {
+pub fn find_binary(name: &str, variable: &str) -> anyhow::Result<PathBuf> {
     if let Some(path) = std::env::var_os(variable) {
         let path = PathBuf::from(path);
         ensure!(path.is_file(), "{variable} names {}, which is not a file", path.display());
@@ -461,37 +463,37 @@ pub fn find_program(name: &str, variable: &str) -> anyhow::Result<PathBuf> {
     }
     let own = std::env::current_exe().context("cannot find the path of the current executable")?;
     // The long runs are in the same directory as the binaries. For tests, `scripts/test` sets the variable.
-    let places = own.ancestors().skip(1).take(2).map(|directory| directory.join(name));
-    let found = places.into_iter().find(|path| path.is_file());
+    let candidates = own.ancestors().skip(1).take(2).map(|directory| directory.join(name));
+    let found = candidates.into_iter().find(|path| path.is_file());
     found.with_context(|| {
         format!("{name} is not built: run the test through `make`, or name it in {variable}")
     })
 }
 
 /// The reason to [skip](crate::skip) a test if there is no [`previous_binary`].
-pub const NO_PREVIOUS_PROGRAM: &str =
+pub const NO_PREVIOUS_BINARY: &str =
     "KVNODE_PREVIOUS is not set: set it to the output of scripts/previous";
 
 /// Returns the `kvnode` of the previous release, if `make processes` could build it.
-pub fn previous_program() -> Option<PathBuf> {
-    program_in("KVNODE_PREVIOUS")
+pub fn previous_binary() -> Option<PathBuf> {
+    binary_from_env("KVNODE_PREVIOUS")
 }
 
 /// Returns the `kvctl` next to the [`previous_binary`].
 pub fn previous_kvctl() -> Option<PathBuf> {
-    let node = previous_program()?;
+    let node = previous_binary()?;
     Some(node.with_file_name(node.file_name()?.to_str()?.replacen("kvnode", "kvctl", 1)))
 }
 
 /// The reason to [skip](crate::skip) a test if there is no [`b1dad7d_binary`].
-pub const NO_B1DAD7D_PROGRAM: &str =
+pub const NO_B1DAD7D_BINARY: &str =
     "KVNODE_B1DAD7D is not set: set it to the output of `scripts/previous b1dad7d`";
 
 /// Returns the `kvnode` of release 0.1.0, which has feature level 6.
-pub fn b1dad7d_program() -> Option<PathBuf> {
-    program_in("KVNODE_B1DAD7D")
+pub fn b1dad7d_binary() -> Option<PathBuf> {
+    binary_from_env("KVNODE_B1DAD7D")
 }
 
-fn program_in(variable: &str) -> Option<PathBuf> {
+fn binary_from_env(variable: &str) -> Option<PathBuf> {
     std::env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from)
 }

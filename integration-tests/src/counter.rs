@@ -15,7 +15,7 @@ const KEY: &[u8] = b"counter";
 /// Timeout of one call, with its retries. It is much longer than a fault.
 const DEADLINE: Duration = Duration::from_secs(30);
 /// How long each fault lasts, and how long all nodes are up between faults.
-const GONE: Duration = Duration::from_millis(1500);
+const FAULT_DURATION: Duration = Duration::from_millis(1500);
 
 #[derive(Clone, Copy, Debug)]
 pub struct CounterOptions {
@@ -27,64 +27,64 @@ pub struct CounterOptions {
 
 /// The results of a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Counted {
+pub struct Report {
     /// The counter's final value.
-    pub number: u64,
+    pub final_value: u64,
     /// Increments whose response came from a retry of an attempt that had already taken effect.
-    pub repeated: u64,
+    pub deduplicated: u64,
     pub kills: u32,
     pub pauses: u32,
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
 /// Runs the increments under faults, and checks the final value.
 ///
 /// # Errors
 /// Fails if an increment fails despite its retries, or if the final value is wrong.
-pub async fn run(options: CounterOptions) -> anyhow::Result<Counted> {
+pub async fn run(options: CounterOptions) -> anyhow::Result<Report> {
     let CounterOptions { increments, clients } = options;
     let cluster = Cluster::start(ClusterOptions::default()).await?;
-    let (begun, repeated) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+    let (begun, deduplicated) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let started = Instant::now();
     let mut workers = JoinSet::new();
     for _ in 0..clients {
         let client = cluster.routing_client(DEADLINE).await?;
-        let (begun, repeated) = (Arc::clone(&begun), Arc::clone(&repeated));
+        let (begun, deduplicated) = (Arc::clone(&begun), Arc::clone(&deduplicated));
         workers.spawn(async move {
             while begun.fetch_add(1, Ordering::Relaxed) < increments {
                 let options = IncrementOptions::default();
-                let (_, answer) = client.increment(KEY, 1, &options).await?;
-                repeated.fetch_add(u64::from(answer.is_repeat), Ordering::Relaxed);
+                let (_, response) = client.increment(KEY, 1, &options).await?;
+                deduplicated.fetch_add(u64::from(response.is_repeat), Ordering::Relaxed);
             }
             anyhow::Ok(())
         });
     }
-    let mut counted = Counted::default();
+    let mut report = Report::default();
     while begun.load(Ordering::Relaxed) < increments {
         let leader = cluster.leader_of(0, KEY).await?;
-        if (counted.kills + counted.pauses) % 3 < 2 {
+        if (report.kills + report.pauses) % 3 < 2 {
             cluster.node(leader).kill()?;
-            hold(GONE).await;
+            hold(FAULT_DURATION).await;
             cluster.node(leader).start()?;
-            counted.kills += 1;
+            report.kills += 1;
         } else {
             cluster.node(leader).pause()?;
-            hold(GONE).await;
+            hold(FAULT_DURATION).await;
             cluster.node(leader).resume()?;
-            counted.pauses += 1;
+            report.pauses += 1;
         }
         cluster.wait_ready().await?;
-        hold(GONE).await;
+        hold(FAULT_DURATION).await;
     }
-    while let Some(ended) = workers.join_next().await {
-        ended?.context("an increment failed")?;
+    while let Some(result) = workers.join_next().await {
+        result?.context("an increment failed")?;
     }
-    counted.took = started.elapsed();
-    counted.repeated = repeated.load(Ordering::Relaxed);
+    report.elapsed = started.elapsed();
+    report.deduplicated = deduplicated.load(Ordering::Relaxed);
     let value = cluster.client().get(KEY, GetOptions::default()).await?;
     let value = value.into_value().context("the counter is missing")?;
-    counted.number = std::str::from_utf8(&value.bytes)?.parse()?;
-    ensure!(counted.number == increments, "{increments} increments gave {counted:?}");
+    report.final_value = std::str::from_utf8(&value.bytes)?.parse()?;
+    ensure!(report.final_value == increments, "{increments} increments gave {report:?}");
     cluster.finish()?;
-    Ok(counted)
+    Ok(report)
 }

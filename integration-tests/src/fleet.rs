@@ -16,10 +16,10 @@ use rand::rngs::SmallRng;
 use tokio::task::JoinSet;
 
 use crate::checker;
+use crate::churn::{kvctl_with_retries, start_plan};
 use crate::cluster::{Cluster, ClusterOptions, Node};
-use crate::growth::{begin, order};
 use crate::history::RunClock;
-use crate::hot_keys::{HotClient, Protocol, Shared};
+use crate::hot_keys::{HotKeyClient, Protocol, Shared};
 use crate::measure::key_in;
 use crate::plans::{wait_check, wait_plan};
 use crate::wait::{hold, wait_for};
@@ -67,7 +67,8 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
     for number in 0..CHECKED_CLIENTS {
         let (random, shared) =
             (SmallRng::seed_from_u64(number.into()), Arc::clone(&stages.checked));
-        let client = HotClient::new(number, &cluster.addresses(), Protocol::Http, random, shared);
+        let client =
+            HotKeyClient::new(number, &cluster.addresses(), Protocol::Http, random, shared);
         checked.spawn(client.run(CHECKED_PACE, clock));
     }
     grow(&mut cluster, &mut stages).await?;
@@ -83,8 +84,8 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
     stages.end("`kvctl check` passes", &cluster);
 
     stages.checked.stop.store(true, Ordering::Relaxed);
-    for stem in ["first", "second"] {
-        read_everywhere(&client, options.partitions, stem).await?;
+    for prefix in ["first", "second"] {
+        read_everywhere(&client, options.partitions, prefix).await?;
     }
     stages.end("every key is read back", &cluster);
     let histories = checked.join_all().await.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
@@ -95,13 +96,13 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
 async fn start(options: &Options) -> anyhow::Result<Cluster> {
     let &Options { nodes, partitions, election_timeout } = options;
     let arguments = vec!["--nodes-per-machine".to_owned(), nodes.to_string()];
-    let shape = ClusterOptions { nodes, partitions, arguments, ..Default::default() };
-    let cluster = Cluster::start_unfounded(shape).await?;
+    let cluster_options = ClusterOptions { nodes, partitions, arguments, ..Default::default() };
+    let cluster = Cluster::start_without_bootstrap(cluster_options).await?;
     let mut request = InitRequest::new(cluster.nodes().iter().map(Node::peer_address).collect());
     request.partitions = partitions;
     request.election_timeout_ms = Some(election_timeout * 1000);
-    let patient = ClientOptions { deadline: STAGE_TIMEOUT, ..Default::default() };
-    Client::new(cluster.client().endpoints(), patient)
+    let client_options = ClientOptions { deadline: STAGE_TIMEOUT, ..Default::default() };
+    Client::new(cluster.client().endpoints(), client_options)
         .init(&request)
         .await
         .context("cannot initialise the cluster")?;
@@ -112,7 +113,7 @@ async fn start(options: &Options) -> anyhow::Result<Cluster> {
 async fn wait_ready(cluster: &Cluster) -> anyhow::Result<()> {
     for (index, node) in cluster.nodes().iter().enumerate() {
         let is_ready =
-            async || cluster.ask(index, "/readyz").await.map_err(|error| format!("{error:#}"));
+            async || cluster.http_get(index, "/readyz").await.map_err(|error| format!("{error:#}"));
         wait_for(&format!("{} to be ready", node.name), STAGE_TIMEOUT, is_ready).await?;
     }
     Ok(())
@@ -122,8 +123,12 @@ async fn grow(cluster: &mut Cluster, stages: &mut Stages) -> anyhow::Result<()> 
     let spare = cluster.add_spare("z1").await?;
     stages.end("a spare has registered", cluster);
     let name = cluster.node(spare).name.as_str();
-    begin(cluster, &[vec!["plan", "clear"], vec!["join", name], vec!["plan", "apply", "--yes"]], 0)
-        .await?;
+    start_plan(
+        cluster,
+        &[vec!["plan", "clear"], vec!["join", name], vec!["plan", "apply", "--yes"]],
+        0,
+    )
+    .await?;
     let is_over = |plan: &PlanRecord| plan.is_serving() || plan.reason.is_some();
     let plan = wait_plan(cluster, "the new node to serve", 0, STAGE_TIMEOUT, is_over).await?;
     ensure!(plan.reason.is_none(), "the join was aborted: {:?}", plan.reason);
@@ -135,7 +140,7 @@ async fn grow(cluster: &mut Cluster, stages: &mut Stages) -> anyhow::Result<()> 
         100.0 * moves as f64 / f64::from(replicas),
         100.0 / nodes as f64
     );
-    order(cluster, &["migrate", "end-grace", "--yes"]).await?;
+    kvctl_with_retries(cluster, &["migrate", "end-grace", "--yes"]).await?;
     let is_finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
     wait_plan(cluster, "the plan to finish", 0, STAGE_TIMEOUT, is_finished).await?;
     stages.end("the old replicas are deleted", cluster);
@@ -143,15 +148,15 @@ async fn grow(cluster: &mut Cluster, stages: &mut Stages) -> anyhow::Result<()> 
 }
 
 /// Returns one key per partition, with a value derived from the key.
-fn records(partitions: u32, stem: &str) -> impl Iterator<Item = (String, Vec<u8>)> {
+fn records(partitions: u32, prefix: &str) -> impl Iterator<Item = (String, Vec<u8>)> {
     (0..partitions).map(move |number| {
-        let key = key_in(PartitionId::new(number), partitions, stem);
+        let key = key_in(PartitionId::new(number), partitions, prefix);
         let value = key.bytes().cycle().take(VALUE_BYTES).collect();
         (key, value)
     })
 }
 
-async fn write_everywhere(client: &Client, partitions: u32, stem: &str) -> anyhow::Result<()> {
+async fn write_everywhere(client: &Client, partitions: u32, prefix: &str) -> anyhow::Result<()> {
     let write = async |(key, value): (String, Vec<u8>)| {
         // A write with an unknown outcome is safe to retry, because each key has only one value.
         let put = async || {
@@ -162,16 +167,24 @@ async fn write_everywhere(client: &Client, partitions: u32, stem: &str) -> anyho
         };
         wait_for(&format!("a write of {key}"), STAGE_TIMEOUT, put).await.map(drop)
     };
-    stream::iter(records(partitions, stem)).map(write).buffer_unordered(WORKERS).try_collect().await
+    stream::iter(records(partitions, prefix))
+        .map(write)
+        .buffer_unordered(WORKERS)
+        .try_collect()
+        .await
 }
 
-async fn read_everywhere(client: &Client, partitions: u32, stem: &str) -> anyhow::Result<()> {
+async fn read_everywhere(client: &Client, partitions: u32, prefix: &str) -> anyhow::Result<()> {
     let read = async |(key, value): (String, Vec<u8>)| {
         let found = client.get(key.as_bytes(), GetOptions::default()).await?.into_value();
         ensure!(found.is_some_and(|found| found.bytes == value), "{key} is missing or wrong");
         Ok(())
     };
-    stream::iter(records(partitions, stem)).map(read).buffer_unordered(WORKERS).try_collect().await
+    stream::iter(records(partitions, prefix))
+        .map(read)
+        .buffer_unordered(WORKERS)
+        .try_collect()
+        .await
 }
 
 /// Prints the duration and resource usage of each stage.

@@ -18,9 +18,9 @@ pub const KEY_PREFIX: &str = "hot-";
 /// Number of keys in use at a time.
 const HOT_KEYS: usize = 6;
 /// Reads that a client sends concurrently. This exercises follower reads that arrive while the follower is already querying its leader for another read.
-const READS_AT_ONCE: usize = 3;
+const CONCURRENT_READS: usize = 3;
 /// Number of draws after which a key is replaced. In the worst case, every draw is a set of concurrent reads.
-const DECISIONS_PER_KEY: usize = OPERATIONS_PER_KEY_MAX / READS_AT_ONCE;
+const DRAWS_PER_KEY: usize = OPERATIONS_PER_KEY_MAX / CONCURRENT_READS;
 /// Operations that a client sends without a pause.
 const BURST: usize = 3;
 /// Range of the TTLs of expiring values.
@@ -38,7 +38,7 @@ impl HotKeys {
     pub fn draw(&self, slot: usize) -> String {
         let mut slots = self.slots();
         let (generation, drawn) = &mut slots[slot];
-        if *drawn >= DECISIONS_PER_KEY {
+        if *drawn >= DRAWS_PER_KEY {
             *generation += 1;
             *drawn = 0;
         }
@@ -85,13 +85,13 @@ impl Shared {
 /// The protocol that a client uses.
 pub(crate) enum Protocol {
     /// HTTP, limited to the features of the first release.
-    Plain,
+    LegacyHttp,
     Http,
     /// The Redis protocol, to the node at this address.
     Redis(String),
 }
 
-pub(crate) struct HotClient {
+pub(crate) struct HotKeyClient {
     number: u32,
     /// One caller per concurrent read. The first also sends the writes.
     callers: Vec<Caller>,
@@ -103,10 +103,10 @@ pub(crate) struct HotClient {
     versions: Vec<(String, u64)>,
     values: u64,
     shared: Arc<Shared>,
-    is_plain: bool,
+    is_legacy: bool,
 }
 
-impl HotClient {
+impl HotKeyClient {
     pub fn new(
         number: u32,
         addresses: &[String],
@@ -114,12 +114,12 @@ impl HotClient {
         random: SmallRng,
         shared: Arc<Shared>,
     ) -> Self {
-        let (is_plain, redis) = match protocol {
-            Protocol::Plain => (true, None),
+        let (is_legacy, redis) = match protocol {
+            Protocol::LegacyHttp => (true, None),
             Protocol::Http => (false, None),
             Protocol::Redis(address) => (false, Some(RedisCaller::new(address))),
         };
-        let callers = 0..if is_plain { 1 } else { READS_AT_ONCE };
+        let callers = 0..if is_legacy { 1 } else { CONCURRENT_READS };
         Self {
             number,
             callers: callers.map(|_| Caller::new(addresses)).collect(),
@@ -129,7 +129,7 @@ impl HotClient {
             versions: vec![(String::new(), 0); HOT_KEYS],
             values: 0,
             shared,
-            is_plain,
+            is_legacy,
         }
     }
 
@@ -142,7 +142,7 @@ impl HotClient {
             pace.tick().await;
             let slot = self.random.random_range(0..HOT_KEYS);
             for _ in 0..BURST {
-                for operation in self.operate(slot, clock).await? {
+                for operation in self.send_random_call(slot, clock).await? {
                     self.shared.count(&operation);
                     history.push(operation);
                 }
@@ -151,7 +151,11 @@ impl HotClient {
         Ok(history)
     }
 
-    async fn operate(&mut self, slot: usize, clock: RunClock) -> anyhow::Result<Vec<Operation>> {
+    async fn send_random_call(
+        &mut self,
+        slot: usize,
+        clock: RunClock,
+    ) -> anyhow::Result<Vec<Operation>> {
         let key = self.shared.keys.draw(slot);
         let call = self.choose(slot, &key);
         let node = self.random.random_range(0..self.nodes);
@@ -163,8 +167,8 @@ impl HotClient {
             let returned = clock.now();
             return Ok(vec![Operation { client, node, key, call, outcome, called, returned }]);
         }
-        let at_once = if call.is_write() { 1 } else { self.callers.len() };
-        let asked = self.callers[..at_once].iter_mut().map(|caller| {
+        let concurrency = if call.is_write() { 1 } else { self.callers.len() };
+        let requests = self.callers[..concurrency].iter_mut().map(|caller| {
             let key = key.clone();
             async move {
                 let called = clock.now();
@@ -173,7 +177,7 @@ impl HotClient {
                 anyhow::Ok(Operation { client, node, key, call, outcome, called, returned })
             }
         });
-        let operations = try_join_all(asked).await?;
+        let operations = try_join_all(requests).await?;
         match operations[0].outcome {
             Outcome::Found { value: _, version }
             | Outcome::Written(version)
@@ -197,7 +201,7 @@ impl HotClient {
         let version = (known_key == key).then_some(*version);
         match (self.random.random_range(0..100), version) {
             (0..35, _) => Call::Get,
-            (35..40, _) if !self.is_plain => {
+            (35..40, _) if !self.is_legacy => {
                 Call::PutFor { value, ttl_ms: self.random.random_range(TTL_MS) }
             }
             (35..60, _) => Call::Put(value),

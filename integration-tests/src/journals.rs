@@ -20,11 +20,11 @@ use crate::wire::{Exchange, Reply, Request, Wire};
 /// Number of journals in use at a time.
 const JOURNALS: usize = 4;
 /// Time after which the journals are replaced, because the cost of each read and write grows with a journal's length.
-const LIFE: Duration = Duration::from_secs(20);
+const ROTATION_INTERVAL: Duration = Duration::from_secs(20);
 /// Maximum number of attempts per entry.
 const ATTEMPTS_MAX: u32 = 6;
 /// Maximum number of attempts for the final read of a journal's key.
-const LAST_READS_MAX: usize = 50;
+const FINAL_READS_MAX: usize = 50;
 
 /// A client's history: `(journal, (call time, return time, call))`.
 pub type Calls = Vec<(usize, (u64, u64, Call))>;
@@ -33,9 +33,9 @@ pub type Calls = Vec<(usize, (u64, u64, Call))>;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
     /// Acknowledged entries.
-    pub entered: usize,
+    pub appended: usize,
     /// Entries whose batch was rejected as a whole.
-    pub refused: usize,
+    pub rejected: usize,
     /// Entries whose outcome remained unknown.
     pub unknown: usize,
     /// Reads that returned a result.
@@ -69,14 +69,14 @@ impl JournalClient {
         while !stop.load(Ordering::Relaxed) {
             pace.tick().await;
             let called = self.now();
-            let generation = usize::try_from(u128::from(called) / LIFE.as_nanos())?;
+            let generation = usize::try_from(u128::from(called) / ROTATION_INTERVAL.as_nanos())?;
             let journal = generation * JOURNALS + self.random.random_range(0..JOURNALS);
             let call = match self.random.random_range(0..10) {
-                0..5 => self.enter(journal).await?,
+                0..5 => self.append(journal).await?,
                 _ => {
                     let part = self.random.random_range(0..PARTS);
                     match self.read(journal, part).await? {
-                        Some(value) => Call::Saw(part, value),
+                        Some(value) => Call::Read(part, value),
                         None => continue,
                     }
                 }
@@ -91,49 +91,49 @@ impl JournalClient {
     }
 
     /// Sends a request to a random node. Returns `None` if there was no response.
-    async fn ask(&mut self, request: &Request) -> Option<Reply> {
+    async fn send(&mut self, request: &Request) -> Option<Reply> {
         let node = self.random.random_range(0..self.wires.len());
         let timeout = Duration::from_millis(self.random.random_range(200..900));
         match self.wires[node].exchange(request, timeout).await {
-            Exchange::Answered(reply) => Some(reply),
+            Exchange::Responded(reply) => Some(reply),
             Exchange::NotSent(_) | Exchange::Lost(_) => None,
         }
     }
 
-    async fn enter(&mut self, journal: usize) -> anyhow::Result<Call> {
+    async fn append(&mut self, journal: usize) -> anyhow::Result<Call> {
         self.entries += 1;
         let entry = entry(self.number * 1_000_000 + self.entries);
-        let is_doomed = self.random.random_range(0..5) == 0;
-        let name = format!("{}-{}", self.number, self.entries);
-        let body = serde_json::to_vec(&batch(journal, &entry, is_doomed)?)?;
+        let must_fail = self.random.random_range(0..5) == 0;
+        let idempotency_key = format!("{}-{}", self.number, self.entries);
+        let body = serde_json::to_vec(&batch(journal, &entry, must_fail)?)?;
         let request = Request { body: body.into(), ..Request::new("POST", BATCH_PATH) }
             .header("content-type", "application/json")
-            .header("idempotency-key", name);
-        let mut outcome = Outcome::Refused;
+            .header("idempotency-key", idempotency_key);
+        let mut outcome = Outcome::Rejected;
         for _ in 0..ATTEMPTS_MAX {
-            let Some(reply) = self.ask(&request).await else {
+            let Some(reply) = self.send(&request).await else {
                 outcome = Outcome::Unknown;
                 continue;
             };
             match reply.status {
                 200 => {
-                    let answer: BatchAnswer = serde_json::from_slice(&reply.body)?;
-                    ensure!(!is_doomed, "a batch with a false condition was applied: {reply}");
-                    ensure!(answer.results.len() == PARTS, "{reply}");
-                    return Ok(Call::Enter(entry, Outcome::Entered));
+                    let response: BatchAnswer = serde_json::from_slice(&reply.body)?;
+                    ensure!(!must_fail, "a batch with a false condition was applied: {reply}");
+                    ensure!(response.results.len() == PARTS, "{reply}");
+                    return Ok(Call::Append(entry, Outcome::Appended));
                 }
-                412 if is_doomed => return Ok(Call::Enter(entry, Outcome::Refused)),
+                412 if must_fail => return Ok(Call::Append(entry, Outcome::Rejected)),
                 409 | 504 => outcome = Outcome::Unknown,
                 429 | 503 | 507 => {}
                 _ => bail!("a batch returned {reply}"),
             }
         }
-        Ok(Call::Enter(entry, outcome))
+        Ok(Call::Append(entry, outcome))
     }
 
     async fn read(&mut self, journal: usize, part: usize) -> anyhow::Result<Option<Bytes>> {
         let path = kv_path(&key(tag(journal).as_bytes(), part));
-        let Some(reply) = self.ask(&Request::get(path)).await else { return Ok(None) };
+        let Some(reply) = self.send(&Request::get(path)).await else { return Ok(None) };
         match reply.status {
             200 => Ok(Some(reply.body.into())),
             404 => Ok(Some(Bytes::new())),
@@ -147,7 +147,7 @@ fn tag(journal: usize) -> String {
     format!("{{journal-{journal}}}")
 }
 
-fn batch(journal: usize, entry: &Bytes, is_doomed: bool) -> anyhow::Result<BatchRequest> {
+fn batch(journal: usize, entry: &Bytes, must_fail: bool) -> anyhow::Result<BatchRequest> {
     let op = |part: usize, kind| {
         let key = String::from_utf8(key(tag(journal).as_bytes(), part).to_vec())?;
         anyhow::Ok(BatchOp { key: Some(key), ..BatchOp::new(kind) })
@@ -158,7 +158,7 @@ fn batch(journal: usize, entry: &Bytes, is_doomed: bool) -> anyhow::Result<Batch
         BatchOp { value, ..op(1, OpKind::Append)? },
         op(COUNT, OpKind::Incr)?,
     ];
-    if is_doomed {
+    if must_fail {
         let if_match = Some(VersionField::Text("*".to_owned()));
         ops.push(BatchOp { if_match, ..op(PARTS, OpKind::Delete)? });
     }
@@ -171,19 +171,19 @@ fn batch(journal: usize, entry: &Bytes, is_doomed: bool) -> anyhow::Result<Batch
 /// Fails if the history is not linearizable, or if a journal cannot be read.
 pub async fn check(addresses: &[String], calls: Calls) -> anyhow::Result<Verdict> {
     let mut verdict = Verdict::default();
-    let mut of_journal: BTreeMap<usize, Vec<_>> = BTreeMap::new();
+    let mut by_journal: BTreeMap<usize, Vec<_>> = BTreeMap::new();
     for (journal, call) in calls {
         let counter = match &call.2 {
-            Call::Enter(_, Outcome::Entered) => &mut verdict.entered,
-            Call::Enter(_, Outcome::Refused) => &mut verdict.refused,
-            Call::Enter(_, Outcome::Unknown) => &mut verdict.unknown,
-            Call::Saw(..) => &mut verdict.reads,
+            Call::Append(_, Outcome::Appended) => &mut verdict.appended,
+            Call::Append(_, Outcome::Rejected) => &mut verdict.rejected,
+            Call::Append(_, Outcome::Unknown) => &mut verdict.unknown,
+            Call::Read(..) => &mut verdict.reads,
         };
         *counter += 1;
-        of_journal.entry(journal).or_default().push(call);
+        by_journal.entry(journal).or_default().push(call);
     }
     let mut reader = JournalClient::new(0, addresses, 0, RunClock::start());
-    for (journal, calls) in of_journal {
+    for (journal, calls) in by_journal {
         let mut values = [const { Bytes::new() }; PARTS];
         for (part, value) in values.iter_mut().enumerate() {
             let mut reads = 0;
@@ -192,12 +192,14 @@ pub async fn check(addresses: &[String], calls: Calls) -> anyhow::Result<Verdict
                     break value;
                 }
                 reads += 1;
-                ensure!(reads < LAST_READS_MAX, "journal {journal} cannot be read");
+                ensure!(reads < FINAL_READS_MAX, "journal {journal} cannot be read");
                 crate::wait::hold(Duration::from_millis(100)).await;
             };
         }
-        let checked = Journal::of(&values).and_then(|in_the_end| in_the_end.check(calls));
-        checked.map_err(|seen| anyhow!(seen)).with_context(|| format!("journal {journal}"))?;
+        let checked = Journal::of(&values).and_then(|final_state| final_state.check(calls));
+        checked
+            .map_err(|violation| anyhow!(violation))
+            .with_context(|| format!("journal {journal}"))?;
     }
     Ok(verdict)
 }

@@ -57,7 +57,7 @@ pub async fn run(options: KillOptions) -> anyhow::Result<Report> {
     let mut slowest = Vec::new();
     for round in 0..options.kills {
         let victim = round % cluster.nodes().len();
-        let led = wait_for_led(&cluster, victim).await?;
+        let led = wait_for_leaderships(&cluster, victim).await?;
         let times = kill(&cluster, victim, &led, round, &ledger).await?;
         slowest.push(times.max());
         println!(
@@ -78,24 +78,24 @@ pub async fn run(options: KillOptions) -> anyhow::Result<Report> {
 }
 
 /// Waits until a node leads at least half of its share of the partitions, and returns those that it leads. A restarted node takes a while to regain its leaderships.
-async fn wait_for_led(cluster: &Cluster, node: usize) -> anyhow::Result<Vec<PartitionId>> {
-    let asked = (node + 1) % cluster.nodes().len();
+async fn wait_for_leaderships(cluster: &Cluster, node: usize) -> anyhow::Result<Vec<PartitionId>> {
+    let queried = (node + 1) % cluster.nodes().len();
     let name = cluster.node(node).name.as_str();
-    let fair = cluster.partitions() as usize / cluster.nodes().len();
-    let what = format!("{name} to lead {} partitions", fair / 2);
+    let fair_share = cluster.partitions() as usize / cluster.nodes().len();
+    let what = format!("{name} to lead {} partitions", fair_share / 2);
     let mut led = Vec::new();
     let waited = wait_for(&what, LIVENESS_DEADLINE, async || {
         led.clear();
         for number in 0..cluster.partitions() {
             let partition = PartitionId::new(number);
             let key = key_in(partition, cluster.partitions(), "led");
-            let located = cluster.locate(asked, key.as_bytes()).await;
+            let located = cluster.locate(queried, key.as_bytes()).await;
             let located = located.map_err(|error| format!("{error:#}"))?;
             if located.leader.is_some_and(|leader| leader.name.as_str() == name) {
                 led.push(partition);
             }
         }
-        if led.len() >= (fair / 2).max(1) { Ok(()) } else { Err(format!("it leads {led:?}")) }
+        if led.len() >= (fair_share / 2).max(1) { Ok(()) } else { Err(format!("it leads {led:?}")) }
     });
     waited.await?;
     Ok(led)
@@ -135,19 +135,20 @@ async fn kill(
     while first.len() < led.len() {
         let left = LIVENESS_DEADLINE.saturating_sub(killed.elapsed());
         let received = tokio::time::timeout(left, acknowledged.recv()).await;
-        let Ok(Some((partition, sent, told))) = received else { break };
+        let Ok(Some((partition, sent, result))) = received else { break };
         if sent >= killed {
-            first.entry(partition).or_insert(told.duration_since(killed));
+            first.entry(partition).or_insert(result.duration_since(killed));
         }
     }
     stop.store(true, Ordering::Relaxed);
     while let Some(writer) = writers.join_next().await {
         writer??;
     }
-    let silent: Vec<_> = led.iter().filter(|partition| !first.contains_key(partition)).collect();
+    let unavailable: Vec<_> =
+        led.iter().filter(|partition| !first.contains_key(partition)).collect();
     ensure!(
-        silent.is_empty(),
-        "{} was killed {:?} ago, and nothing is acknowledged in the partitions {silent:?}",
+        unavailable.is_empty(),
+        "{} was killed {:?} ago, and nothing is acknowledged in the partitions {unavailable:?}",
         cluster.node(victim).name,
         killed.elapsed()
     );
@@ -178,12 +179,12 @@ impl Writer {
             let key = key_in(self.partition, self.partitions, &stem);
             let sent = Instant::now();
             let call = Call::Put(number);
-            let told = self.caller.call(self.node, key.as_bytes(), call, WRITE_TIMEOUT).await?;
-            if let Outcome::Written(_) = told.outcome {
+            let result = self.caller.call(self.node, key.as_bytes(), call, WRITE_TIMEOUT).await?;
+            if let Outcome::Written(_) = result.outcome {
                 // The send may fail, because the results are not needed after every partition has recovered.
                 let _ = self.report.send((self.partition, sent, Instant::now()));
             }
-            self.ledger.note(key, number, told.outcome)?;
+            self.ledger.record(key, number, result.outcome)?;
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ const READ_ATTEMPTS: usize = 20;
 
 /// The outcome of a key's only write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum WriteStatus {
     /// The key must exist with this version.
     Acknowledged(u64),
     /// The key must be absent.
@@ -33,7 +33,7 @@ pub enum Fate {
 /// All writes of a run: the value and status of each key.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    fates: Mutex<BTreeMap<String, (u64, Fate)>>,
+    writes: Mutex<BTreeMap<String, (u64, WriteStatus)>>,
 }
 
 /// The number of writes with each status.
@@ -46,11 +46,11 @@ pub struct Totals {
 
 impl Ledger {
     /// Records the outcome of a key's write.
-    pub fn note(&self, key: String, value: u64, outcome: Outcome) -> anyhow::Result<()> {
-        let fate = match outcome {
-            Outcome::Written(version) => Fate::Acknowledged(version),
-            Outcome::NotApplied => Fate::NotApplied,
-            Outcome::Unknown => Fate::Unknown,
+    pub fn record(&self, key: String, value: u64, outcome: Outcome) -> anyhow::Result<()> {
+        let status = match outcome {
+            Outcome::Written(version) => WriteStatus::Acknowledged(version),
+            Outcome::NotApplied => WriteStatus::NotApplied,
+            Outcome::Unknown => WriteStatus::Unknown,
             Outcome::Found { .. }
             | Outcome::Holds(_)
             | Outcome::Absent
@@ -59,18 +59,18 @@ impl Ledger {
             | Outcome::Refused(_)
             | Outcome::Exists => bail!("{outcome:?} is not an outcome of a put"),
         };
-        let before = self.fates().insert(key, (value, fate));
+        let before = self.writes().insert(key, (value, status));
         ensure!(before.is_none(), "a key of the ledger was written twice");
         Ok(())
     }
 
     pub fn totals(&self) -> Totals {
         let mut totals = Totals::default();
-        for (_, fate) in self.fates().values() {
-            match fate {
-                Fate::Acknowledged(_) => totals.acknowledged += 1,
-                Fate::NotApplied => totals.not_applied += 1,
-                Fate::Unknown => totals.unknown += 1,
+        for (_, status) in self.writes().values() {
+            match status {
+                WriteStatus::Acknowledged(_) => totals.acknowledged += 1,
+                WriteStatus::NotApplied => totals.not_applied += 1,
+                WriteStatus::Unknown => totals.unknown += 1,
             }
         }
         totals
@@ -94,16 +94,17 @@ impl Ledger {
     /// # Errors
     /// Lists up to ten keys that do not match.
     pub async fn check_through(&self, addresses: &[String], node: usize) -> anyhow::Result<()> {
-        self.check(addresses, node, is_as_it_must_be).await
+        self.check(addresses, node, is_consistent).await
     }
 
     /// Like [`Ledger::check_through`], but for another cluster to which the data was copied. Versions must be higher there.
     pub async fn check_copy(&self, addresses: &[String], node: usize) -> anyhow::Result<()> {
-        let is_copied = |value, fate, outcome| match (fate, outcome) {
-            (Fate::Acknowledged(before), Outcome::Found { version, .. }) => {
-                version > before && is_as_it_must_be(value, Fate::Acknowledged(version), outcome)
+        let is_copied = |value, status, outcome| match (status, outcome) {
+            (WriteStatus::Acknowledged(before), Outcome::Found { version, .. }) => {
+                version > before
+                    && is_consistent(value, WriteStatus::Acknowledged(version), outcome)
             }
-            _ => is_as_it_must_be(value, fate, outcome),
+            _ => is_consistent(value, status, outcome),
         };
         self.check(addresses, node, is_copied).await
     }
@@ -112,22 +113,22 @@ impl Ledger {
         &self,
         addresses: &[String],
         node: usize,
-        is_right: fn(u64, Fate, Outcome) -> bool,
+        is_valid: fn(u64, WriteStatus, Outcome) -> bool,
     ) -> anyhow::Result<()> {
         let totals = self.totals();
         ensure!(totals.acknowledged > 0, "no acknowledged write to check: {totals:?}");
-        let all: Vec<(String, (u64, Fate))> =
-            self.fates().iter().map(|(key, fate)| (key.clone(), *fate)).collect();
+        let all: Vec<(String, (u64, WriteStatus))> =
+            self.writes().iter().map(|(key, status)| (key.clone(), *status)).collect();
         let mut readers = JoinSet::new();
         for part in all.chunks(all.len().div_ceil(READERS).max(1)) {
             let part = part.to_vec();
             let mut caller = Caller::new(addresses);
             readers.spawn(async move {
                 let mut wrong = Vec::new();
-                for (key, (value, fate)) in part {
+                for (key, (value, status)) in part {
                     let outcome = read(&mut caller, node, &key).await?;
-                    if !is_right(value, fate, outcome) {
-                        wrong.push(format!("{key}: {fate:?}, but a read returned {outcome:?}"));
+                    if !is_valid(value, status, outcome) {
+                        wrong.push(format!("{key}: {status:?}, but a read returned {outcome:?}"));
                     }
                 }
                 anyhow::Ok(wrong)
@@ -157,27 +158,29 @@ impl Ledger {
         Ok(())
     }
 
-    fn fates(&self) -> MutexGuard<'_, BTreeMap<String, (u64, Fate)>> {
-        self.fates.lock().unwrap_or_else(PoisonError::into_inner)
+    fn writes(&self) -> MutexGuard<'_, BTreeMap<String, (u64, WriteStatus)>> {
+        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn is_as_it_must_be(value: u64, fate: Fate, outcome: Outcome) -> bool {
-    match (fate, outcome) {
-        (Fate::Acknowledged(version), outcome) => outcome == Outcome::Found { value, version },
-        (Fate::NotApplied, outcome) => outcome == Outcome::Absent,
-        (Fate::Unknown, Outcome::Found { value: found, version: _ }) => found == value,
-        (Fate::Unknown, outcome) => outcome == Outcome::Absent,
+fn is_consistent(value: u64, status: WriteStatus, outcome: Outcome) -> bool {
+    match (status, outcome) {
+        (WriteStatus::Acknowledged(version), outcome) => {
+            outcome == Outcome::Found { value, version }
+        }
+        (WriteStatus::NotApplied, outcome) => outcome == Outcome::Absent,
+        (WriteStatus::Unknown, Outcome::Found { value: found, version: _ }) => found == value,
+        (WriteStatus::Unknown, outcome) => outcome == Outcome::Absent,
     }
 }
 
 async fn read(caller: &mut Caller, node: usize, key: &str) -> anyhow::Result<Outcome> {
     let mut last = String::new();
     for _ in 0..READ_ATTEMPTS {
-        let told = caller.call(node, key.as_bytes(), Call::Get, READ_TIMEOUT).await?;
-        match told.outcome {
-            Outcome::Found { .. } | Outcome::Absent => return Ok(told.outcome),
-            _ => last = told.reason,
+        let result = caller.call(node, key.as_bytes(), Call::Get, READ_TIMEOUT).await?;
+        match result.outcome {
+            Outcome::Found { .. } | Outcome::Absent => return Ok(result.outcome),
+            _ => last = result.reason,
         }
     }
     bail!("{key} cannot be read through node {node}: {last}")
@@ -188,21 +191,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_fate_allows_may_be_found() {
+    fn a_read_must_be_consistent_with_the_status_of_its_write() {
         let found = |value, version| Outcome::Found { value, version };
         let table = [
-            (Fate::Acknowledged(3), found(7, 3), true),
-            (Fate::Acknowledged(3), found(7, 4), false),
-            (Fate::Acknowledged(3), found(8, 3), false),
-            (Fate::Acknowledged(3), Outcome::Absent, false),
-            (Fate::NotApplied, Outcome::Absent, true),
-            (Fate::NotApplied, found(7, 3), false),
-            (Fate::Unknown, Outcome::Absent, true),
-            (Fate::Unknown, found(7, 9), true),
-            (Fate::Unknown, found(8, 9), false),
+            (WriteStatus::Acknowledged(3), found(7, 3), true),
+            (WriteStatus::Acknowledged(3), found(7, 4), false),
+            (WriteStatus::Acknowledged(3), found(8, 3), false),
+            (WriteStatus::Acknowledged(3), Outcome::Absent, false),
+            (WriteStatus::NotApplied, Outcome::Absent, true),
+            (WriteStatus::NotApplied, found(7, 3), false),
+            (WriteStatus::Unknown, Outcome::Absent, true),
+            (WriteStatus::Unknown, found(7, 9), true),
+            (WriteStatus::Unknown, found(8, 9), false),
         ];
-        for (fate, outcome, want) in table {
-            assert_eq!(is_as_it_must_be(7, fate, outcome), want, "{fate:?} {outcome:?}");
+        for (status, outcome, expected) in table {
+            assert_eq!(is_consistent(7, status, outcome), expected, "{status:?} {outcome:?}");
         }
     }
 }

@@ -12,11 +12,11 @@ pub mod browser;
 pub mod caller;
 pub mod capacity;
 pub mod checker;
+pub mod churn;
 pub mod cluster;
 mod command;
 pub mod counter;
 pub mod fleet;
-pub mod growth;
 pub mod history;
 pub mod hot_keys;
 pub mod journals;
@@ -40,7 +40,7 @@ pub mod shim;
 pub mod simulation;
 pub mod skip;
 pub mod wait;
-pub mod watching;
+pub mod watch_checker;
 pub mod wire;
 
 #[cfg(test)]

@@ -18,16 +18,16 @@ use crate::checker::{self, Verdict};
 use crate::cluster::ports::{self, Reservation};
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::history::{Operation, Outcome, RunClock};
-use crate::hot_keys::{HotClient, KEY_PREFIX, Protocol, Shared};
+use crate::hot_keys::{HotKeyClient, KEY_PREFIX, Protocol, Shared};
 use crate::journals::{self, JournalClient};
-use crate::nemesis::{Cut, Fault, Nemesis};
+use crate::nemesis::{Fault, Nemesis, NetworkFault};
 use crate::network;
 use crate::plans::{PLAN_DEADLINE, kvctl_ok, wait_check};
 use crate::registers::{self, RegisterClient};
 use crate::set::{self, SetClient};
 use crate::shim::Shim;
 use crate::wait::hold;
-use crate::watching::Watching;
+use crate::watch_checker::WatchChecker;
 
 /// Number of clients that write journals.
 const JOURNAL_CLIENTS: u64 = 2;
@@ -63,11 +63,11 @@ pub struct RunOptions {
     /// Timeout of the whole run, excluding the check.
     pub deadline: Duration,
     /// The node binary. Defaults to `kvnode`.
-    pub program: Option<PathBuf>,
+    pub binary: Option<PathBuf>,
     /// Extra arguments for every node.
     pub arguments: Vec<String>,
     /// Whether clients use only the features of the first release, so that older binaries can take part.
-    pub is_plain: bool,
+    pub is_legacy: bool,
     /// Whether every second hot-key client uses the Redis protocol.
     pub uses_redis: bool,
     /// Whether the run is meant to find a violation, in which case no logs are kept for debugging.
@@ -91,16 +91,16 @@ impl RunOptions {
             uses_compose: false,
             is_secure: ClusterOptions::default().is_secure,
             deadline: Duration::from_secs(180),
-            program: None,
+            binary: None,
             arguments: Vec::new(),
-            is_plain: false,
+            is_legacy: false,
             uses_redis: false,
             is_violation_expected: false,
         }
     }
 
     /// Returns the options of a run in which nodes join and leave during the faults.
-    pub fn growing(seed: u64) -> Self {
+    pub fn with_plans(seed: u64) -> Self {
         let kinds = vec![Fault::Kill, Fault::KillLeader, Fault::PauseLeader, Fault::Transfer];
         Self {
             faults_min: 2 * kinds.len(),
@@ -125,7 +125,10 @@ impl RunOptions {
 
     /// Returns the options of one soak run: every fault that this machine supports, with a load light enough for several runs to share a small machine.
     pub fn soak(seed: u64, duration_min: Duration) -> Self {
-        let cuts = Cut::ALL.into_iter().filter(|_| network::is_own()).map(Fault::Network);
+        let cuts = NetworkFault::ALL
+            .into_iter()
+            .filter(|_| network::has_own_network())
+            .map(Fault::Network);
         Self {
             kinds: Fault::ALL.into_iter().chain(cuts).collect(),
             faults_per_plan: Some(2),
@@ -152,7 +155,7 @@ pub struct Report {
     pub set: set::Verdict,
     pub registers: registers::Verdict,
     /// Number of faults that were injected while moves were in progress.
-    pub amid_moves: usize,
+    pub faults_during_moves: usize,
     /// Number of faults of each kind.
     pub faults: BTreeMap<Fault, usize>,
     /// A summary line for each plan, with the faults that were injected during it.
@@ -164,20 +167,20 @@ pub struct Report {
     /// Number of events that the watch received.
     pub events: usize,
     /// Time under load.
-    pub ran: Duration,
+    pub load_duration: Duration,
     /// Duration of the checks.
-    pub checked: Duration,
+    pub check_duration: Duration,
 }
 
 impl Report {
     /// Returns the number of checked operations that each had a request of their own.
     pub fn requests(&self) -> usize {
         let Self { verdict: keys, journals, set, .. } = self;
-        let of_journals = journals.entered + journals.refused + journals.reads;
-        keys.reads + keys.writes + keys.refused + of_journals + set.elements + set.listings
+        let of_journals = journals.appended + journals.rejected + journals.reads;
+        keys.reads + keys.writes + keys.rejected + of_journals + set.elements + set.listings
     }
 
-    pub fn strikes(&self) -> usize {
+    pub fn fault_count(&self) -> usize {
         self.faults.values().sum()
     }
 }
@@ -199,27 +202,29 @@ pub fn seed_from_environment() -> anyhow::Result<u64> {
 pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
     let redis = options.uses_redis.then(ports::reserve).transpose()?;
     let cluster = start_cluster(options, redis.as_ref()).await?;
-    let watching = match options.is_plain {
+    let watch_checker = match options.is_legacy {
         true => None,
-        false => Some(Watching::begin(&cluster, KEY_PREFIX).await?),
+        false => Some(WatchChecker::start(&cluster, KEY_PREFIX).await?),
     };
     let (clock, started) = (RunClock::start(), Instant::now());
     let mut clients = Clients::start(&cluster, options, redis.as_ref(), clock)?;
     let random = SmallRng::seed_from_u64(options.seed);
     let mut nemesis = Nemesis::new(&cluster, options.kinds.clone(), random);
-    let struck = strike_until_enough(&mut nemesis, options, &clients.shared, clock, started).await;
+    let injected =
+        inject_until_minimums(&mut nemesis, options, &clients.shared, clock, started).await;
     clients.shared.stop.store(true, Ordering::Relaxed);
-    let ran = started.elapsed();
+    let load_duration = started.elapsed();
     let mut history = gather(clients.hot_keys).await?;
     let calls = gather(clients.journals).await?;
     let mut accesses = gather(clients.registers).await?;
-    if struck.is_ok() && !accesses.is_empty() {
+    if injected.is_ok() && !accesses.is_empty() {
         let reader = RegisterClient::new(0, &cluster, SmallRng::seed_from_u64(0), clock);
         accesses.extend(reader.read_all().await?);
     }
-    let (faults, amid_moves) = (nemesis.struck().clone(), nemesis.amid_moves());
+    let (faults, faults_during_moves) =
+        (nemesis.fault_counts().clone(), nemesis.faults_during_moves());
     let plans = nemesis.plans().to_vec();
-    let late = nemesis.into_seen();
+    let late = nemesis.into_late_reads();
     let late_reads = late.iter().filter(|read| read.outcome != Outcome::Unknown).count();
     history.extend(late);
     let checking = Instant::now();
@@ -233,35 +238,35 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
     };
     let registers = registers::check(accesses)?;
     // Reported after the checks above, because a safety violation matters more than a loss of availability.
-    struck?;
+    injected?;
     ensure!(options.batch_clients == 0 || registers.writes > 0, "no batch has written anything");
     let set = clients.set.join_next().await.transpose()?.transpose()?.unwrap_or_default();
     let journals = journals::check(&cluster.addresses(), calls).await?;
-    let events = match watching {
-        Some(watching) => watching.check(&history).await?,
+    let events = match watch_checker {
+        Some(watch_checker) => watch_checker.check(&history).await?,
         None => 0,
     };
-    if !options.is_plain {
+    if !options.is_legacy {
         wait_check(&cluster, PLAN_DEADLINE).await?;
         let scrub = timeout(PLAN_DEADLINE, kvctl_ok(&cluster, &["scrub"]));
         scrub.await.context("the scrub timed out")??;
     }
     let follower_reads = follower_reads(&cluster).await?;
     cluster.finish()?;
-    let checked = checking.elapsed();
+    let check_duration = checking.elapsed();
     Ok(Report {
         verdict,
         journals,
         set,
         registers,
-        amid_moves,
+        faults_during_moves,
         faults,
         plans,
         late_reads,
         follower_reads,
         events,
-        ran,
-        checked,
+        load_duration,
+        check_duration,
     })
 }
 
@@ -273,7 +278,7 @@ async fn start_cluster(
         return Cluster::compose().await;
     }
     let mut cluster = Cluster::start(ClusterOptions {
-        program: options.program.clone(),
+        binary: options.binary.clone(),
         arguments: options.arguments.clone(),
         preload: Some(Shim::build()?),
         is_secure: options.is_secure && redis.is_none(),
@@ -319,14 +324,14 @@ impl Clients {
         for number in 0..options.clients {
             let protocol = match redis {
                 Some(port) if number % 2 == 1 => Protocol::Redis(port.address()),
-                _ if options.is_plain => Protocol::Plain,
+                _ if options.is_legacy => Protocol::LegacyHttp,
                 _ => Protocol::Http,
             };
             let shared = Arc::clone(&clients.shared);
-            let client = HotClient::new(number, &addresses, protocol, random(), shared);
+            let client = HotKeyClient::new(number, &addresses, protocol, random(), shared);
             clients.hot_keys.spawn(client.run(options.pace, clock));
         }
-        if options.is_plain {
+        if options.is_legacy {
             return Ok(clients);
         }
         for number in 0..JOURNAL_CLIENTS {
@@ -359,7 +364,7 @@ async fn follower_reads(cluster: &Cluster) -> anyhow::Result<u64> {
     for node in 0..cluster.nodes().len() {
         if cluster.node(node).is_started() {
             let metrics =
-                String::from_utf8_lossy(&cluster.ask(node, "/metrics").await?).into_owned();
+                String::from_utf8_lossy(&cluster.http_get(node, "/metrics").await?).into_owned();
             let reads = metrics.lines().find_map(|line| {
                 line.strip_prefix("ringkv_reads_total{path=\"follower\"} ")?.parse::<u64>().ok()
             });
@@ -369,7 +374,7 @@ async fn follower_reads(cluster: &Cluster) -> anyhow::Result<u64> {
     Ok(served)
 }
 
-async fn strike_until_enough(
+async fn inject_until_minimums(
     nemesis: &mut Nemesis<'_>,
     options: &RunOptions,
     shared: &Shared,
@@ -386,7 +391,7 @@ async fn strike_until_enough(
             && nemesis.total() >= options.faults_min
             && started.elapsed() >= options.duration_min
         {
-            return nemesis.end().await;
+            return nemesis.finish_plan().await;
         }
         ensure!(
             started.elapsed() < options.deadline,
@@ -400,7 +405,7 @@ async fn strike_until_enough(
         if options.faults_per_plan.is_some_and(|faults| nemesis.total().is_multiple_of(faults)) {
             nemesis.start_plan().await?;
         }
-        nemesis.strike(&shared.keys, clock).await?;
+        nemesis.inject_next(&shared.keys, clock).await?;
         hold(Duration::from_millis(700)).await;
     }
 }

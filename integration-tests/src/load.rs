@@ -100,12 +100,12 @@ impl Writer {
             }
             let key = format!("{}-{}-{round}", self.options.prefix, self.number);
             let timeout = self.options.timeout;
-            let told = self.caller.call(node, key.as_bytes(), Call::Put(round), timeout).await?;
-            if let Outcome::Written(_) = told.outcome {
+            let result = self.caller.call(node, key.as_bytes(), Call::Put(round), timeout).await?;
+            if let Outcome::Written(_) = result.outcome {
                 longest = longest.max(last.elapsed());
                 last = Instant::now();
             }
-            self.ledger.note(key, round, told.outcome)?;
+            self.ledger.record(key, round, result.outcome)?;
             node = (node + 1) % self.nodes;
         }
         Ok(longest.max(last.elapsed()))

@@ -23,17 +23,17 @@ use kvapi::plans::{MoveRecord, MoveStage, PlanPhase, PlanRecord};
 /// Timeout for a plan to reach a stage, and for a released plan to finish.
 const PLAN_DEADLINE: Duration = Duration::from_secs(120);
 /// How long the victims stay down.
-const ABSENCE: Duration = Duration::from_millis(1500);
+const DOWNTIME: Duration = Duration::from_millis(1500);
 /// Minimum interval between the writes of one writer.
 const PACE: Duration = Duration::from_millis(20);
 /// Number of keys that each cell writes and then deletes.
-const DOOMED: usize = 40;
+const DELETED_KEYS: usize = 40;
 
 /// The nodes that run an earlier release.
 #[derive(Clone, Debug)]
-pub struct Older {
+pub struct OldRelease {
     /// `kvnode-faults` of an earlier release.
-    pub program: PathBuf,
+    pub binary: PathBuf,
     /// Node numbers, counting from 1. The fourth node joins and leaves, and shares its zone with the first.
     pub nodes: Vec<usize>,
 }
@@ -49,7 +49,7 @@ pub enum Operation {
 
 /// The point in a plan at which the victim is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum KillPoint {
     /// Moves are pending.
     Joining,
     /// New replicas receive their snapshots.
@@ -89,17 +89,17 @@ pub enum Victim {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cell {
     pub operation: Operation,
-    pub place: Place,
+    pub point: KillPoint,
     pub victim: Victim,
 }
 
 impl fmt::Display for Cell {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{:?} {:?} {:?}", self.operation, self.place, self.victim)
+        write!(formatter, "{:?} {:?} {:?}", self.operation, self.point, self.victim)
     }
 }
 
-impl Place {
+impl KillPoint {
     /// All kill points, in the order in which a plan reaches them.
     pub const ALL: [Self; 9] = [
         Self::Joining,
@@ -127,7 +127,7 @@ impl Place {
     }
 
     /// Returns the content of the hold file for this point.
-    pub fn held(self) -> &'static str {
+    pub fn hold_step(self) -> &'static str {
         match self {
             Self::Swapping => "joint",
             other => other.step().name(),
@@ -136,10 +136,10 @@ impl Place {
 
     /// Returns whether the plan has reached this point.
     pub fn is_reached(self, plan: &PlanRecord) -> bool {
-        let there = plan.at(self.step()).count();
+        let reached = plan.at(self.step()).count();
         match self {
-            Self::BeforePublish | Self::AfterPublish => there == plan.moves.len(),
-            _ => there > 0,
+            Self::BeforePublish | Self::AfterPublish => reached == plan.moves.len(),
+            _ => reached > 0,
         }
     }
 }
@@ -151,10 +151,11 @@ impl Victim {
 
 /// Returns all cells in execution order, with joins and drains alternating.
 pub fn cells() -> Vec<Cell> {
-    let pairs = Place::ALL.into_iter().flat_map(|place| Victim::ALL.map(|victim| (place, victim)));
+    let pairs =
+        KillPoint::ALL.into_iter().flat_map(|point| Victim::ALL.map(|victim| (point, victim)));
     pairs
-        .flat_map(|(place, victim)| {
-            [Operation::Join, Operation::Drain].map(|operation| Cell { operation, place, victim })
+        .flat_map(|(point, victim)| {
+            [Operation::Join, Operation::Drain].map(|operation| Cell { operation, point, victim })
         })
         .collect()
 }
@@ -170,51 +171,52 @@ pub fn part_of(cells: &[Cell], part: usize, parts: usize) -> Vec<Cell> {
 ///
 /// # Errors
 /// Stops at the first cell that fails.
-pub async fn run(cells: &[Cell], older: Option<&Older>) -> anyhow::Result<Vec<String>> {
-    let mut stage = Stage::open(older).await?;
+pub async fn run(cells: &[Cell], old_release: Option<&OldRelease>) -> anyhow::Result<Vec<String>> {
+    let mut runner = Runner::open(old_release).await?;
     let mut lines = Vec::new();
     for (round, cell) in cells.iter().enumerate() {
-        stage.bring_to_start_of(cell.operation).await?;
-        let line = stage.play(*cell, round).await.with_context(|| format!("cell {cell}"))?;
+        runner.prepare_for(cell.operation).await?;
+        let line = runner.run_cell(*cell, round).await.with_context(|| format!("cell {cell}"))?;
         println!("{line}");
         lines.push(line);
     }
     let mut acknowledged = 0;
     let mut unknown = 0;
-    for ledger in &stage.ledgers {
+    for ledger in &runner.ledgers {
         // The writes of earlier cells must have survived the later cells.
-        ledger.check_through(&stage.cluster.addresses(), 0).await?;
+        ledger.check_through(&runner.cluster.addresses(), 0).await?;
         acknowledged += ledger.totals().acknowledged;
         unknown += ledger.totals().unknown;
     }
     println!("{acknowledged} acknowledged writes, all there; {unknown} of unknown outcome");
-    stage.cluster.finish()?;
+    runner.cluster.finish()?;
     Ok(lines)
 }
 
-struct Stage {
+struct Runner {
     cluster: Cluster,
     /// The writes of each cell.
     ledgers: Vec<Arc<Ledger>>,
     hold_file: HoldFile,
     /// Index of the node that joins and is drained.
-    guest: usize,
+    extra_node: usize,
     is_member: bool,
     plan: u64,
-    doomed: BTreeSet<String>,
+    deleted_keys: BTreeSet<String>,
 }
 
-impl Stage {
-    async fn open(older: Option<&Older>) -> anyhow::Result<Self> {
+impl Runner {
+    async fn open(old_release: Option<&OldRelease>) -> anyhow::Result<Self> {
         let hold_file = HoldFile::new("")?;
         let mut options = hold_file.options()?;
-        let newer = older.and_then(|older| options.program.replace(older.program.clone()));
+        let current_binary =
+            old_release.and_then(|old_release| options.binary.replace(old_release.binary.clone()));
         let mut cluster = Cluster::start(options).await?;
-        let guest = cluster.add_spare("z1").await?;
-        if let Some((older, newer)) = older.zip(newer) {
-            for node in (0..=guest).filter(|node| !older.nodes.contains(&(node + 1))) {
+        let extra_node = cluster.add_spare("z1").await?;
+        if let Some((old_release, current_binary)) = old_release.zip(current_binary) {
+            for node in (0..=extra_node).filter(|node| !old_release.nodes.contains(&(node + 1))) {
                 cluster.node(node).terminate(READY_DEADLINE).await?;
-                cluster.node(node).set_program(&newer);
+                cluster.node(node).set_binary(&current_binary);
                 cluster.restart(node).await?;
             }
         }
@@ -222,19 +224,19 @@ impl Stage {
             cluster,
             ledgers: Vec::new(),
             hold_file,
-            guest,
+            extra_node,
             is_member: false,
             plan: 0,
-            doomed: BTreeSet::new(),
+            deleted_keys: BTreeSet::new(),
         })
     }
 
-    fn guest_name(&self) -> String {
-        self.cluster.node(self.guest).name.clone()
+    fn extra_node_name(&self) -> String {
+        self.cluster.node(self.extra_node).name.clone()
     }
 
     /// Makes the extra node a member before a drain, or a spare before a join.
-    async fn bring_to_start_of(&mut self, operation: Operation) -> anyhow::Result<()> {
+    async fn prepare_for(&mut self, operation: Operation) -> anyhow::Result<()> {
         match (operation, self.is_member) {
             (Operation::Join, true) => self.change("drain").await,
             (Operation::Drain, false) => self.change("join").await,
@@ -250,8 +252,8 @@ impl Stage {
     }
 
     async fn start_plan(&mut self, verb: &str) -> anyhow::Result<()> {
-        let guest = self.guest_name();
-        kvctl_ok(&self.cluster, &[verb, &guest]).await?;
+        let extra_node = self.extra_node_name();
+        kvctl_ok(&self.cluster, &[verb, &extra_node]).await?;
         kvctl_ok(&self.cluster, &["plan", "apply", "--yes"]).await?;
         Ok(())
     }
@@ -274,53 +276,53 @@ impl Stage {
         self.is_member = !self.is_member;
         if !self.is_member {
             // A drained node exits automatically. Restart it as a spare.
-            let status = self.cluster.node(self.guest).ended(READY_DEADLINE).await?;
+            let status = self.cluster.node(self.extra_node).wait_exit(READY_DEADLINE).await?;
             ensure!(status.success(), "the drained node ended with {status}");
-            self.cluster.node(self.guest).start()?;
-            self.cluster.wait_registered(self.guest).await?;
+            self.cluster.node(self.extra_node).start()?;
+            self.cluster.wait_registered(self.extra_node).await?;
         }
         Ok(())
     }
 
-    async fn play(&mut self, cell: Cell, round: usize) -> anyhow::Result<String> {
+    async fn run_cell(&mut self, cell: Cell, round: usize) -> anyhow::Result<String> {
         let began = Instant::now();
-        self.doom(round).await?;
+        self.write_and_delete_keys(round).await?;
         let prefix: &'static str = Box::leak(format!("cell-{round}").into_boxed_str());
         let options = LoadOptions { prefix, pace: PACE, ..LoadOptions::default() };
         let ledger = Arc::new(Ledger::default());
         let load = Load::start(&self.cluster.addresses(), &options, &ledger);
-        if cell.place != Place::Grace {
-            self.hold_file.set(cell.place.held())?;
+        if cell.point != KillPoint::Grace {
+            self.hold_file.set(cell.point.hold_step())?;
         }
         let verb = match cell.operation {
             Operation::Join => "join",
             Operation::Drain => "drain",
         };
         self.start_plan(verb).await?;
-        if cell.place == Place::Retiring {
+        if cell.point == KillPoint::Retiring {
             let serving = |plan: &PlanRecord| plan.is_serving();
             wait_plan(&self.cluster, "serving", self.plan, PLAN_DEADLINE, serving).await?;
             kvctl_ok(&self.cluster, &["migrate", "finish", "--yes"]).await?;
         }
-        let reached = |plan: &PlanRecord| cell.place.is_reached(plan);
+        let reached = |plan: &PlanRecord| cell.point.is_reached(plan);
         let plan =
             wait_plan(&self.cluster, "the kill point", self.plan, PLAN_DEADLINE, reached).await?;
-        let subject =
-            plan.at(cell.place.step()).next().context("no move is in that stage")?.clone();
-        let victims = self.victims(cell.victim, &subject).await?;
+        let chosen_move =
+            plan.at(cell.point.step()).next().context("no move is in that stage")?.clone();
+        let victims = self.victims(cell.victim, &chosen_move).await?;
         // A held move does not advance, so it is still in this stage when the victim is killed.
-        let recorded = self.recorded(&subject).await?;
+        let recorded = self.recorded(&chosen_move).await?;
         for victim in &victims {
             self.cluster.node(*victim).kill()?;
         }
         ensure!(
-            recorded.step == Some(cell.place.step()),
+            recorded.step == Some(cell.point.step()),
             "the record says {} ({:?}), so the victim did not die in {:?}",
             recorded.stage,
             recorded.step,
-            cell.place
+            cell.point
         );
-        hold(ABSENCE).await;
+        hold(DOWNTIME).await;
         self.hold_file.release()?;
         for victim in &victims {
             self.cluster.node(*victim).start()?;
@@ -338,33 +340,37 @@ impl Stage {
             "{cell}: killed {} with the move of partition {} recorded as {}; ended after {:.1} s, \
              longest silence of a writer {:.1} s",
             names.join("+"),
-            subject.partition,
-            cell.place.step(),
+            chosen_move.partition,
+            cell.point.step(),
             began.elapsed().as_secs_f64(),
             longest.as_secs_f64(),
         ))
     }
 
     /// Fetches the current record of a move.
-    async fn recorded(&self, subject: &MoveRecord) -> anyhow::Result<MoveRecord> {
+    async fn recorded(&self, chosen_move: &MoveRecord) -> anyhow::Result<MoveRecord> {
         let plan = newest_plan(&self.cluster).await?;
         let same = |moved: &&MoveRecord| {
-            moved.partition == subject.partition && moved.gain == subject.gain
+            moved.partition == chosen_move.partition && moved.gain == chosen_move.gain
         };
         plan.moves.iter().find(same).cloned().context("the move's record has disappeared")
     }
 
-    async fn victims(&self, victim: Victim, subject: &MoveRecord) -> anyhow::Result<Vec<usize>> {
+    async fn victims(
+        &self,
+        victim: Victim,
+        chosen_move: &MoveRecord,
+    ) -> anyhow::Result<Vec<usize>> {
         let of = |name: &Option<String>| {
             let name = name.as_deref().context("the move has no such node")?;
             self.cluster.index_of(name)
         };
         let mut victims = match victim {
-            Victim::Source => vec![of(&subject.lose)?],
-            Victim::Target => vec![of(&subject.gain)?],
-            Victim::TargetAndSource => vec![of(&subject.gain)?, of(&subject.lose)?],
+            Victim::Source => vec![of(&chosen_move.lose)?],
+            Victim::Target => vec![of(&chosen_move.gain)?],
+            Victim::TargetAndSource => vec![of(&chosen_move.gain)?, of(&chosen_move.lose)?],
             Victim::Leader => {
-                let key = key_in(subject.partition, self.cluster.partitions(), "matrix");
+                let key = key_in(chosen_move.partition, self.cluster.partitions(), "matrix");
                 vec![self.cluster.leader_of(0, key.as_bytes()).await?]
             }
             Victim::GroupZero => vec![self.cluster.cluster_leader(0).await?],
@@ -374,19 +380,19 @@ impl Stage {
     }
 
     /// Writes keys and deletes them, to check later that none reappears.
-    async fn doom(&mut self, round: usize) -> anyhow::Result<()> {
+    async fn write_and_delete_keys(&mut self, round: usize) -> anyhow::Result<()> {
         let mut caller = Caller::new(&self.cluster.addresses());
-        for number in 0..DOOMED {
+        for number in 0..DELETED_KEYS {
             let key = format!("doomed-{round}-{number}");
             let value = u64::try_from(number)?;
             for call in [Call::Put(value), Call::Delete] {
-                let told = caller.call(number % 3, key.as_bytes(), call, READY_DEADLINE).await?;
-                match told.outcome {
+                let result = caller.call(number % 3, key.as_bytes(), call, READY_DEADLINE).await?;
+                match result.outcome {
                     Outcome::Written(_) | Outcome::Deleted => {}
-                    other => bail!("{key}: {other:?} {}", told.reason),
+                    other => bail!("{key}: {other:?} {}", result.reason),
                 }
             }
-            self.doomed.insert(key);
+            self.deleted_keys.insert(key);
         }
         Ok(())
     }
@@ -400,13 +406,13 @@ impl Stage {
             ledger.check_through(&addresses, node).await?;
         }
         let mut caller = Caller::new(&addresses);
-        for (number, key) in self.doomed.iter().enumerate() {
+        for (number, key) in self.deleted_keys.iter().enumerate() {
             let node = number % addresses.len();
-            let told = caller.call(node, key.as_bytes(), Call::Get, READY_DEADLINE).await?;
+            let result = caller.call(node, key.as_bytes(), Call::Get, READY_DEADLINE).await?;
             ensure!(
-                told.outcome == Outcome::Absent,
+                result.outcome == Outcome::Absent,
                 "the deleted key {key} reappeared: {:?}",
-                told.outcome
+                result.outcome
             );
         }
         Ok(())

@@ -14,8 +14,8 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::task::JoinSet;
 
 use crate::caller::{outcome_of, request_of};
-use crate::cluster::{Cluster, Node, describe, find_program};
-use crate::growth::Growth;
+use crate::churn::Churn;
+use crate::cluster::{Cluster, Node, describe, find_binary};
 use crate::history::{Call, Operation, Outcome, RunClock};
 use crate::hot_keys::HotKeys;
 use crate::network::{Outage, Packets};
@@ -24,7 +24,7 @@ use crate::wait::{hold, wait_for};
 use crate::wire::Connection;
 
 /// Timeout of a graceful shutdown.
-const LEAVE_DEADLINE: Duration = Duration::from_secs(10);
+const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(10);
 /// Timeout for the partitions of all hot keys to accept writes again.
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(30);
 /// Timeout of one probe write. It allows two round trips on the slowest network.
@@ -52,7 +52,7 @@ pub enum Fault {
     /// SIGSTOP of two nodes at the same time.
     PauseTwo,
     /// SIGTERM of a random node, which then restarts.
-    Leave,
+    Terminate,
     /// SIGKILL of all nodes, which restart without their unsynced data.
     PowerOff,
     /// The syncs of a random node block for a while.
@@ -62,12 +62,12 @@ pub enum Fault {
     /// SIGTERM of a random node, which restarts with the other of the current and the previous release.
     ChangeVersion,
     /// A network fault around the zone of a leader.
-    Network(Cut),
+    Network(NetworkFault),
 }
 
 /// A network fault around one zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Cut {
+pub enum NetworkFault {
     /// The zone is isolated.
     Zone,
     /// Connections that the zone opens are dead, while connections that it accepts work.
@@ -75,9 +75,9 @@ pub enum Cut {
     /// Connections that the zone accepts are dead, while connections that it opens work.
     Inbound,
     /// The zone can send packets, but receives none.
-    Deaf,
+    SendOnly,
     /// The zone receives packets, but the packets that it sends are lost.
-    Mute,
+    ReceiveOnly,
     /// The zone is cut off from a second zone, while the third zone reaches both.
     Partial,
     /// One node of the zone is cut off from one other node.
@@ -92,13 +92,13 @@ pub enum Cut {
     Crash,
 }
 
-impl Cut {
+impl NetworkFault {
     pub const ALL: [Self; 11] = [
         Self::Zone,
         Self::Outbound,
         Self::Inbound,
-        Self::Deaf,
-        Self::Mute,
+        Self::SendOnly,
+        Self::ReceiveOnly,
         Self::Partial,
         Self::Pair,
         Self::Flapping,
@@ -116,7 +116,7 @@ impl Fault {
         Self::PauseLeader,
         Self::PauseBriefly,
         Self::PauseTwo,
-        Self::Leave,
+        Self::Terminate,
         Self::PowerOff,
         Self::StallDisk,
         Self::Transfer,
@@ -129,75 +129,84 @@ pub struct Nemesis<'a> {
     cluster: &'a Cluster,
     random: SmallRng,
     kinds: Vec<Fault>,
-    struck: BTreeMap<Fault, usize>,
-    amid_moves: usize,
-    growth: Growth,
+    fault_counts: BTreeMap<Fault, usize>,
+    faults_during_moves: usize,
+    churn: Churn,
     /// The reads that were queued on paused nodes.
-    seen: Vec<Operation>,
+    late_reads: Vec<Operation>,
 }
 
 impl<'a> Nemesis<'a> {
     /// Creates a nemesis that injects faults of these kinds in random order.
     pub fn new(cluster: &'a Cluster, kinds: Vec<Fault>, random: SmallRng) -> Self {
-        let growth = Growth::new(kinds.iter().any(|kind| matches!(kind, Fault::Network(_))));
-        let (struck, seen) = (BTreeMap::new(), Vec::new());
-        Self { cluster, random, kinds, struck, amid_moves: 0, growth, seen }
+        let churn = Churn::new(kinds.iter().any(|kind| matches!(kind, Fault::Network(_))));
+        let (faulted, late_reads) = (BTreeMap::new(), Vec::new());
+        Self {
+            cluster,
+            random,
+            kinds,
+            fault_counts: faulted,
+            faults_during_moves: 0,
+            churn,
+            late_reads,
+        }
     }
 
     /// Returns the number of faults that were injected while moves were in progress.
-    pub fn amid_moves(&self) -> usize {
-        self.amid_moves
+    pub fn faults_during_moves(&self) -> usize {
+        self.faults_during_moves
     }
 
     /// Starts the next plan, and waits a random time for it to make progress.
     pub async fn start_plan(&mut self) -> anyhow::Result<()> {
-        self.growth.go_on(self.cluster, &mut self.random).await?;
+        self.churn.start_next(self.cluster, &mut self.random).await?;
         self.hold_for(0..2000).await;
         Ok(())
     }
 
     /// Returns the number of injected faults of each kind.
-    pub fn struck(&self) -> &BTreeMap<Fault, usize> {
-        &self.struck
+    pub fn fault_counts(&self) -> &BTreeMap<Fault, usize> {
+        &self.fault_counts
     }
 
     /// Returns the total number of injected faults.
     pub fn total(&self) -> usize {
-        self.struck.values().sum()
+        self.fault_counts.values().sum()
     }
 
     /// Finishes the current plan.
-    pub async fn end(&mut self) -> anyhow::Result<()> {
-        self.growth.end(self.cluster).await
+    pub async fn finish_plan(&mut self) -> anyhow::Result<()> {
+        self.churn.finish_plan(self.cluster).await
     }
 
     /// Returns a summary line for each plan whose new replicas began to serve.
     pub fn plans(&self) -> &[String] {
-        self.growth.told()
+        self.churn.summaries()
     }
 
     /// Returns the reads that were queued on paused nodes.
-    pub fn into_seen(self) -> Vec<Operation> {
-        self.seen
+    pub fn into_late_reads(self) -> Vec<Operation> {
+        self.late_reads
     }
 
     /// Injects one fault and waits until the cluster has recovered. No kind repeats until all kinds have been injected equally often.
-    pub async fn strike(&mut self, keys: &HotKeys, clock: RunClock) -> anyhow::Result<()> {
-        let count = |kind: &Fault| self.struck.get(kind).copied().unwrap_or(0);
+    pub async fn inject_next(&mut self, keys: &HotKeys, clock: RunClock) -> anyhow::Result<()> {
+        let count = |kind: &Fault| self.fault_counts.get(kind).copied().unwrap_or(0);
         let fewest = self.kinds.iter().map(count).min().unwrap_or(0);
         let due: Vec<Fault> =
             self.kinds.iter().copied().filter(|kind| count(kind) == fewest).collect();
         let Some(fault) = due.choose(&mut self.random).copied() else { return Ok(()) };
-        self.amid_moves += usize::from(self.growth.note(self.cluster, &format!("{fault:?}")).await);
-        *self.struck.entry(fault).or_default() += 1;
-        self.cluster.note(&format!("{fault:?}"))?;
-        self.commit(fault, keys, clock).await.with_context(|| format!("{fault:?}"))?;
-        self.cluster.note("over")?;
+        self.faults_during_moves +=
+            usize::from(self.churn.record_fault(self.cluster, &format!("{fault:?}")).await);
+        *self.fault_counts.entry(fault).or_default() += 1;
+        self.cluster.annotate_logs(&format!("{fault:?}"))?;
+        self.inject(fault, keys, clock).await.with_context(|| format!("{fault:?}"))?;
+        self.cluster.annotate_logs("over")?;
         self.cluster.wait_ready().await.with_context(|| format!("after {fault:?}"))?;
         self.wait_recovered(keys, 0).await.with_context(|| format!("after {fault:?}"))
     }
 
-    async fn commit(
+    async fn inject(
         &mut self,
         fault: Fault,
         keys: &HotKeys,
@@ -207,12 +216,12 @@ impl<'a> Nemesis<'a> {
         self.cluster.nodes().iter().try_for_each(Node::check_running)?;
         let mut running = self.cluster.running();
         running.shuffle(&mut self.random);
-        let (any, other) = (running[0], running[1]);
+        let (victim, other) = (running[0], running[1]);
         match fault {
             Fault::Kill => {
-                self.cut_power(&[any])?;
+                self.cut_power(&[victim])?;
                 self.hold_for(100..2500).await;
-                self.cluster.node(any).start()?;
+                self.cluster.node(victim).start()?;
             }
             Fault::KillLeader => {
                 let leader = self.leader(keys).await?;
@@ -221,44 +230,44 @@ impl<'a> Nemesis<'a> {
             }
             Fault::PauseLeader => self.pause_leader(keys, clock).await?,
             Fault::PauseBriefly => {
-                self.cluster.node(any).pause()?;
+                self.cluster.node(victim).pause()?;
                 self.hold_for(200..1500).await;
-                self.cluster.node(any).resume()?;
+                self.cluster.node(victim).resume()?;
             }
             Fault::PauseTwo => {
-                self.cluster.node(any).pause()?;
+                self.cluster.node(victim).pause()?;
                 self.cluster.node(other).pause()?;
                 self.hold_for(500..3000).await;
                 self.cluster.node(other).resume()?;
                 self.hold_for(0..300).await;
-                self.cluster.node(any).resume()?;
+                self.cluster.node(victim).resume()?;
             }
-            Fault::Leave => {
-                let (took, status) = self.cluster.node(any).terminate(LEAVE_DEADLINE).await?;
+            Fault::Terminate => {
+                let (took, status) = self.cluster.node(victim).terminate(SHUTDOWN_DEADLINE).await?;
                 ensure!(status.success(), "a node exited with {} after {took:?}", describe(status));
                 self.hold_for(0..500).await;
-                self.cluster.node(any).start()?;
+                self.cluster.node(victim).start()?;
             }
             Fault::ChangeVersion => {
-                let node = self.cluster.node(any);
-                let previous = self.cluster.initial_program();
-                node.terminate(LEAVE_DEADLINE).await?;
-                let other = match node.program() == previous {
-                    true => find_program("kvnode", "KVNODE")?,
+                let node = self.cluster.node(victim);
+                let previous = self.cluster.initial_binary();
+                node.terminate(SHUTDOWN_DEADLINE).await?;
+                let other = match node.binary() == previous {
+                    true => find_binary("kvnode", "KVNODE")?,
                     false => previous.to_owned(),
                 };
-                node.set_program(&other);
+                node.set_binary(&other);
                 node.start()?;
             }
             Fault::StallDisk => {
-                let name = &self.cluster.node(any).name;
-                let disks = self.cluster.disks().context("the cluster has no disk shim")?;
-                disks.hold(name, true)?;
+                let name = &self.cluster.node(victim).name;
+                let shim = self.cluster.disk_shim().context("the cluster has no disk shim")?;
+                shim.hold(name, true)?;
                 self.hold_for(200..3000).await;
-                disks.hold(name, false)?;
+                shim.hold(name, false)?;
             }
             Fault::Transfer => self.transfer(keys).await?,
-            Fault::Network(cut) => self.cut(cut, keys, &running).await?,
+            Fault::Network(kind) => self.inject_network_fault(kind, keys, &running).await?,
             Fault::PowerOff => {
                 self.cut_power(&running)?;
                 running.iter().try_for_each(|node| self.cluster.node(*node).start())?;
@@ -271,7 +280,7 @@ impl<'a> Nemesis<'a> {
     fn cut_power(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         let nodes = nodes.iter().map(|node| self.cluster.node(*node));
         nodes.clone().try_for_each(|node| node.check_running().and_then(|()| node.kill()))?;
-        for node in nodes.filter(|_| self.cluster.disks().is_some()) {
+        for node in nodes.filter(|_| self.cluster.disk_shim().is_some()) {
             let loss = if self.random.random() { Loss::Tail } else { Loss::Sectors };
             lose_unsynced(&node.data_dir, loss, &mut self.random)?;
         }
@@ -279,33 +288,39 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Injects a network fault for a while. The other two zones stay connected, and must accept writes during the fault if all their nodes are running.
-    async fn cut(&mut self, cut: Cut, keys: &HotKeys, running: &[usize]) -> anyhow::Result<()> {
+    async fn inject_network_fault(
+        &mut self,
+        kind: NetworkFault,
+        keys: &HotKeys,
+        running: &[usize],
+    ) -> anyhow::Result<()> {
         let cluster = self.cluster;
         let leader = self.leader(keys).await?;
-        let struck = &cluster.node(leader).zone;
-        let asked = running.iter().find(|node| cluster.node(**node).zone != *struck);
-        let asked = *asked.context("there is one zone")?;
-        cluster.note(&format!("around {struck}, asking {}", cluster.node(asked).name))?;
-        let zone = cluster.hosts(|it| it.zone == *struck)?;
-        let rest = cluster.hosts(|it| it.zone != *struck)?;
+        let faulted = &cluster.node(leader).zone;
+        let queried = running.iter().find(|node| cluster.node(**node).zone != *faulted);
+        let queried = *queried.context("there is one zone")?;
+        cluster
+            .annotate_logs(&format!("around {faulted}, asking {}", cluster.node(queried).name))?;
+        let zone = cluster.hosts(|it| it.zone == *faulted)?;
+        let rest = cluster.hosts(|it| it.zone != *faulted)?;
         let all = [&zone[..], &rest].concat();
-        let sound = Outage::default();
-        let outage = match cut {
-            Cut::Zone | Cut::Crash => Outage::cut(&zone, &rest)?,
-            Cut::Outbound => sound.lose(&zone, &rest, Packets::Dialled)?,
-            Cut::Inbound => sound.lose(&rest, &zone, Packets::Dialled)?,
-            Cut::Deaf => sound.lose(&rest, &zone, Packets::All)?,
-            Cut::Mute => sound.lose(&zone, &rest, Packets::All)?,
-            Cut::Partial => {
+        let healthy = Outage::default();
+        let outage = match kind {
+            NetworkFault::Zone | NetworkFault::Crash => Outage::cut(&zone, &rest)?,
+            NetworkFault::Outbound => healthy.drop_packets(&zone, &rest, Packets::Dialled)?,
+            NetworkFault::Inbound => healthy.drop_packets(&rest, &zone, Packets::Dialled)?,
+            NetworkFault::SendOnly => healthy.drop_packets(&rest, &zone, Packets::All)?,
+            NetworkFault::ReceiveOnly => healthy.drop_packets(&zone, &rest, Packets::All)?,
+            NetworkFault::Partial => {
                 let is_third =
-                    |it: &Node| it.zone != *struck && it.zone != cluster.node(asked).zone;
+                    |it: &Node| it.zone != *faulted && it.zone != cluster.node(queried).zone;
                 Outage::cut(&zone, &cluster.hosts(is_third)?)?
             }
-            Cut::Pair => {
-                Outage::cut(&[cluster.node(leader).host()?], &[cluster.node(asked).host()?])?
+            NetworkFault::Pair => {
+                Outage::cut(&[cluster.node(leader).host()?], &[cluster.node(queried).host()?])?
             }
-            Cut::Lossy => sound.lose(&all, &all, Packets::Percent(5))?,
-            Cut::Flapping => {
+            NetworkFault::Lossy => healthy.drop_packets(&all, &all, Packets::Percent(5))?,
+            NetworkFault::Flapping => {
                 for _ in 0..FLAPS {
                     let outage = Outage::cut(&zone, &rest)?;
                     self.hold_for(300..1800).await;
@@ -314,22 +329,24 @@ impl<'a> Nemesis<'a> {
                 }
                 Outage::cut(&zone, &rest)?
             }
-            Cut::Slow => {
+            NetworkFault::Slow => {
                 let by = Duration::from_millis(20 << self.random.random_range(0..6));
-                cluster.note(&format!("by {by:?}"))?;
-                sound.delay(&zone, &rest, by).await?.delay(&rest, &zone, by).await?
+                cluster.annotate_logs(&format!("by {by:?}"))?;
+                healthy.delay(&zone, &rest, by).await?.delay(&rest, &zone, by).await?
             }
         };
         self.hold_for(1500..7000).await;
-        if cluster.nodes().iter().all(|it| it.is_started() || it.zone == *struck) {
-            self.wait_recovered(keys, asked).await?;
+        if cluster.nodes().iter().all(|it| it.is_started() || it.zone == *faulted) {
+            self.wait_recovered(keys, queried).await?;
         }
-        if matches!(cut, Cut::Pair | Cut::Partial) && cluster.nodes().iter().all(Node::is_started) {
+        if matches!(kind, NetworkFault::Pair | NetworkFault::Partial)
+            && cluster.nodes().iter().all(Node::is_started)
+        {
             self.wait_relayed(keys, leader).await?;
         }
-        if cut == Cut::Crash {
-            self.cut_power(&[asked])?;
-            cluster.node(asked).start()?;
+        if kind == NetworkFault::Crash {
+            self.cut_power(&[queried])?;
+            cluster.node(queried).start()?;
         }
         ensure!(outage.heal()? > 0, "the network fault affected no packets");
         Ok(())
@@ -338,10 +355,10 @@ impl<'a> Nemesis<'a> {
     /// Waits until a partially connected node serves through a relay, and `status` reports the broken link on every node.
     async fn wait_relayed(&self, keys: &HotKeys, node: usize) -> anyhow::Result<()> {
         self.wait_recovered(keys, node).await?;
-        for asked in self.cluster.running() {
+        for queried in self.cluster.running() {
             wait_for("the advice to fix the network", RECOVERY_DEADLINE, async || {
                 let status =
-                    self.cluster.status(asked).await.map_err(|error| format!("{error:#}"))?;
+                    self.cluster.status(queried).await.map_err(|error| format!("{error:#}"))?;
                 let hint = status.hint.unwrap_or_default();
                 hint.starts_with("fix the network between").then_some(()).ok_or(hint)
             })
@@ -361,8 +378,8 @@ impl<'a> Nemesis<'a> {
                     .choose(&mut self.random)
                     .context("no node is running")?;
                 let to = NodeName::parse(&self.cluster.node(to).name)?;
-                let order = TransferRequest { partition, to };
-                let _ = self.cluster.client().transfer(&order).await;
+                let request = TransferRequest { partition, to };
+                let _ = self.cluster.client().transfer(&request).await;
             }
         }
         Ok(())
@@ -407,7 +424,7 @@ impl<'a> Nemesis<'a> {
         }
         node.resume()?;
         while let Some(read) = readers.join_next().await {
-            self.seen.push(read??);
+            self.late_reads.push(read??);
         }
         Ok(())
     }
@@ -433,10 +450,10 @@ impl<'a> Nemesis<'a> {
             let probe = crate::measure::key_in(partition, self.cluster.partitions(), "probe");
             let what = format!("a write to partition {partition}");
             wait_for(&what, RECOVERY_DEADLINE, async || {
-                let told = caller.call(node, probe.as_bytes(), Call::Put(1), PROBE_TIMEOUT).await;
-                match told.map_err(|error| format!("{error:#}"))? {
-                    told if matches!(told.outcome, Outcome::Written(_)) => Ok(()),
-                    told => Err(told.reason),
+                let result = caller.call(node, probe.as_bytes(), Call::Put(1), PROBE_TIMEOUT).await;
+                match result.map_err(|error| format!("{error:#}"))? {
+                    result if matches!(result.outcome, Outcome::Written(_)) => Ok(()),
+                    result => Err(result.reason),
                 }
             })
             .await?;

@@ -2,18 +2,18 @@
 //!
 //! Each node has a network namespace, a [`Host`]. Its nftables rules act on incoming packets, because dropping outgoing packets would return an error to the sender. Clients can always reach all nodes.
 
-mod detour;
+mod delay_link;
 mod host;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use detour::{Detour, ENTRANCE};
+use delay_link::{DelayLink, ENTRANCE};
 pub use host::Host;
 
 /// Returns whether this process runs under `scripts/own-network`, where each node gets its own host.
-pub fn is_own() -> bool {
+pub fn has_own_network() -> bool {
     std::env::var_os("RINGKV_OWN_NETWORK").is_some()
 }
 
@@ -32,17 +32,26 @@ pub enum Packets {
 #[must_use = "the outage lasts until `heal` is called"]
 pub struct Outage {
     hosts: BTreeMap<Ipv4Addr, Host>,
-    detours: Vec<Detour>,
+    delay_links: Vec<DelayLink>,
 }
 
 impl Outage {
     /// Drops all packets between two sets of hosts, in both directions.
     pub fn cut(one: &[Host], other: &[Host]) -> anyhow::Result<Self> {
-        Self::default().lose(one, other, Packets::All)?.lose(other, one, Packets::All)
+        Self::default().drop_packets(one, other, Packets::All)?.drop_packets(
+            other,
+            one,
+            Packets::All,
+        )
     }
 
     /// Drops packets from the hosts `from` to the hosts `to`.
-    pub fn lose(mut self, from: &[Host], to: &[Host], packets: Packets) -> anyhow::Result<Self> {
+    pub fn drop_packets(
+        mut self,
+        from: &[Host],
+        to: &[Host],
+        packets: Packets,
+    ) -> anyhow::Result<Self> {
         for host in to {
             let which = match packets {
                 Packets::All => String::new(),
@@ -57,7 +66,7 @@ impl Outage {
     /// Delays packets from the hosts `from` to the hosts `to` by about `by`.
     pub async fn delay(mut self, from: &[Host], to: &[Host], by: Duration) -> anyhow::Result<Self> {
         for host in to {
-            self.detours.push(Detour::open(host, by).await?);
+            self.delay_links.push(DelayLink::open(host, by).await?);
             self.add_rule(from, host, &format!("counter fwd to {ENTRANCE}"))?;
         }
         Ok(self)
@@ -65,14 +74,15 @@ impl Outage {
 
     /// Removes the faults, and returns the number of packets that they affected.
     pub fn heal(self) -> anyhow::Result<u64> {
-        let mut met = 0;
+        let mut affected = 0;
         for host in self.hosts.values() {
             let rules = host.nft("list table netdev outage")?;
             host.nft("delete table netdev outage")?;
             let counters = rules.split("counter packets ").skip(1);
-            met += counters.filter_map(|it| it.split(' ').next()?.parse::<u64>().ok()).sum::<u64>();
+            affected +=
+                counters.filter_map(|it| it.split(' ').next()?.parse::<u64>().ok()).sum::<u64>();
         }
-        Ok(met)
+        Ok(affected)
     }
 
     fn add_rule(&mut self, from: &[Host], to: &Host, rule: &str) -> anyhow::Result<()> {

@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, ClusterOptions, Node, find_program};
+use crate::cluster::{Cluster, ClusterOptions, Node, find_binary};
 use crate::wait::wait_for;
 
 /// Timeout for a plan to reach an awaited state.
@@ -24,10 +24,10 @@ pub async fn kvctl(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<Outp
 
 /// Runs kvctl with only `nodes` as its endpoints.
 pub async fn kvctl_through(nodes: &[&Node], arguments: &[&str]) -> anyhow::Result<Output> {
-    let program = find_program("kvctl", "KVCTL")?;
+    let binary = find_binary("kvctl", "KVCTL")?;
     let endpoints: Vec<String> = nodes.iter().map(|node| node.client_address()).collect();
     let credentials = nodes.iter().find_map(|node| node.credentials());
-    let output = Command::new(program)
+    let output = Command::new(binary)
         .args(["--endpoints", &endpoints.join(",")])
         .envs(credentials.map(|directory| ("KVCTL_CREDENTIALS", directory)))
         .args(arguments)
@@ -88,7 +88,7 @@ impl HoldFile {
     pub fn options(&self) -> anyhow::Result<ClusterOptions> {
         let path = self.directory.path().join("hold");
         Ok(ClusterOptions {
-            program: Some(find_program("kvnode-faults", "KVNODE_FAULTS")?),
+            binary: Some(find_binary("kvnode-faults", "KVNODE_FAULTS")?),
             arguments: vec!["--hold".to_owned(), path.display().to_string()],
             ..ClusterOptions::default()
         })
@@ -109,9 +109,9 @@ impl HoldFile {
 
 /// Returns a node's plan records, newest first.
 pub async fn plans(cluster: &Cluster, node: usize) -> anyhow::Result<Vec<PlanRecord>> {
-    let reply = cluster.ask(node, MIGRATIONS_PATH).await?;
-    let told: Migrations = serde_json::from_slice(&reply)?;
-    Ok(told.plans)
+    let reply = cluster.http_get(node, MIGRATIONS_PATH).await?;
+    let migrations: Migrations = serde_json::from_slice(&reply)?;
+    Ok(migrations.plans)
 }
 
 /// Returns the newest plan from the first running node that reports one.

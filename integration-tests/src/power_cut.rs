@@ -33,18 +33,18 @@ pub fn lose_unsynced(directory: &Path, loss: Loss, random: &mut impl Rng) -> any
     let (mut lost, mut waiting) = (0, vec![directory.to_owned()]);
     while let Some(path) = waiting.pop() {
         if path.is_dir() {
-            lose_names(&path, &images, random)?;
+            lose_entries(&path, &images, random)?;
             waiting.extend(entries(&path)?);
         } else {
-            lost += lose_in(&File::options().write(true).open(path)?, loss, random)?;
+            lost += lose_bytes(&File::options().write(true).open(path)?, loss, random)?;
         }
     }
     Ok(lost)
 }
 
-fn lose_names(directory: &Path, images: &Path, random: &mut impl Rng) -> anyhow::Result<()> {
-    let mut noted = [0_u8; 4096];
-    let image = match getxattr(directory, NAMES, &mut noted[..]) {
+fn lose_entries(directory: &Path, images: &Path, random: &mut impl Rng) -> anyhow::Result<()> {
+    let mut attribute = [0_u8; 4096];
+    let image = match getxattr(directory, NAMES, &mut attribute[..]) {
         Ok(0) | Err(Errno::NOTSUP) => return Ok(()),
         // The directory was never synced.
         Err(Errno::NODATA) => {
@@ -52,7 +52,7 @@ fn lose_names(directory: &Path, images: &Path, random: &mut impl Rng) -> anyhow:
             setxattr(directory, NAMES, empty.as_os_str().as_encoded_bytes(), XattrFlags::empty())?;
             empty
         }
-        length => PathBuf::from(str::from_utf8(&noted[..length?])?),
+        length => PathBuf::from(str::from_utf8(&attribute[..length?])?),
     };
     if random.random() { mirror(&image, directory) } else { mirror(directory, &image) }
 }
@@ -67,10 +67,10 @@ fn mirror(from: &Path, to: &Path) -> anyhow::Result<()> {
         }
     }
     for path in entries(from)? {
-        let twin = to.join(path.strip_prefix(from)?);
+        let target = to.join(path.strip_prefix(from)?);
         match path.is_dir() {
-            true => fs::create_dir_all(twin)?,
-            false => fs::hard_link(path, twin)?,
+            true => fs::create_dir_all(target)?,
+            false => fs::hard_link(path, target)?,
         }
     }
     Ok(())
@@ -84,14 +84,14 @@ fn entries(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-fn lose_in(file: &File, loss: Loss, random: &mut impl Rng) -> anyhow::Result<u64> {
-    let mut noted = [0_u8; 8];
+fn lose_bytes(file: &File, loss: Loss, random: &mut impl Rng) -> anyhow::Result<u64> {
+    let mut attribute = [0_u8; 8];
     // Without extended attributes nothing is lost, as with a plain kill. A file that lacks the attribute was never synced.
-    if fgetxattr(file, SYNCED, &mut noted[..]) == Err(Errno::NOTSUP) {
+    if fgetxattr(file, SYNCED, &mut attribute[..]) == Err(Errno::NOTSUP) {
         return Ok(0);
     }
     let length = file.metadata()?.len();
-    let synced = u64::from_ne_bytes(noted).min(length);
+    let synced = u64::from_ne_bytes(attribute).min(length);
     let mut lost = 0;
     match loss {
         Loss::Tail => {
@@ -128,8 +128,7 @@ mod tests {
     use crate::shim::Shim;
 
     #[test]
-    fn names_are_as_they_were_at_the_last_sync_of_their_directory_or_as_they_are()
-    -> anyhow::Result<()> {
+    fn a_directory_keeps_its_entries_or_reverts_to_its_last_sync() -> anyhow::Result<()> {
         let script = "printf 1 >a; printf 2 >b; sync a b .; printf 3 >c; printf 4 >d; sync c d; mv c a; rm b";
         let (shim, mut random) = (Shim::build()?, SmallRng::seed_from_u64(1));
         let mut seen = BTreeSet::new();

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::history::{Call, Outcome};
 
 /// Longer than a node can take to reply, even under faults.
-const PATIENCE: Duration = Duration::from_secs(20);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connection that speaks RESP2.
 #[derive(Debug)]
@@ -48,8 +48,9 @@ impl Redis {
 
     /// Checks that the server closes the connection without sending more.
     pub async fn expect_end(&mut self) -> anyhow::Result<()> {
-        let rest =
-            timeout(PATIENCE, self.0.fill_buf()).await.context("the connection stays open")??;
+        let rest = timeout(REPLY_TIMEOUT, self.0.fill_buf())
+            .await
+            .context("the connection stays open")??;
         ensure!(rest.is_empty(), "unexpected reply: {}", rest.escape_ascii());
         Ok(())
     }
@@ -57,14 +58,16 @@ impl Redis {
     /// Reads the next reply. Returns the content of a bulk string, or else the raw line, such as `$-1` for nil.
     pub async fn reply(&mut self) -> anyhow::Result<String> {
         let mut line = String::new();
-        timeout(PATIENCE, self.0.read_line(&mut line)).await.context("no reply")??;
+        timeout(REPLY_TIMEOUT, self.0.read_line(&mut line)).await.context("no reply")??;
         ensure!(line.ends_with("\r\n"), "the connection was closed after {line:?}");
         let line = line.trim_end().to_owned();
         let Some(length) = line.strip_prefix('$').and_then(|it| it.parse::<usize>().ok()) else {
             return Ok(line);
         };
         let mut value = vec![0; length + 2];
-        timeout(PATIENCE, self.0.read_exact(&mut value)).await.context("incomplete reply")??;
+        timeout(REPLY_TIMEOUT, self.0.read_exact(&mut value))
+            .await
+            .context("incomplete reply")??;
         value.truncate(length);
         Ok(value.escape_ascii().to_string())
     }
@@ -111,7 +114,7 @@ impl Redis {
     }
 
     /// Splits `line` at spaces, sends it as a command, and waits for the reply.
-    pub async fn ask(&mut self, line: &str) -> anyhow::Result<String> {
+    pub async fn call_line(&mut self, line: &str) -> anyhow::Result<String> {
         self.send(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>()).await?;
         self.reply().await
     }
@@ -147,16 +150,18 @@ impl RedisCaller {
         &mut self,
         key: &str,
         call: Call,
-        patience: Duration,
+        call_timeout: Duration,
     ) -> anyhow::Result<Outcome> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => match timeout(patience, Redis::connect(&self.address)).await {
+            None => match timeout(call_timeout, Redis::connect(&self.address)).await {
                 Ok(Ok(connection)) => connection,
                 Ok(Err(_)) | Err(_) => return Ok(Outcome::NotApplied),
             },
         };
-        let Ok(Ok(reply)) = timeout(patience, connection.ask(&command_of(key, call)?)).await else {
+        let Ok(Ok(reply)) =
+            timeout(call_timeout, connection.call_line(&command_of(key, call)?)).await
+        else {
             // Drop the connection, because a late reply would be mistaken for the reply to the next command.
             return Ok(Outcome::Unknown);
         };

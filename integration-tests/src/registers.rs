@@ -19,7 +19,7 @@ use rand::rngs::SmallRng;
 use rand::seq::index::sample;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::checker::versioned::{self, Did, Expected, NEVER};
+use crate::checker::versioned::{self, Action, Expected, NEVER};
 use crate::cluster::{Cluster, READY_DEADLINE};
 use crate::history::{Call, Outcome, RunClock};
 use crate::wire::{Exchange, Request, Wire};
@@ -134,7 +134,7 @@ impl RegisterClient {
         calls: Vec<(usize, Call)>,
     ) -> anyhow::Result<Vec<Access>> {
         let called = self.clock.now().unsigned_abs();
-        let outcomes = self.ask(node, &calls).await?;
+        let outcomes = self.send_batch(node, &calls).await?;
         let returned = self.clock.now().unsigned_abs();
         let accesses = calls.into_iter().zip(outcomes).map(|((register, call), outcome)| {
             if let Outcome::Found { version, .. } | Outcome::Written(version) = outcome {
@@ -146,10 +146,10 @@ impl RegisterClient {
     }
 
     /// Returns the last known leader of a tag. Half of the calls first refresh it from the node `queried`.
-    async fn leader(&mut self, tag: usize, asked: usize) -> Option<usize> {
+    async fn leader(&mut self, tag: usize, queried: usize) -> Option<usize> {
         if self.random.random() {
             let request = Request::get(locate_path(name(tag * KEYS).as_bytes()));
-            let Exchange::Answered(reply) = self.wires[asked].exchange(&request, TIMEOUT).await
+            let Exchange::Responded(reply) = self.wires[queried].exchange(&request, TIMEOUT).await
             else {
                 return None;
             };
@@ -168,15 +168,19 @@ impl RegisterClient {
         }
     }
 
-    async fn ask(&mut self, node: usize, calls: &[(usize, Call)]) -> anyhow::Result<Vec<Outcome>> {
+    async fn send_batch(
+        &mut self,
+        node: usize,
+        calls: &[(usize, Call)],
+    ) -> anyhow::Result<Vec<Outcome>> {
         let ops = calls.iter().map(|(register, call)| op_of(*register, *call)).collect();
         let body = serde_json::to_vec(&BatchRequest { ops, atomic: false })?;
         let request = Request { body: body.into(), ..Request::new("POST", BATCH_PATH) }
             .header("content-type", "application/json")
             // A short timeout, so that available partitions return their results while others are unavailable.
             .header("kv-timeout-ms", self.random.random_range(200..1000).to_string());
-        let of_all = match self.wires[node].exchange(&request, TIMEOUT).await {
-            Exchange::Answered(reply) if reply.status == 200 => {
+        let batch_outcome = match self.wires[node].exchange(&request, TIMEOUT).await {
+            Exchange::Responded(reply) if reply.status == 200 => {
                 let BatchAnswer { results } = serde_json::from_slice(&reply.body)?;
                 ensure!(results.len() == calls.len(), "{reply}");
                 return calls
@@ -185,12 +189,12 @@ impl RegisterClient {
                     .map(|(it, result)| outcome_of(it.1, result))
                     .collect();
             }
-            Exchange::Answered(reply) if matches!(reply.status, 429 | 503) => Outcome::NotApplied,
-            Exchange::Answered(reply) => bail!("a batch returned {reply}"),
+            Exchange::Responded(reply) if matches!(reply.status, 429 | 503) => Outcome::NotApplied,
+            Exchange::Responded(reply) => bail!("a batch returned {reply}"),
             Exchange::NotSent(_) => Outcome::NotApplied,
             Exchange::Lost(_) => Outcome::Unknown,
         };
-        Ok(vec![of_all; calls.len()])
+        Ok(vec![batch_outcome; calls.len()])
     }
 }
 
@@ -237,7 +241,7 @@ pub fn check(mut history: Vec<Access>) -> anyhow::Result<Verdict> {
         let name = name(accesses[0].register);
         let operations = versioned(accesses).context(name.clone())?;
         versioned::check(&operations).map_err(|wrong| anyhow!("{name}: {wrong}"))?;
-        let reads = operations.iter().filter(|it| matches!(it.did, Did::Read(_))).count();
+        let reads = operations.iter().filter(|it| matches!(it.action, Action::Read(_))).count();
         verdict.reads += reads;
         verdict.writes += operations.len() - reads;
     }
@@ -265,19 +269,19 @@ fn versioned(accesses: &[Access]) -> anyhow::Result<Vec<versioned::Operation>> {
     let versions: HashSet<u64> = version_of.values().copied().collect();
     let mut operations = Vec::new();
     for &Access { call, outcome, called, returned, .. } in accesses {
-        let did = match (call.value().and_then(|value| version_of.get(&value)), outcome) {
+        let action = match (call.value().and_then(|value| version_of.get(&value)), outcome) {
             (Some(version), _) => {
                 let expected = condition_of(call).map(|it| Expected::Version(Version(it)));
-                Did::Put(Version(*version), expected.unwrap_or(Expected::Anything))
+                Action::Put(Version(*version), expected.unwrap_or(Expected::Anything))
             }
-            (None, Outcome::Found { version, .. }) => Did::Read(Some(Version(version))),
-            (None, Outcome::Absent | Outcome::Refused(None)) => Did::Read(None),
+            (None, Outcome::Found { version, .. }) => Action::Read(Some(Version(version))),
+            (None, Outcome::Absent | Outcome::Refused(None)) => Action::Read(None),
             (None, Outcome::Refused(Some(version))) if versions.contains(&version) => {
                 ensure!(
                     condition_of(call) != Some(version),
                     "{call:?} was rejected although its condition held"
                 );
-                Did::Read(Some(Version(version)))
+                Action::Read(Some(Version(version)))
             }
             (None, Outcome::Refused(Some(version))) => {
                 let is_unseen = |value| !version_of.contains_key(&value);
@@ -297,7 +301,7 @@ fn versioned(accesses: &[Access]) -> anyhow::Result<Vec<versioned::Operation>> {
             (None, _) => continue,
         };
         let returned = if outcome == Outcome::Unknown { NEVER } else { returned };
-        operations.push(versioned::Operation { invoked: called, returned, did });
+        operations.push(versioned::Operation { invoked: called, returned, action });
     }
     Ok(operations)
 }
@@ -320,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_counts_once_it_is_acknowledged_or_seen_and_never_if_it_was_refused() {
+    fn a_write_counts_if_it_is_acknowledged_or_read_but_never_if_it_was_rejected() {
         let read = |value, version| (Call::Get, Outcome::Found { value, version });
         let put = |outcome| (Call::Put(2), outcome);
         let swap = |outcome| (Call::Swap { version: 10, value: 3 }, outcome);

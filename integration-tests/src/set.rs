@@ -42,7 +42,7 @@ pub struct SetClient {
     /// One client per node.
     listers: Vec<Client>,
     random: SmallRng,
-    known: Known,
+    expected: Expected,
 }
 
 impl SetClient {
@@ -52,7 +52,7 @@ impl SetClient {
         let options = ClientOptions { deadline: TIMEOUT, security, ..Default::default() };
         let lister = |address: &String| Ok(Client::new(&[address.parse()?], options.clone()));
         let listers = addresses.iter().map(lister).collect::<anyhow::Result<_>>()?;
-        Ok(Self { caller: Caller::new(&addresses), listers, random, known: Known::default() })
+        Ok(Self { caller: Caller::new(&addresses), listers, random, expected: Expected::default() })
     }
 
     /// Adds and lists elements until `stop` is set, and then lists the set through every node.
@@ -63,23 +63,24 @@ impl SetClient {
         for element in (1_u64..).take_while(|_| !stop.load(Ordering::Relaxed)) {
             let node = self.random.random_range(0..self.listers.len());
             let key = format!("{PREFIX}{element}");
-            let told = self.caller.call(node, key.as_bytes(), Call::Put(element), TIMEOUT).await?;
-            self.known.note(key, told.outcome);
+            let result =
+                self.caller.call(node, key.as_bytes(), Call::Put(element), TIMEOUT).await?;
+            self.expected.record(key, result.outcome);
             let node = self.random.random_range(0..self.listers.len());
             let order = if self.random.random() { ScanOrder::Key } else { ScanOrder::Partition };
             if element % ADDED_BETWEEN == 0
                 && let Ok(listed) = list(&self.listers[node], order).await
             {
-                self.known.check(listed).with_context(|| format!("a listing by node {node}"))?;
+                self.expected.check(listed).with_context(|| format!("a listing by node {node}"))?;
             }
             hold(PACE).await;
         }
-        ensure!(self.known.listings > 0, "no listing completed under faults");
+        ensure!(self.expected.listings > 0, "no listing completed under faults");
         for lister in self.listers {
-            let look = async move || list(&lister, ScanOrder::Key).await;
-            self.known.check(wait_for("a last listing", READY_DEADLINE, look).await?)?;
+            let poll = async move || list(&lister, ScanOrder::Key).await;
+            self.expected.check(wait_for("a last listing", READY_DEADLINE, poll).await?)?;
         }
-        Ok(Verdict { elements: self.known.surely.len(), listings: self.known.listings })
+        Ok(Verdict { elements: self.expected.present.len(), listings: self.expected.listings })
     }
 }
 
@@ -91,18 +92,18 @@ async fn list(client: &Client, order: ScanOrder) -> Result<Vec<String>, String> 
 
 /// The expected content of the set.
 #[derive(Debug, Default)]
-struct Known {
-    surely: BTreeSet<String>,
-    perhaps: BTreeSet<String>,
+struct Expected {
+    present: BTreeSet<String>,
+    uncertain: BTreeSet<String>,
     listings: usize,
 }
 
-impl Known {
-    fn note(&mut self, key: String, outcome: Outcome) {
+impl Expected {
+    fn record(&mut self, key: String, outcome: Outcome) {
         if let Outcome::Written(_) = outcome {
-            self.surely.insert(key);
+            self.present.insert(key);
         } else if outcome == Outcome::Unknown {
-            self.perhaps.insert(key);
+            self.uncertain.insert(key);
         }
     }
 
@@ -110,11 +111,12 @@ impl Known {
         let length = listed.len();
         let listed = BTreeSet::from_iter(listed);
         ensure!(listed.len() == length, "an element was listed twice");
-        let lost: Vec<_> = self.surely.difference(&listed).take(10).collect();
+        let lost: Vec<_> = self.present.difference(&listed).take(10).collect();
         ensure!(lost.is_empty(), "the set has lost {lost:?}");
-        let strange = listed.difference(&self.surely).find(|key| !self.perhaps.contains(*key));
-        ensure!(strange.is_none(), "{strange:?} was never added");
-        self.surely = listed;
+        let unexpected =
+            listed.difference(&self.present).find(|key| !self.uncertain.contains(*key));
+        ensure!(unexpected.is_none(), "{unexpected:?} was never added");
+        self.present = listed;
         self.listings += 1;
         Ok(())
     }
@@ -125,14 +127,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listing_has_all_that_was_known_and_nothing_that_was_refused() {
-        let mut known = Known::default();
-        known.note("a".into(), Outcome::Written(1));
-        known.note("b".into(), Outcome::Unknown);
-        known.note("c".into(), Outcome::NotApplied);
+    fn a_listing_has_every_known_element_and_no_rejected_element() {
+        let mut expected = Expected::default();
+        expected.record("a".into(), Outcome::Written(1));
+        expected.record("b".into(), Outcome::Unknown);
+        expected.record("c".into(), Outcome::NotApplied);
         let listings = ["", "aa", "ac", "a", "ab", "a"];
-        let right =
-            listings.map(|keys| known.check(keys.chars().map(String::from).collect()).is_ok());
-        assert_eq!(right, [false, false, false, true, true, false]);
+        let valid =
+            listings.map(|keys| expected.check(keys.chars().map(String::from).collect()).is_ok());
+        assert_eq!(valid, [false, false, false, true, true, false]);
     }
 }

@@ -83,8 +83,8 @@ impl Shim {
             .arg(&source)
             .output()
             .context("the sync shim needs a C compiler called `cc`")?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "the sync shim does not compile: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "the sync shim does not compile: {stderr}");
         Ok(Self { directory: Arc::new(directory) })
     }
 
@@ -179,29 +179,29 @@ mod tests {
     use crate::wait::wait_for;
 
     /// Spawns a process that calls `fdatasync` and `fsync` once each, through libc.
-    fn syncing_program(shim: &Shim, name: &str) -> anyhow::Result<std::process::Child> {
+    fn spawn_syncing_process(shim: &Shim, name: &str) -> anyhow::Result<std::process::Child> {
         let file = shim.directory.path().join("synced");
         let script = "import os, sys; f = open(sys.argv[1], 'wb'); f.write(b'x'); f.flush(); \
                       os.fdatasync(f.fileno()); os.fsync(f.fileno())";
-        let program = Command::new("python3")
+        let child = Command::new("python3")
             .args(["-c", script])
             .arg(file)
             .envs(shim.environment(name)?)
             .spawn();
-        program.context("python3 is needed")
+        child.context("python3 is needed")
     }
 
     #[tokio::test]
     async fn syncs_are_counted_and_held() -> anyhow::Result<()> {
         let shim = Shim::build()?;
-        let mut free = syncing_program(&shim, "free")?;
+        let mut free = spawn_syncing_process(&shim, "free")?;
         assert!(free.wait()?.success());
-        let want = Syncs { fdatasyncs: 1, fsyncs: 1, ranges: 0 };
-        assert_eq!(shim.syncs("free")?, want);
+        let expected = Syncs { fdatasyncs: 1, fsyncs: 1, ranges: 0 };
+        assert_eq!(shim.syncs("free")?, expected);
 
         shim.environment("held")?;
         shim.hold("held", true)?;
-        let mut held = syncing_program(&shim, "held")?;
+        let mut held = spawn_syncing_process(&shim, "held")?;
         wait_for("a held sync", Duration::from_secs(10), async || {
             match shim.held("held").map_err(|error| error.to_string())? {
                 1 => Ok(()),
@@ -212,7 +212,7 @@ mod tests {
         assert!(held.try_wait()?.is_none(), "the process continued although its sync is held");
         shim.hold("held", false)?;
         assert!(held.wait()?.success());
-        assert_eq!(shim.syncs("held")?, want);
+        assert_eq!(shim.syncs("held")?, expected);
         Ok(())
     }
 }

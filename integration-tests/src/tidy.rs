@@ -15,7 +15,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pure_crates_name_no_runtime_and_no_database() {
+    fn the_pure_crates_depend_on_no_runtime_or_database() {
         let impure = ["tokio", "rocksdb", "axum", "reqwest", "hyper", "rustix", "socket2"];
         for name in ["placement", "migration", "kvcore", "kvredis", "backup", "webui"] {
             let manifest = read(format!("{name}/Cargo.toml"));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_of_a_crate_depend_on_each_other_in_one_direction() {
+    fn dirs_of_a_crate_depend_on_each_other_in_one_direction() {
         for name in [
             "kvcore", "kvredis", "kvlua", "storage", "kvnode", "archive", "loadgen", "studies",
             "kvctl",
@@ -198,18 +198,18 @@ mod tests {
                 .collect()
         };
         let mut existing = BTreeSet::new();
-        for folder in ["kvnode/src", "storage/src"] {
-            visit(&root().join(folder), &["rs"], &mut |_, text| existing.extend(names(text)));
+        for dir in ["kvnode/src", "storage/src"] {
+            visit(&root().join(dir), &["rs"], &mut |_, text| existing.extend(names(text)));
         }
         let mut named = BTreeSet::new();
-        for folder in ["deploy", "docs"] {
-            visit(&root().join(folder), &["json", "md", "yml"], &mut |_, text| {
+        for dir in ["deploy", "docs"] {
+            visit(&root().join(dir), &["json", "md", "yml"], &mut |_, text| {
                 named.extend(names(text))
             });
         }
         let exists = |name: &str| {
-            let of_a_distribution = ["_bucket", "_sum", "_count"].into_iter();
-            let family = of_a_distribution.filter_map(|it| name.strip_suffix(it)).next();
+            let histogram_suffixes = ["_bucket", "_sum", "_count"].into_iter();
+            let family = histogram_suffixes.filter_map(|it| name.strip_suffix(it)).next();
             existing.contains(name) || family.is_some_and(|it| existing.contains(it))
         };
         // A trailing underscore marks a prefix pattern, such as `ringkv_store_*`.
@@ -257,8 +257,8 @@ mod tests {
             "integration-tests",
         ];
         for name in crates {
-            for folder in ["src", "tests"] {
-                visit(&root().join(name).join(folder), &["rs"], &mut |path, text| {
+            for dir in ["src", "tests"] {
+                visit(&root().join(name).join(dir), &["rs"], &mut |path, text| {
                     for mark in marks {
                         assert!(!text.contains(mark), "{} has {mark}", path.display());
                     }
@@ -268,13 +268,13 @@ mod tests {
     }
 
     /// Calls `visitor` with the path and content of every file below `dir` that has one of `extensions`.
-    fn visit(folder: &Path, extensions: &[&str], see: &mut dyn FnMut(&Path, &str)) {
-        let Ok(entries) = std::fs::read_dir(folder) else { return };
+    fn visit(dir: &Path, extensions: &[&str], visitor: &mut dyn FnMut(&Path, &str)) {
+        let Ok(entries) = std::fs::read_dir(dir) else { return };
         for entry in entries.map(|entry| entry.unwrap().path()) {
             if entry.is_dir() {
-                visit(&entry, extensions, see);
+                visit(&entry, extensions, visitor);
             } else if extensions.iter().any(|it| entry.extension() == Some(it.as_ref())) {
-                see(&entry, &std::fs::read_to_string(&entry).unwrap());
+                visitor(&entry, &std::fs::read_to_string(&entry).unwrap());
             }
         }
     }

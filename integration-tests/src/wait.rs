@@ -18,13 +18,13 @@ const POLL_MAX: Duration = Duration::from_millis(200);
 pub async fn wait_for<T>(
     what: &str,
     deadline: Duration,
-    mut look: impl AsyncFnMut() -> Result<T, String>,
+    mut poll: impl AsyncFnMut() -> Result<T, String>,
 ) -> anyhow::Result<T> {
     let since = Instant::now();
     let until = since + deadline;
     let mut last = "nothing".to_owned();
     loop {
-        match timeout_at(until, look()).await {
+        match timeout_at(until, poll()).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(seen)) => last = seen,
             Err(_) => bail!("{what}: a poll did not end within {deadline:?}; last saw: {last}"),
@@ -49,7 +49,7 @@ pub async fn until_interrupted(
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
-        ended = run => ended,
+        result = run => result,
         _ = interrupt.recv() => bail!("interrupted"),
         _ = terminate.recv() => bail!("terminated"),
     }
@@ -60,21 +60,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_last_look_stands_in_the_failure() -> anyhow::Result<()> {
-        let mut looks = 0;
+    async fn a_timeout_reports_the_last_observed_state() -> anyhow::Result<()> {
+        let mut polls = 0;
         let deadline = Duration::from_millis(100);
         let outcome = wait_for("a miracle", deadline, async || {
-            looks += 1;
-            Err::<(), _>(format!("look {looks}"))
+            polls += 1;
+            Err::<(), _>(format!("look {polls}"))
         });
         let failure = outcome.await.expect_err("it cannot happen").to_string();
-        assert!(looks > 1, "{looks}");
-        assert!(failure.contains("a miracle") && failure.contains(&format!("look {looks}")));
+        assert!(polls > 1, "{polls}");
+        assert!(failure.contains("a miracle") && failure.contains(&format!("look {polls}")));
         wait_for("nothing", deadline, async || Ok(())).await
     }
 
     #[tokio::test]
-    async fn a_look_that_hangs_ends_at_the_deadline() {
+    async fn a_poll_that_hangs_ends_at_the_deadline() {
         let deadline = Duration::from_millis(50);
         let hangs = async || std::future::pending::<Result<(), String>>().await;
         let failure = wait_for("a response", deadline, hangs).await.expect_err("it hangs");

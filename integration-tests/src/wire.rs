@@ -21,7 +21,7 @@ const REPLY_BYTES_MAX: usize = 64 << 20;
 static SECURE: LazyLock<Mutex<HashMap<String, Security>>> = LazyLock::new(Mutex::default);
 
 /// Makes all further connections to `address` use `security`.
-pub fn secure(address: String, security: Security) {
+pub fn set_security(address: String, security: Security) {
     SECURE.lock().unwrap_or_else(PoisonError::into_inner).insert(address, security);
 }
 
@@ -64,8 +64,8 @@ impl Request {
     /// Encodes the request for `host`.
     pub fn bytes(&self, host: &str) -> Vec<u8> {
         let mut text = format!("{} {} HTTP/1.1\r\nhost: {host}\r\n", self.method, self.path);
-        let is_named = self.headers.iter().any(|(name, _)| *name == "authorization");
-        if let Some(security) = security_of(host).filter(|_| !is_named)
+        let has_authorization = self.headers.iter().any(|(name, _)| *name == "authorization");
+        if let Some(security) = security_of(host).filter(|_| !has_authorization)
             && let Some(token) = security.authorization().and_then(|token| token.to_str().ok())
         {
             text.push_str(&format!("authorization: {token}\r\n"));
@@ -119,7 +119,7 @@ impl fmt::Display for Reply {
 /// The result of sending a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Exchange {
-    Answered(Reply),
+    Responded(Reply),
     /// No byte was sent.
     NotSent(String),
     /// The request may have been sent, but no complete response arrived.
@@ -130,7 +130,7 @@ pub enum Exchange {
 #[derive(Debug)]
 pub struct Connection {
     stream: Stream,
-    read: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Connection {
@@ -141,7 +141,7 @@ impl Connection {
             Some(security) => security.connect(stream, address).await?,
             None => Stream::Plain(stream),
         };
-        Ok(Self { stream, read: Vec::new() })
+        Ok(Self { stream, buffer: Vec::new() })
     }
 
     /// Sends raw bytes.
@@ -153,18 +153,18 @@ impl Connection {
     /// Reads one response. The response to a `HEAD` has no body, regardless of its `Content-Length`.
     pub async fn receive(&mut self, is_head: bool) -> anyhow::Result<Reply> {
         let (head, mut reply) = loop {
-            if let Some(end) = find(&self.read, b"\r\n\r\n") {
-                let reply = parse_head(&self.read[..end])?;
+            if let Some(end) = find(&self.buffer, b"\r\n\r\n") {
+                let reply = parse_head(&self.buffer[..end])?;
                 // Skip the interim response; the final response follows.
                 if reply.status == 100 {
-                    self.read.drain(..end + 4);
+                    self.buffer.drain(..end + 4);
                     continue;
                 }
                 break (end + 4, reply);
             }
             self.fill().await?;
         };
-        self.read.drain(..head);
+        self.buffer.drain(..head);
         ensure!(reply.header("transfer-encoding").is_none(), "a chunked response");
         let has_body = !is_head && !matches!(reply.status, 204 | 304);
         let length = match reply.header("content-length") {
@@ -172,16 +172,16 @@ impl Connection {
             _ => 0,
         };
         ensure!(length <= REPLY_BYTES_MAX, "a response of {length} bytes");
-        while self.read.len() < length {
+        while self.buffer.len() < length {
             self.fill().await?;
         }
-        reply.body = self.read.drain(..length).collect();
+        reply.body = self.buffer.drain(..length).collect();
         Ok(reply)
     }
 
     /// Reads until the peer closes the connection, and returns the bytes.
     pub async fn read_to_end(&mut self) -> std::io::Result<Vec<u8>> {
-        let mut bytes = std::mem::take(&mut self.read);
+        let mut bytes = std::mem::take(&mut self.buffer);
         self.stream.read_to_end(&mut bytes).await?;
         Ok(bytes)
     }
@@ -190,11 +190,11 @@ impl Connection {
     fn is_idle(&mut self) -> bool {
         let mut byte = [0];
         // A read that would block means that there is neither data nor an end of stream.
-        self.read.is_empty() && self.stream.read(&mut byte).now_or_never().is_none()
+        self.buffer.is_empty() && self.stream.read(&mut byte).now_or_never().is_none()
     }
 
     async fn fill(&mut self) -> anyhow::Result<()> {
-        let read = self.stream.read_buf(&mut self.read).await?;
+        let read = self.stream.read_buf(&mut self.buffer).await?;
         ensure!(read > 0, "the connection was closed before the response was complete");
         Ok(())
     }
@@ -226,21 +226,21 @@ impl Wire {
         let bytes = request.bytes(&self.address);
         let mut connection = match self.connection(until).await {
             Ok(connection) => connection,
-            Err(why) => return Exchange::NotSent(why),
+            Err(reason) => return Exchange::NotSent(reason),
         };
         let is_head = request.method == "HEAD";
-        let answered = timeout_at(until, async {
+        let response = timeout_at(until, async {
             connection.send(&bytes).await.context("while sending")?;
             connection.receive(is_head).await
         });
-        match answered.await {
+        match response.await {
             Err(_) => Exchange::Lost(format!("no response within {timeout:?}")),
             Ok(Err(error)) => Exchange::Lost(format!("{error:#}")),
             Ok(Ok(reply)) => {
                 if reply.header("connection") != Some("close") {
                     self.connection = Some(connection);
                 }
-                Exchange::Answered(reply)
+                Exchange::Responded(reply)
             }
         }
     }

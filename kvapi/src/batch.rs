@@ -43,7 +43,7 @@ pub const ATOMIC_BYTES_MAX: usize = 4 << 20;
 #[serde(deny_unknown_fields)]
 pub struct BatchRequest {
     /// Up to 1000 operations. Operations on the same key are executed in order.
-    #[serde(deserialize_with = "bounded")]
+    #[serde(deserialize_with = "deserialize_ops")]
     #[schema(max_items = 1000)]
     pub ops: Vec<BatchOp>,
     /// Apply all operations in one step, or none. The keys must share a tag, such as `{user7}`. Without it, a batch
@@ -53,7 +53,7 @@ pub struct BatchRequest {
 }
 
 /// Deserializes at most [`BATCH_OPS_MAX`] operations. Stops early, because a small operation takes many times its JSON size in memory.
-fn bounded<'de, D: Deserializer<'de>>(ops: D) -> Result<Vec<BatchOp>, D::Error> {
+fn deserialize_ops<'de, D: Deserializer<'de>>(ops: D) -> Result<Vec<BatchOp>, D::Error> {
     struct Ops;
     impl<'de> Visitor<'de> for Ops {
         type Value = Vec<BatchOp>;

@@ -24,7 +24,7 @@ pub async fn execute(client: &Client, ops: Vec<BatchOp>) -> Result<(), ClientErr
         if length > VALUE_BYTES_MAX {
             execute_batch(client, std::mem::take(&mut batch)).await?;
             bytes = 0;
-            put_alone(client, op).await?;
+            put_single(client, op).await?;
             continue;
         }
         if batch.len() == BATCH_OPS_MAX || bytes + length > BATCH_BYTES {
@@ -37,7 +37,7 @@ pub async fn execute(client: &Client, ops: Vec<BatchOp>) -> Result<(), ClientErr
     execute_batch(client, batch).await
 }
 
-async fn put_alone(client: &Client, op: BatchOp) -> Result<(), ClientError> {
+async fn put_single(client: &Client, op: BatchOp) -> Result<(), ClientError> {
     let key = op.key_bytes().unwrap_or_default();
     let value = op.value_b64.as_deref().and_then(decode_base64).unwrap_or_default();
     let ttl = match op.ttl {

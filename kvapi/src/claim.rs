@@ -40,10 +40,10 @@ impl Claim {
     /// Whether the claim is valid when its key has this value.
     pub fn holds(self, value: &[u8]) -> bool {
         #[derive(Deserialize)]
-        struct Named {
+        struct Marker {
             run: u64,
         }
-        serde_json::from_slice(value).is_ok_and(|Named { run }| run == self.run)
+        serde_json::from_slice(value).is_ok_and(|Marker { run }| run == self.run)
     }
 
     pub(crate) fn header(self) -> HeaderValue {

@@ -242,7 +242,7 @@ struct Shared {
     unreachable: Mutex<HashMap<Arc<str>, tokio::time::Instant>>,
     refreshing: AtomicBool,
     /// Whether the cluster supports idempotency keys. Cleared when a node rejects the header as not implemented.
-    are_writes_remembered: AtomicBool,
+    supports_idempotency_keys: AtomicBool,
     near: Option<NearCache>,
 }
 
@@ -274,7 +274,7 @@ impl Client {
             unreachable: Mutex::default(),
             routes: RwLock::default(),
             refreshing: AtomicBool::new(false),
-            are_writes_remembered: AtomicBool::new(true),
+            supports_idempotency_keys: AtomicBool::new(true),
         };
         Self {
             shared: Arc::new(shared),

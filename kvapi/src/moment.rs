@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_told_in_utc_to_the_second() {
+    fn times_are_formatted_in_utc_to_the_second() {
         let table = [
             (0, "1970-01-01T00:00:00Z"),
             (951_782_399_999, "2000-02-28T23:59:59Z"),

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_read_as_it_was_written_and_tells_no_secret() {
+    fn a_token_round_trips_and_does_not_leak_its_secret() {
         let token = Token::new(0xabc, [7; 32]);
         let text = token.reveal();
         assert_eq!(text, format!("rk_0000000000000abc_{}", "07".repeat(32)));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_no_tokens() {
+    fn malformed_tokens_are_rejected() {
         let digits = "0".repeat(64);
         for text in [
             String::new(),

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seconds_are_read_as_they_are_written() {
+    fn ttls_round_trip_and_invalid_ttls_are_rejected() {
         for (text, millis) in
             [("30", 30_000), ("0.5", 500), ("0.001", 1), ("315360000", 315_360_000_000)]
         {

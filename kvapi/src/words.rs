@@ -127,11 +127,11 @@ pub fn shortened(text: &str, characters_max: usize) -> String {
 pub fn printable(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match letter {
+        for character in chunk.valid().chars() {
+            match character {
                 '\\' => text.push_str("\\\\"),
-                letter if letter.is_control() => text.extend(letter.escape_default()),
-                letter => text.push(letter),
+                character if character.is_control() => text.extend(character.escape_default()),
+                character => text.push(character),
             }
         }
         for byte in chunk.invalid() {
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_texts_are_cut_and_say_so() {
+    fn long_text_is_truncated_with_an_ellipsis() {
         assert_eq!(
             (shortened("abcdef", 6), shortened("abcdefg", 6)),
             ("abcdef".into(), "abc...".into())
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_and_value_stands_on_one_line() {
+    fn any_bytes_are_printed_on_one_line() {
         assert_eq!(printable("grüße/1".as_bytes()), "grüße/1");
         assert_eq!(printable(b"a\tb\nc\\"), "a\\tb\\nc\\\\");
         assert_eq!(printable(b"\xff\x00k"), "\\xff\\u{0}k");

@@ -7,7 +7,7 @@ pub mod model;
 
 use std::process::ExitCode;
 
-use model::{Bounds, Moves, Rule};
+use model::{Bounds, MoveModel, Rule};
 
 /// The default bounds, explored one after another.
 const LARGE: [Bounds; 11] = [
@@ -57,7 +57,7 @@ const RULES: [Rule; 27] = [
 fn main() -> ExitCode {
     let (mut bounds, mut without) = (Bounds::NOTHING, None);
     for argument in std::env::args().skip(1) {
-        let known = match argument.split_once('=') {
+        let is_valid = match argument.split_once('=') {
             Some(("without", name)) => {
                 without = RULES.into_iter().find(|rule| format!("{rule:?}") == name);
                 without.is_some()
@@ -65,7 +65,7 @@ fn main() -> ExitCode {
             Some((name, count)) => set(&mut bounds, name, count).is_some(),
             None => false,
         };
-        if !known {
+        if !is_valid {
             eprintln!("{argument} is no bound and no rule: see tests/model/bounds.rs");
             return ExitCode::from(2);
         }
@@ -73,9 +73,9 @@ fn main() -> ExitCode {
     let all = if bounds == Bounds::NOTHING { LARGE.to_vec() } else { vec![bounds] };
     let mut holds = true;
     for bounds in all {
-        let explored = Moves::new(bounds, without).explore();
+        let explored = MoveModel::new(bounds, without).explore();
         println!("{bounds:?}\n{explored}");
-        holds &= explored.broken.is_none();
+        holds &= explored.violation.is_none();
     }
     if holds { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

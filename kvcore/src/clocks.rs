@@ -21,7 +21,7 @@ const ROUND_TRIPS: usize = 8;
 /// A clock that jumps by more than this between two readings has stepped.
 const STEP_MS: u64 = 2000;
 /// How long a forward step must last before it is accepted.
-const LEAP_COUNTS_AFTER: Duration = Duration::from_secs(60);
+const STEP_ACCEPTED_AFTER: Duration = Duration::from_secs(60);
 /// How long a step stays in the node's report.
 const STEP_REPORTED_FOR: Duration = Duration::from_secs(3600);
 
@@ -79,16 +79,16 @@ pub(crate) struct Clocks {
     own: (u64, Time),
     /// The last step of the local wall clock, and when it was first seen.
     step: Option<(ClockStep, Time)>,
-    others: BTreeMap<NodeId, Other>,
+    others: BTreeMap<NodeId, PeerClock>,
     /// When the first sample was received or, until then, when the first sample was sent.
-    began: Option<Time>,
+    sampling_since: Option<Time>,
     /// The local wall clock's offset from the monotonic clock at its last shift.
     shifted_to_ms: Option<i128>,
     shifts: u64,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Other {
+struct PeerClock {
     /// The peer's last heartbeat: its send time on the peer's clock, and its arrival time on the local clock.
     last: Option<(Time, Time)>,
     /// The offset of the peer's wall clock from the local monotonic clock.
@@ -103,7 +103,7 @@ impl Clocks {
     }
 
     /// Records a reading of the local wall clock. Returns whether a step was accepted.
-    pub fn read(&mut self, unix_ms: u64, now: Time) -> bool {
+    pub fn record_wall_clock(&mut self, unix_ms: u64, now: Time) -> bool {
         let by_ms = unix_ms.checked_signed_diff(self.own_ms(now)).unwrap_or(i64::MAX);
         let is_step = by_ms.unsigned_abs() > STEP_MS;
         let near = |other_ms: i64| other_ms.abs_diff(by_ms) <= STEP_MS;
@@ -114,12 +114,12 @@ impl Clocks {
             }
             _ if !is_step || by_ms < 0 => (StepOutcome::Accepted, now),
             Some((step, since)) if step.outcome == StepOutcome::Pending && near(step.by_ms) => {
-                let has_lasted = now.since(since) >= LEAP_COUNTS_AFTER;
+                let has_lasted = now.since(since) >= STEP_ACCEPTED_AFTER;
                 (if has_lasted { StepOutcome::Accepted } else { StepOutcome::Pending }, since)
             }
             // The clock is undoing a brief backward step.
             Some((step, since))
-                if near(step.by_ms.saturating_neg()) && now.since(since) < LEAP_COUNTS_AFTER =>
+                if near(step.by_ms.saturating_neg()) && now.since(since) < STEP_ACCEPTED_AFTER =>
             {
                 (StepOutcome::Accepted, now)
             }
@@ -152,9 +152,9 @@ impl Clocks {
 
     /// Returns the live peer with the longest round trip.
     pub fn slowest_link(&self, now: Time) -> Option<(NodeId, Duration)> {
-        let is_measured = |other: &Other| {
+        let is_measured = |other: &PeerClock| {
             other.round_trips.len() == ROUND_TRIPS
-                && other.last.is_some_and(|(_, came)| now.since(came) < ROUND)
+                && other.last.is_some_and(|(_, received)| now.since(received) < ROUND)
         };
         let measured = self.others.iter().filter(|(_, other)| is_measured(other));
         let links = measured.filter_map(|(node, it)| Some((*node, *it.round_trips.iter().min()?)));
@@ -169,45 +169,45 @@ impl Clocks {
 
     /// Builds the clock sample for a heartbeat to `to`.
     pub fn sample_for(&mut self, to: NodeId, now: Time) -> ClockSample {
-        self.began.get_or_insert(now);
+        self.sampling_since.get_or_insert(now);
         let last = self.others.get(&to).and_then(|other| other.last);
-        let (returned, came) = last.unwrap_or((Time::ZERO, now));
-        let held = u64::try_from(now.since(came).as_nanos()).unwrap_or(u64::MAX);
-        ClockSample { unix_ms: self.own_ms(now), sent: now, returned, held }
+        let (echoed, received) = last.unwrap_or((Time::ZERO, now));
+        let held_ns = u64::try_from(now.since(received).as_nanos()).unwrap_or(u64::MAX);
+        ClockSample { unix_ms: self.own_ms(now), sent: now, echoed, held_ns }
     }
 
     /// Records the clock sample in a peer's heartbeat.
-    pub fn heard(&mut self, from: NodeId, sample: &ClockSample, now: Time) {
+    pub fn record_sample(&mut self, from: NodeId, sample: &ClockSample, now: Time) {
         if sample.sent == Time::ZERO {
             return;
         }
         if self.others.is_empty() {
-            self.began = Some(now);
+            self.sampling_since = Some(now);
         }
         let other = self.others.entry(from).or_default();
         other.last = Some((sample.sent, now));
         // An echoed time in the future was sent by an earlier process of this node.
-        if sample.returned == Time::ZERO || sample.returned > now {
+        if sample.echoed == Time::ZERO || sample.echoed > now {
             return;
         }
         let round_trip =
-            now.since(sample.returned).saturating_sub(Duration::from_nanos(sample.held));
+            now.since(sample.echoed).saturating_sub(Duration::from_nanos(sample.held_ns));
         other.round_trips.truncate(ROUND_TRIPS - 1);
         let usual = other.round_trips.iter().min().copied().unwrap_or_default();
         other.round_trips.push_front(round_trip);
         if round_trip <= usual + DELAY_MAX || other.ahead_ms.is_none() {
-            let then = i128::from(sample.unix_ms) + i128::from(millis(round_trip / 2));
-            let ahead_ms = then - monotonic_ms(now);
+            let arrival_ms = i128::from(sample.unix_ms) + i128::from(millis(round_trip / 2));
+            let ahead_ms = arrival_ms - monotonic_ms(now);
             self.shifts += u64::from(note_shift(&mut other.shifted_to_ms, ahead_ms));
             let is_first = other.ahead_ms.replace(ahead_ms).is_none();
             if is_first {
-                self.doubt_start(now);
+                self.check_start_against_peers(now);
             }
         }
     }
 
     /// Detects that this node started while its clock was stepped forward. If the first two peers are both behind the local clock, the difference becomes a pending step, which is accepted only after a minute.
-    fn doubt_start(&mut self, now: Time) {
+    fn check_start_against_peers(&mut self, now: Time) {
         let peers: Vec<i128> = self.others.values().filter_map(|other| other.ahead_ms).collect();
         let [one, other] = peers[..] else { return };
         let Ok(latest_ms) = u64::try_from(one.max(other) + monotonic_ms(now)) else { return };
@@ -226,14 +226,14 @@ impl Clocks {
     /// With an even number of clocks, the earlier of the two middle values is used, unless it is more than `BEHIND_MS` behind `before_ms`, the previously known time.
     pub fn median_ms(
         &self,
-        here: NodeId,
+        local: NodeId,
         nodes: impl IntoIterator<Item = NodeId>,
         before_ms: u64,
         now: Time,
     ) -> Option<u64> {
-        let ahead = |other: &Other| other.ahead_ms.map(|ahead| ahead + monotonic_ms(now));
+        let ahead = |other: &PeerClock| other.ahead_ms.map(|ahead| ahead + monotonic_ms(now));
         let own = i128::from(self.own_ms(now));
-        let clock = |node: NodeId| match node == here {
+        let clock = |node: NodeId| match node == local {
             true => Some(own),
             false => self.others.get(&node).and_then(ahead),
         };
@@ -242,7 +242,7 @@ impl Clocks {
         let mut known: Vec<i128> = nodes.filter_map(clock).collect();
         // With only one or two clocks, a wrong clock cannot be outvoted.
         if known.len() < all || all < 3 {
-            if self.began.is_some_and(|began| now.since(began) < ROUND) {
+            if self.sampling_since.is_some_and(|sampling_since| now.since(sampling_since) < ROUND) {
                 return None;
             }
             known = self.others.values().filter_map(ahead).chain([own]).collect();
@@ -294,11 +294,11 @@ mod tests {
 
     /// Builds nodes with the given wall clock errors and unrelated monotonic clocks, and exchanges a few heartbeats that take 3 ms each way.
     fn cluster(errors_ms: &[i64]) -> (Vec<Clocks>, impl Fn(usize, u64) -> Time) {
-        let at = |place: usize, millis: u64| {
-            Time::from_nanos((1_000_000 * (place as u64 + 1) + millis) * 1_000_000)
+        let at = |index: usize, millis: u64| {
+            Time::from_nanos((1_000_000 * (index as u64 + 1) + millis) * 1_000_000)
         };
         let wall =
-            |place: usize, millis: u64| (NOON + millis).saturating_add_signed(errors_ms[place]);
+            |index: usize, millis: u64| (NOON + millis).saturating_add_signed(errors_ms[index]);
         let mut clocks: Vec<Clocks> =
             (0..errors_ms.len()).map(|it| Clocks::new(wall(it, 0), at(it, 0))).collect();
         for beat in 1..4 {
@@ -306,98 +306,101 @@ mod tests {
                 for to in (0..clocks.len()).filter(|to| *to != from) {
                     let sent = beat * 500 + from as u64 * 100;
                     let sample = clocks[from].sample_for(node(to as u128), at(from, sent));
-                    clocks[to].heard(node(from as u128), &sample, at(to, sent + 3));
+                    clocks[to].record_sample(node(from as u128), &sample, at(to, sent + 3));
                 }
             }
         }
         (clocks, at)
     }
 
-    fn median(clocks: &[Clocks], here: usize, of: &[u128], now: Time) -> u64 {
+    fn median(clocks: &[Clocks], local: usize, of: &[u128], now: Time) -> u64 {
         let of = of.iter().copied().map(node);
-        clocks[here].median_ms(node(here as u128), of, 0, now).expect("most are known")
+        clocks[local].median_ms(node(local as u128), of, 0, now).expect("most are known")
     }
 
     #[test]
-    fn one_wrong_clock_decides_nothing_wherever_it_is() {
-        for (errors, whose) in [([HOUR_MS as i64, 0, 0], 0), ([0, 0, -(HOUR_MS as i64)], 2)] {
+    fn one_wrong_clock_has_no_effect_on_any_node() {
+        for (errors, wrong) in [([HOUR_MS as i64, 0, 0], 0), ([0, 0, -(HOUR_MS as i64)], 2)] {
             let (clocks, at) = cluster(&errors);
-            for here in 0..3 {
-                let told = median(&clocks, here, &[0, 1, 2], at(here, 2000));
-                assert!(told.abs_diff(NOON + 2000) <= 1, "{here}, {whose} is wrong: {told}");
+            for local in 0..3 {
+                let cluster_ms = median(&clocks, local, &[0, 1, 2], at(local, 2000));
+                assert!(
+                    cluster_ms.abs_diff(NOON + 2000) <= 1,
+                    "{local}, {wrong} is wrong: {cluster_ms}"
+                );
             }
         }
     }
 
     #[test]
-    fn of_two_clocks_the_earlier_counts_and_a_silent_one_goes_on() {
+    fn the_earlier_of_two_clocks_wins_and_a_silent_clock_is_extrapolated() {
         let (clocks, at) = cluster(&[60_000, 0]);
-        for here in 0..2 {
-            let told = median(&clocks, here, &[0, 1], at(here, 90_000));
-            assert!(told.abs_diff(NOON + 90_000) <= 1, "{here}: {told}");
+        for local in 0..2 {
+            let cluster_ms = median(&clocks, local, &[0, 1], at(local, 90_000));
+            assert!(cluster_ms.abs_diff(NOON + 90_000) <= 1, "{local}: {cluster_ms}");
         }
     }
 
     #[test]
-    fn who_knows_few_clocks_does_not_know_the_time() {
+    fn the_time_is_unknown_without_a_majority_of_clocks() {
         let now = Time::from_nanos(5);
         let mut alone = Clocks::new(NOON, now);
-        let told = |clocks: &Clocks, of: &[u128], now| {
+        let cluster_ms = |clocks: &Clocks, of: &[u128], now| {
             clocks.median_ms(node(0), of.iter().copied().map(node), 0, now)
         };
-        assert_eq!(told(&alone, &[0], now), Some(NOON));
-        assert_eq!(told(&alone, &[0, 1], now), None);
-        assert_eq!(told(&alone, &[0, 1, 2], now), None);
+        assert_eq!(cluster_ms(&alone, &[0], now), Some(NOON));
+        assert_eq!(cluster_ms(&alone, &[0, 1], now), None);
+        assert_eq!(cluster_ms(&alone, &[0, 1, 2], now), None);
         let _ = alone.sample_for(node(3), now);
-        assert_eq!(told(&alone, &[0], now), None, "the peer has not responded yet");
-        assert_eq!(told(&alone, &[0], now + ROUND), Some(NOON + 2000));
+        assert_eq!(cluster_ms(&alone, &[0], now), None, "the peer has not responded yet");
+        assert_eq!(cluster_ms(&alone, &[0], now + ROUND), Some(NOON + 2000));
     }
 
     #[test]
-    fn other_nodes_stand_in_for_one_that_was_never_heard() {
+    fn other_nodes_replace_a_voter_that_was_never_sampled() {
         let (clocks, at) = cluster(&[-(HOUR_MS as i64), 0, 0]);
-        for here in 0..2 {
-            let told = median(&clocks, here, &[0, 1, 7], at(here, 3000));
-            assert!(told.abs_diff(NOON + 3000) <= 1, "{told}");
+        for local in 0..2 {
+            let cluster_ms = median(&clocks, local, &[0, 1, 7], at(local, 3000));
+            assert!(cluster_ms.abs_diff(NOON + 3000) <= 1, "{cluster_ms}");
         }
     }
 
     #[test]
-    fn a_clock_that_is_behind_what_was_known_does_not_hold_up_the_time() {
+    fn a_clock_behind_the_known_time_does_not_hold_it_back() {
         let (clocks, at) = cluster(&[-(HOUR_MS as i64), 0]);
-        for (here, own) in clocks.iter().enumerate() {
+        for (local, own) in clocks.iter().enumerate() {
             let of = [0, 1, 2].map(node);
-            let told =
-                |millis| own.median_ms(node(here as u128), of, NOON + 1500, at(here, millis));
-            assert_eq!(told(1500), None, "the third node may still respond");
-            let told = told(3000).expect("two of three are known");
-            assert!(told.abs_diff(NOON + 3000) <= 1, "{told}");
+            let cluster_ms =
+                |millis| own.median_ms(node(local as u128), of, NOON + 1500, at(local, millis));
+            assert_eq!(cluster_ms(1500), None, "the third node may still respond");
+            let cluster_ms = cluster_ms(3000).expect("two of three are known");
+            assert!(cluster_ms.abs_diff(NOON + 3000) <= 1, "{cluster_ms}");
         }
     }
 
     #[test]
-    fn a_clock_that_was_set_right_counts_at_once() {
+    fn a_backward_step_is_accepted_immediately() {
         let mut clocks = Clocks::new(NOON + HOUR_MS, Time::from_nanos(1));
-        clocks.read(NOON, Time::from_nanos(2));
+        clocks.record_wall_clock(NOON, Time::from_nanos(2));
         assert_eq!(clocks.own_ms(Time::from_nanos(2_000_002)), NOON + 2);
     }
 
     /// Runs a clock through phases of `(error in milliseconds, duration in seconds)`. Returns the final error of the node's time, and the outcome of the last step.
     fn error_after(errors: &[(i64, u64)]) -> (i64, Option<StepOutcome>) {
         let (mut clocks, mut now) = (Clocks::new(NOON, Time::ZERO), Time::ZERO);
-        let right = |now: Time| NOON + millis(now.since(Time::ZERO));
+        let true_ms = |now: Time| NOON + millis(now.since(Time::ZERO));
         for &(error_ms, seconds) in errors {
             for _ in 0..seconds {
                 now = now + Duration::from_secs(1);
-                clocks.read(right(now).saturating_add_signed(error_ms), now);
+                clocks.record_wall_clock(true_ms(now).saturating_add_signed(error_ms), now);
             }
         }
-        let error = clocks.own_ms(now).checked_signed_diff(right(now)).unwrap();
+        let error = clocks.own_ms(now).checked_signed_diff(true_ms(now)).unwrap();
         (error, clocks.last_step(now).map(|step| step.outcome))
     }
 
     #[test]
-    fn a_leap_forward_counts_only_after_it_has_lasted_a_minute() {
+    fn a_forward_step_is_accepted_only_after_a_minute() {
         use StepOutcome::{Accepted, Ignored, Pending};
         let day = 24 * HOUR_MS as i64;
         assert_eq!(error_after(&[(1500, 1)]), (1500, None));
@@ -412,20 +415,20 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_starts_ahead_of_its_peers_goes_by_them_for_a_minute() {
+    fn a_node_that_starts_ahead_of_its_peers_uses_their_time_for_a_minute() {
         let (mut clocks, at) = cluster(&[HOUR_MS as i64, 0, 0]);
         for (millis, ahead_ms) in [(2000, 0), (70_000, HOUR_MS)] {
-            clocks[0].read(NOON + HOUR_MS + millis, at(0, millis));
+            clocks[0].record_wall_clock(NOON + HOUR_MS + millis, at(0, millis));
             assert!(clocks[0].own_ms(at(0, millis)).abs_diff(NOON + ahead_ms + millis) < 10);
         }
     }
 
     #[test]
-    fn what_was_held_up_is_not_taken_for_the_time() {
+    fn a_delayed_sample_is_ignored() {
         let (mut clocks, at) = cluster(&[0, 0]);
         let sample = clocks[1].sample_for(node(0), at(1, 3000));
-        clocks[0].heard(node(1), &sample, at(0, 9000));
-        let told = median(&clocks, 0, &[1], at(0, 9000));
-        assert!(told.abs_diff(NOON + 9000) <= 1, "{told}");
+        clocks[0].record_sample(node(1), &sample, at(0, 9000));
+        let cluster_ms = median(&clocks, 0, &[1], at(0, 9000));
+        assert!(cluster_ms.abs_diff(NOON + 9000) <= 1, "{cluster_ms}");
     }
 }

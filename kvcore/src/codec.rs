@@ -87,8 +87,8 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     Level::try_from(found)?;
     let (decoded, _) =
         at_level(found, || bincode::serde::borrow_decode_from_slice(body, configuration()));
-    let (value, used) = decoded.map_err(|error| match ring_of_another_hash(body) {
-        Some(refusal) => DecodeError::Ring(refusal),
+    let (value, used) = decoded.map_err(|error| match unsupported_hash_error(body) {
+        Some(rejection) => DecodeError::Ring(rejection),
         None => DecodeError::Malformed(error),
     })?;
     match body.len() - used {
@@ -98,7 +98,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
 }
 
 /// Like [`decode`], but decodes only the leading fields of a value and ignores the rest.
-pub fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+pub fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     match decode(bytes) {
         Err(DecodeError::Trailing { count }) => decode(&bytes[..bytes.len() - count]),
         decoded => decoded,
@@ -120,9 +120,9 @@ pub fn decode_shared<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, DecodeErro
 
 /// Deserializes a `Bytes` field, without a copy if possible: `#[serde(deserialize_with = "codec::shared")]`.
 pub fn shared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
-    struct Part;
+    struct BytesVisitor;
 
-    impl<'de> Visitor<'de> for Part {
+    impl<'de> Visitor<'de> for BytesVisitor {
         type Value = Bytes;
 
         fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -140,17 +140,17 @@ pub fn shared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Er
         }
     }
 
-    deserializer.deserialize_bytes(Part)
+    deserializer.deserialize_bytes(BytesVisitor)
 }
 
 /// Returns the error of the first ring in `body`, if that ring uses an unsupported hash function.
 ///
 /// bincode keeps only the text of a custom error, so this searches for the ring's magic number and decodes the ring again. The ring's checksum rules out false matches.
-fn ring_of_another_hash(body: &[u8]) -> Option<SnapshotError> {
+fn unsupported_hash_error(body: &[u8]) -> Option<SnapshotError> {
     let magic = RingSnapshot::MAGIC;
     let start = body.windows(magic.len()).position(|bytes| bytes == magic)?;
     let length = u64::from_le_bytes(*body[..start].last_chunk()?);
     let ring = body[start..].get(..usize::try_from(length).ok()?)?;
-    let refusal = RingSnapshot::from_canonical_bytes(ring).err()?;
-    matches!(refusal, SnapshotError::UnsupportedHash { .. }).then_some(refusal)
+    let rejection = RingSnapshot::from_canonical_bytes(ring).err()?;
+    matches!(rejection, SnapshotError::UnsupportedHash { .. }).then_some(rejection)
 }

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn while_it_is_joint_a_majority_of_both_halves_is_needed() {
+    fn a_joint_configuration_needs_a_majority_of_both_halves() {
         let on_node = |node: u64| Member {
             replica: ReplicaId(10 + node),
             node: NodeId::from_u128(u128::from(node)),

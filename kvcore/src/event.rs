@@ -8,13 +8,13 @@ use placement::{NodeId, PartitionId};
 use raft::eraftpb::Entry;
 use thiserror::Error;
 
-use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState, RecoveryName};
+use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState, RecoveryInfo};
 use crate::faults::Hold;
 use crate::flow::log_space::DiskHeadroom;
 use crate::flow::{Load, Pressure};
 use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
-use crate::message::{CopyFailure, DiskRoom, Implausible, PeerMessage};
+use crate::message::{FreeSpace, InvalidMessage, PeerMessage, TransferFailure};
 use crate::partition::{Command, PartitionDigest, PartitionState, RowRead, WriteOutcome};
 use crate::read_gate::ReadGate;
 use crate::rejection::Rejection;
@@ -68,13 +68,13 @@ pub enum Event<R> {
         snapshot: Option<BuiltSnapshot>,
     },
     /// This node sent a chunk of its snapshot to another replica.
-    SnapshotProgress {
+    SnapshotChunkSent {
         group: GroupId,
         /// The receiving node.
         to: NodeId,
     },
     /// This node received and stored a chunk of a snapshot.
-    SnapshotTaken {
+    SnapshotChunkReceived {
         group: GroupId,
         /// The generation that the snapshot is installed into.
         generation: Generation,
@@ -87,10 +87,10 @@ pub enum Event<R> {
         /// The generation that the snapshot was installed into.
         generation: Generation,
         /// `Ok` if the snapshot is complete and its checksums match.
-        outcome: Result<(), CopyFailure>,
+        outcome: Result<(), TransferFailure>,
     },
     /// Retries failed snapshot transfers immediately, because the cause of their failure may be fixed.
-    RetryCopies,
+    RetryTransfers,
     /// The result of [`Effect::ComputeDigest`].
     DigestComputed {
         group: GroupId,
@@ -112,7 +112,7 @@ pub enum Event<R> {
     /// Restarts group 0 with this node as its only voter, after an operator declared its majority permanently lost.
     RecoverGroup0 {
         /// The nodes that will not return. They are evicted.
-        gone: BTreeSet<NodeId>,
+        lost_nodes: BTreeSet<NodeId>,
         reply: R,
     },
     /// Transfers a group's leadership to the replica on another node.
@@ -136,7 +136,7 @@ pub enum Event<R> {
     /// A reading of the wall clock.
     WallClock { unix_ms: u64 },
     /// The free space on this node's disk crossed a threshold.
-    DiskRoom(DiskRoom),
+    FreeSpace(FreeSpace),
     /// The number of free bytes on this node's disk changed significantly.
     DiskHeadroom(DiskHeadroom),
     /// The store's write pressure changed.
@@ -160,7 +160,7 @@ pub enum Effect<R> {
         to: R,
         reply: Reply,
         /// `None` if the request did not go through the log.
-        steps: Option<Steps>,
+        commit_times: Option<CommitTimes>,
     },
     /// Makes everything written so far durable, then reports [`Event::Synced`]. Syncs may be merged: a later sync completes all earlier syncs.
     Sync { sync: SyncId },
@@ -196,7 +196,7 @@ pub enum Effect<R> {
     },
     /// Deletes a generation's data, which will not be read again, and cancels any transfer into that generation.
     SweepGeneration { partition: PartitionId, generation: Generation },
-    /// Finds up to [`crate::group::DUE_ROWS_MAX`] expired rows in a partition, then reports `Event::ExpiredFound`.
+    /// Finds up to [`crate::group::EXPIRED_ROWS_MAX`] expired rows in a partition, then reports `Event::ExpiredFound`.
     FindExpired {
         group: GroupId,
         /// The generation whose expiry index is read.
@@ -216,7 +216,7 @@ pub enum Effect<R> {
         /// The partition's metadata at `index`.
         state: PartitionState,
         /// Whether nothing waits for the digest, so that the data may be read slowly.
-        at_leisure: bool,
+        is_background: bool,
     },
     /// A replica was created or started on this node.
     ReplicaCreated {
@@ -232,7 +232,7 @@ pub enum Effect<R> {
         /// The leader's node, if a leader is known.
         leader: Option<NodeId>,
         /// Whether this node is the leader.
-        here: bool,
+        is_local: bool,
     },
     /// This node adopted a newer view. Writing the view to disk can be deferred if only the progress of plans or the state of nodes changed.
     ViewChanged(Arc<ClusterState>),
@@ -241,11 +241,11 @@ pub enum Effect<R> {
     /// A snapshot replaced the data of a replica that had unreadable data.
     DataReplaced { group: GroupId },
     /// A reported difference between a partition's replicas is cleared: the replicas match again, or reporting has passed to another leader.
-    DifferenceOver { group: GroupId },
+    DifferenceCleared { group: GroupId },
     /// A replica was set aside because its log contradicts its leader's. The replica keeps its data and serves nothing.
     SetAside { group: GroupId },
     /// A view was ignored because it contains a recovery that a clone of a node made, or that an operator overruled.
-    RecoveryIgnored(RecoveryName),
+    RecoveryIgnored(RecoveryInfo),
     /// The node is fenced. The driver must persist the fence and stop. The core does nothing after this turn.
     Fenced(Fence),
     /// This node's write pressure or pace changed.
@@ -253,12 +253,12 @@ pub enum Effect<R> {
     /// Raises an alarm for the operator.
     Alarm(Alarm),
     /// A Raft message from a peer failed validation and was dropped.
-    MessageRefused { from: NodeId, group: GroupId, why: Implausible },
+    MessageRejected { from: NodeId, group: GroupId, reason: InvalidMessage },
 }
 
 /// The times at which a command passed each stage of replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Steps {
+pub struct CommitTimes {
     /// When the command was put into an entry.
     pub proposed: Time,
     /// When the entry became durable on this node, or was committed if that happened first.
@@ -306,7 +306,7 @@ pub enum Reply {
     /// The request completed, and has no result.
     Done,
     /// The request was not applied.
-    Refused(Rejection),
+    Rejected(Rejection),
     /// This node cannot determine the outcome. The command may have been applied, or may be applied later.
     Unknown,
 }
@@ -316,7 +316,7 @@ impl Reply {
     #[must_use]
     pub fn into_rejection(self) -> Rejection {
         match self {
-            Self::Refused(rejection) => rejection,
+            Self::Rejected(rejection) => rejection,
             Self::Written(_) | Self::Cluster(_) | Self::Done | Self::Readable | Self::Unknown => {
                 Rejection::OutcomeUnknown
             }

@@ -40,7 +40,7 @@ faults! {
     /// A leader takes a lease again in a term in which it aborted a leadership transfer.
     lease_after_aborted_transfer: bool = false,
     /// A restarted node votes and campaigns immediately.
-    no_vote_refusal_after_restart: bool = false,
+    no_vote_rejection_after_restart: bool = false,
     /// After a stall, all missed ticks fire in one burst, and votes are not rejected based on the monotonic clock.
     tick_bursts: bool = false,
     /// The data and the applied index are written in separate batches.
@@ -101,7 +101,7 @@ pub enum Hold {
 impl Hold {
     /// Parses the name of a step, or `joint`.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         let step = migration::Step::ALL.into_iter().find(|step| step.name() == name);
         match name {
             "joint" => Some(Self::Joint),

@@ -129,7 +129,7 @@ impl Generation {
 
     /// Returns the generation without its system bit: the inverse of `system`.
     #[must_use]
-    pub const fn installation(self) -> Self {
+    pub const fn without_system(self) -> Self {
         Self(self.0 & !Self::SYSTEM)
     }
 }
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_number_may_be_asked_for_as_a_partition() {
+    fn no_partition_number_maps_to_group_0() {
         let (first, none) = (PartitionId::new(0), PartitionId::new(u32::MAX));
         assert_eq!(GroupId::of_partition(first).partition(), Some(first));
         assert_ne!(GroupId::of_partition(none), GroupId::CLUSTER);

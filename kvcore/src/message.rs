@@ -13,7 +13,7 @@ use crate::codec::Since;
 use crate::flow::Load;
 use crate::flow::log_space::LogPressure;
 use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Revision, Term};
-use crate::outline::Outline;
+use crate::log_summary::LogSummary;
 use crate::partition::PartitionDigest;
 use crate::shards::{ShardId, Shards};
 use crate::time::Time;
@@ -32,10 +32,10 @@ pub enum PeerMessage {
         heartbeats: Vec<GroupHeartbeat>,
     },
     /// The responses to `GroupHeartbeats`.
-    GroupHeartbeatAnswers {
+    GroupHeartbeatResponses {
         /// The send time, on the sender's clock.
         sent: Time,
-        answers: Vec<GroupHeartbeat>,
+        responses: Vec<GroupHeartbeat>,
     },
     /// A newer view of the cluster state.
     View(Arc<ClusterState>),
@@ -56,7 +56,7 @@ pub enum PeerMessage {
         group: GroupId,
         /// The receiving replica.
         replica: ReplicaId,
-        reason: CopyFailure,
+        reason: TransferFailure,
     },
     /// The state of groups that the sender leads, for group 0's leader.
     Report(Vec<GroupReport>),
@@ -82,22 +82,22 @@ pub enum PeerMessage {
     /// A query whether a replica was removed. The sender holds the replica, but its view does not include it.
     Orphan { group: GroupId, replica: ReplicaId },
     /// A keepalive to the leader from a replica that is receiving a snapshot, or waiting for its transfer budget. Sent when the transfer starts, and periodically until it ends.
-    SnapshotTaking {
+    ReceivingSnapshot {
         group: GroupId,
         /// The receiving replica.
         replica: ReplicaId,
-        progress: CopyProgress,
+        progress: TransferProgress,
     },
     /// A replica's request for its leader's log summary. Since feature level 8.
-    OutlineRequest { group: GroupId, from: ReplicaId },
+    LogSummaryRequest { group: GroupId, from: ReplicaId },
     /// A leader's log summary. Since feature level 8.
-    Outline {
+    LogSummary {
         group: GroupId,
         /// The leader's replica.
         from: ReplicaId,
         /// The receiver's replica.
         to: ReplicaId,
-        outline: Outline,
+        log_summary: LogSummary,
     },
     /// One heartbeat for all sleeping groups that the sender leads and the receiver follows. Since feature level 10.
     SleepHeartbeat(SleepHeartbeat),
@@ -148,7 +148,7 @@ pub struct SleepHeartbeat {
     /// The send time, on the sender's clock.
     pub sent: Time,
     /// A time on the receiver's clock before which no other leader had committed anything in these groups.
-    pub returned: Time,
+    pub echoed: Time,
     /// The groups that have woken since the last heartbeat.
     pub woken: Vec<GroupId>,
     /// The groups that fall asleep with this message, each with its last heartbeat.
@@ -175,7 +175,7 @@ pub struct SleepResponse {
     /// The send time, on the sender's clock.
     pub sent: Time,
     /// The `sent` time of the heartbeat that this message responds to.
-    pub returned: Time,
+    pub echoed: Time,
     /// The groups in the set that are awake on the sender. `None` if the checksum differs, in which case the whole set wakes.
     pub awake: Option<Vec<GroupId>>,
     /// Copied from the heartbeat.
@@ -196,12 +196,12 @@ pub struct GroupHeartbeat {
     /// The sender's commit index. In a heartbeat, it is also the last index of the sender's log.
     pub commit: LogIndex,
     /// A time on the receiver's clock, echoed by the sender. See `group/freshness.rs`.
-    pub returned: Time,
+    pub echoed: Time,
 }
 
 /// The progress of a snapshot transfer, from any source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyProgress {
+pub struct TransferProgress {
     /// The snapshot's index. The receiver needs the log from the next entry on.
     pub index: LogIndex,
     /// The bytes received, including those of earlier attempts.
@@ -212,25 +212,25 @@ pub struct CopyProgress {
 
 /// Why a snapshot transfer failed. Every failure is retried with backoff.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
-pub enum CopyFailure {
+pub enum TransferFailure {
     /// The receiver's disk guard found too little free space. Nothing was written.
     #[error("the receiver's disk is full")]
     DiskFull,
     /// A chunk failed its checksum in every attempt.
     #[error("chunk {chunk} was corrupt in every attempt")]
-    Damaged {
+    CorruptChunk {
         /// The chunk's index, from 0.
         chunk: u32,
     },
     /// The source has dropped the snapshot, or the snapshot is corrupt on the source.
     #[error("the source no longer has the snapshot")]
-    SourceGone,
+    SnapshotMissing,
     /// The transfer was silent for too long, and was not waiting for its budget.
     #[error("the transfer timed out")]
     Stalled,
     /// The log outgrew its retention limit before the transfer finished.
     #[error("the log outgrew the {kept_bytes} bytes that are retained for the transfer")]
-    FellOffTheLog {
+    LogOverrun {
         /// The bytes of log that were retained for the transfer.
         kept_bytes: u64,
     },
@@ -239,7 +239,7 @@ pub enum CopyFailure {
     Storage(String),
 }
 
-impl CopyFailure {
+impl TransferFailure {
     /// The maximum length of the error message in a failure.
     pub const REASON_BYTES_MAX: usize = 256;
 
@@ -283,7 +283,7 @@ pub struct NodeHeartbeat {
     /// Share of the requests that reached the sender by an outdated route, per mille.
     pub misrouted_per_mille: u32,
     #[serde(with = "Since::<2>")]
-    pub room: DiskRoom,
+    pub free_space: FreeSpace,
     #[serde(with = "Since::<2>")]
     pub clock: ClockSample,
     /// How well the sender keeps up with writes.
@@ -308,16 +308,16 @@ pub struct ClockSample {
     /// When the heartbeat was sent, on the sender's monotonic clock.
     pub sent: Time,
     /// When the receiver's last heartbeat was sent, on the receiver's monotonic clock; zero if none has arrived.
-    pub returned: Time,
+    pub echoed: Time,
     /// The time from the arrival of that heartbeat until `sent`.
-    pub held: u64,
+    pub held_ns: u64,
 }
 
 /// The free space on a node's disk, relative to its reserve.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub enum DiskRoom {
+pub enum FreeSpace {
     /// At least the reserve is free.
     #[default]
     Enough,
@@ -339,32 +339,32 @@ pub struct LedPartitions {
 
 /// Why a Raft message from another replica failed validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum Implausible {
+pub enum InvalidMessage {
     /// Replicas never send this message type to each other.
     #[error("unexpected message type {0:?}")]
-    Kind(MessageType),
+    UnexpectedType(MessageType),
     /// The claimed sender is a replica on a different node.
     #[error("it claims to be from replica {0}, which is on another node")]
-    OtherNode(ReplicaId),
+    WrongSender(ReplicaId),
     /// A term or index has a value that no correct replica could send.
     #[error("its term or an index is out of range")]
-    Number,
+    OutOfRange,
     /// The entries do not form a valid log segment.
     #[error("its entries are not consecutive")]
-    Entries,
+    BadEntries,
     /// The entry at this index cannot be decoded.
     #[error("entry {0} cannot be decoded")]
     Undecodable(u64),
     /// The message acknowledges entries that this leader does not have.
     #[error("it acknowledges entries up to {0}, which this leader does not have")]
-    Unsent(u64),
+    AckBeyondLog(u64),
     /// The message commits entries that this replica never had.
     #[error("it assumes entries up to {0}, which this replica never acknowledged")]
-    Unheard(u64),
+    CommitBeyondLog(u64),
     /// The snapshot's configuration is inconsistent.
     #[error("the configuration in its snapshot is inconsistent")]
-    Configuration,
+    BadConfiguration,
     /// A replica could not run from the snapshot's state, either immediately or after a restart.
     #[error("its snapshot contains invalid state")]
-    Snapshot,
+    BadSnapshot,
 }

@@ -21,14 +21,14 @@ pub struct ReadGate {
     /// When the replica fell asleep, or 0 if it is awake. While it sleeps, the time in its slot of `shared` also applies to it.
     asleep_since: AtomicU64,
     shared_slot: AtomicUsize,
-    shared: OnceLock<SharedMoments>,
+    shared: OnceLock<SharedFreshness>,
     /// The partition's time as of the last applied entry, in unix milliseconds.
     applied_clock_ms: AtomicU64,
     /// The offset of the partition's time from the wall clock, as of the last applied entry.
     applied_offset_ms: AtomicU64,
     /// The offset of the partition's time from this node's monotonic clock.
     clock_ahead_ms: AtomicU64,
-    renewal_asked: AtomicBool,
+    renewal_requested: AtomicBool,
     is_learner: AtomicBool,
     has_reader: AtomicBool,
     /// Whether a watch waits for the applied index to change.
@@ -38,9 +38,9 @@ pub struct ReadGate {
 
 /// The times at which sets of sleeping replicas were last proven up to date, one slot per set. The core updates a slot instead of visiting each replica.
 #[derive(Clone)]
-pub(crate) struct SharedMoments(Arc<[AtomicU64]>);
+pub(crate) struct SharedFreshness(Arc<[AtomicU64]>);
 
-impl SharedMoments {
+impl SharedFreshness {
     pub fn new(slots: usize) -> Self {
         Self((0..slots).map(|_| AtomicU64::new(0)).collect())
     }
@@ -51,7 +51,7 @@ impl SharedMoments {
     }
 }
 
-impl std::fmt::Debug for SharedMoments {
+impl std::fmt::Debug for SharedFreshness {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.write_str("SharedMoments")
     }
@@ -85,7 +85,7 @@ impl ReadGate {
             return None;
         }
         let ends_soon = Time::from_nanos(until).since(now) < renew_within;
-        let renew = ends_soon && !self.renewal_asked.swap(true, Ordering::AcqRel);
+        let renew = ends_soon && !self.renewal_requested.swap(true, Ordering::AcqRel);
         Some(ReadTicket { renew, until: Time::from_nanos(until) })
     }
 
@@ -156,7 +156,7 @@ impl ReadGate {
     }
 
     /// Marks the replica as asleep, so that the times in `slot` apply to it.
-    pub(crate) fn note_asleep(&self, shared: &SharedMoments, slot: usize, now: Time) {
+    pub(crate) fn note_asleep(&self, shared: &SharedFreshness, slot: usize, now: Time) {
         self.shared.get_or_init(|| shared.clone());
         self.shared_slot.store(slot, Ordering::SeqCst);
         self.asleep_since.store(now.as_nanos(), Ordering::SeqCst);
@@ -245,6 +245,6 @@ impl ReadGate {
             return;
         }
         self.lease_until.store(until.as_nanos(), Ordering::Release);
-        self.renewal_asked.store(false, Ordering::Release);
+        self.renewal_requested.store(false, Ordering::Release);
     }
 }

@@ -7,7 +7,7 @@ use placement::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::cluster::ClusterRefusal;
+use crate::cluster::ClusterRejection;
 use crate::flow::Limit;
 use crate::ids::ClusterId;
 
@@ -35,14 +35,14 @@ pub enum Rejection {
     #[error("the outcome is unknown")]
     OutcomeUnknown,
     #[error("the deadline had passed when the request arrived")]
-    Expired,
+    DeadlineExceeded,
     #[error("the node belongs to cluster {cluster}")]
     OtherCluster { cluster: ClusterId },
     #[error("invalid bootstrap request: {reason}")]
-    BadFounding { reason: String },
+    BadBootstrap { reason: String },
     /// Group 0 rejected the command.
     #[error("the cluster rejected the request: {0}")]
-    Cluster(ClusterRefusal),
+    Cluster(ClusterRejection),
     /// The node does not have the snapshot, or the requested chunk of it.
     #[error("the node does not have the snapshot")]
     NoSnapshot,
@@ -62,7 +62,7 @@ pub enum Rejection {
     NotNow,
     /// The node's transfer budget is used up, or transfers are paused. Retry later.
     #[error("the node's transfer limit is reached")]
-    CopyBudget,
+    TransferLimit,
     /// Never sent: on the wire, this is the command's outcome.
     #[error("the partition is read-only")]
     ReadOnly {

@@ -9,7 +9,7 @@ use placement::{Epoch, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
 pub use crate::clocks::{ClockStep, StepOutcome};
-use crate::cluster::Remnant;
+use crate::cluster::SurvivingReplica;
 use crate::codec::Since;
 use crate::event::Alarm;
 use crate::group::{Difference, GroupSummary, Role};
@@ -55,7 +55,7 @@ pub struct NodeReport {
     #[serde(with = "Since::<9>")]
     pub relayed: BTreeMap<NodeId, NodeId>,
     #[serde(with = "Since::<9>")]
-    pub vitals: Vitals,
+    pub stats: NodeStats,
     /// The number of unsupported Redis commands rejected since the node started, by command name.
     #[serde(with = "Since::<11>")]
     pub redis_rejected: BTreeMap<String, u64>,
@@ -66,20 +66,20 @@ pub struct NodeReport {
 
 /// The core's measurements of a node's disk, links and clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Vitals {
+pub struct NodeStats {
     /// The typical sync latency.
-    pub sync: Duration,
+    pub typical_sync: Duration,
     /// The peer with the longest round trip, and that round trip.
     pub slowest_link: Option<(NodeId, Duration)>,
     /// The last step of the wall clock, if it was within the last hour.
     pub clock_step: Option<ClockStep>,
     /// Nodes that are marked down or lost, although this node receives their heartbeats.
-    pub heard: BTreeSet<NodeId>,
+    pub down_but_reachable: BTreeSet<NodeId>,
     /// The number of local voters that have not caught up since the node started.
     pub catching_up: u32,
 }
 
-impl Vitals {
+impl NodeStats {
     /// Combines the statistics of a node's shards, which must be in shard order.
     #[must_use]
     pub fn of_shards(shards: impl IntoIterator<Item = Self>) -> Self {
@@ -140,7 +140,7 @@ pub struct ReplicaReport {
 /// A replica's Raft state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftReport {
-    pub part: Part,
+    pub role: RaftRole,
     /// The node of the known leader, which may be this node.
     pub leader: Option<NodeId>,
     pub term: u64,
@@ -186,12 +186,12 @@ pub struct RaftReport {
 impl RaftReport {
     /// Returns the replica's state, as a recovery needs it.
     #[must_use]
-    pub fn remnant(&self) -> Remnant {
-        Remnant {
+    pub fn surviving_replica(&self) -> SurvivingReplica {
+        SurvivingReplica {
             replica: ReplicaId(self.replica),
             applied: LogIndex(self.applied),
             last: LogPosition { index: LogIndex(self.last), term: Term(self.last_term) },
-            is_voter: self.part != Part::Learner,
+            is_voter: self.role != RaftRole::Learner,
             is_set_aside: self.is_set_aside,
         }
     }
@@ -205,7 +205,7 @@ impl RaftReport {
         };
         let known = |value: u64| if level >= Level::DETAILED_REPORTS { value } else { 0 };
         Self {
-            part: summary.role.into(),
+            role: summary.role.into(),
             leader: summary.leader,
             term: summary.term.get(),
             commit: summary.commit.get(),
@@ -228,7 +228,7 @@ impl RaftReport {
 
 /// A replica's Raft role, as sent in reports. Variants are encoded by position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Part {
+pub enum RaftRole {
     Leader,
     #[default]
     Follower,
@@ -236,7 +236,7 @@ pub enum Part {
     Candidate,
 }
 
-impl From<Role> for Part {
+impl From<Role> for RaftRole {
     fn from(role: Role) -> Self {
         match role {
             Role::Leader => Self::Leader,

@@ -66,21 +66,21 @@ pub struct Settings {
     /// A log larger than this is truncated without waiting for lagging voters, which then need a snapshot.
     pub log_retain_bytes_max: u64,
     /// The maximum log retained for a snapshot transfer. Retention starts at twice [`Settings::log_retain_bytes_max`]. If writes outpace the transfer and overrun the log, the transfer restarts with twice the retention, up to this limit. After that it waits for [`Settings::snapshot_retry_blocked`].
-    pub log_copy_bytes_max: u64,
+    pub log_transfer_bytes_max: u64,
     /// A snapshot transfer has stalled if its receiver is silent for this long. The receiver reports progress four times per such period, even while it waits for its budget. Scaled.
     pub snapshot_stall: Duration,
     /// A digest comparison that takes longer is aborted and retried, since a response was lost or the partition is large. Doubles with each consecutive timeout. Scaled.
-    pub verify_patience: Duration,
+    pub verify_timeout: Duration,
     /// The backoff after the first failure of a snapshot transfer. Doubles with each further failure.
-    pub copy_retry_min: Duration,
+    pub snapshot_retry_min: Duration,
     /// The maximum backoff after a failed snapshot transfer.
-    pub copy_retry_max: Duration,
+    pub snapshot_retry_max: Duration,
     /// The backoff after a snapshot transfer overran the maximum log retention. It gives an operator time to adjust the throttle, disk or load.
-    pub copy_retry_blocked: Duration,
+    pub snapshot_retry_blocked: Duration,
     /// How long both sides keep the data of a failed snapshot transfer that has not resumed. Longer than a restart, and no longer than a dead node is treated as temporarily absent.
-    pub copy_keep: Duration,
+    pub snapshot_retention: Duration,
     /// The timeout of a leadership transfer under the default election timeout. A transfer that times out is aborted and retried.
-    pub transfer_patience: Duration,
+    pub leader_transfer_timeout_min: Duration,
     /// If a sync takes longer than this, the node transfers its leaderships. Scaled.
     pub disk_stall: Duration,
     /// The base interval of node heartbeats.
@@ -114,14 +114,14 @@ impl Default for Settings {
             log_cache_bytes: 64 << 10,
             log_truncate_bytes: 64 << 10,
             log_retain_bytes_max: 16 << 20,
-            log_copy_bytes_max: 512 << 20,
+            log_transfer_bytes_max: 512 << 20,
             snapshot_stall: Duration::from_secs(5),
-            verify_patience: Duration::from_secs(5),
-            copy_retry_min: Duration::from_secs(1),
-            copy_retry_max: Duration::from_secs(30),
-            copy_retry_blocked: Duration::from_secs(600),
-            copy_keep: Duration::from_secs(600),
-            transfer_patience: Duration::from_millis(40),
+            verify_timeout: Duration::from_secs(5),
+            snapshot_retry_min: Duration::from_secs(1),
+            snapshot_retry_max: Duration::from_secs(30),
+            snapshot_retry_blocked: Duration::from_secs(600),
+            snapshot_retention: Duration::from_secs(600),
+            leader_transfer_timeout_min: Duration::from_millis(40),
             disk_stall: Duration::from_millis(400),
             node_heartbeat: Duration::from_millis(500),
             suspect_misses: 3,
@@ -139,7 +139,7 @@ impl Settings {
 
     /// Returns the node heartbeat interval for a cluster of `nodes` nodes. Every node sends to all others, so the traffic grows quadratically. A large cluster can set a longer election timeout to send fewer heartbeats.
     #[must_use]
-    pub fn node_heartbeat_among(&self, nodes: usize) -> Duration {
+    pub fn node_heartbeat_for(&self, nodes: usize) -> Duration {
         let stretch = u32::try_from(nodes / NODES_PER_STRETCH).unwrap_or(u32::MAX);
         let stretched = self.node_heartbeat.saturating_mul(stretch);
         stretched.min(self.scaled(self.node_heartbeat) / 2).max(self.node_heartbeat)
@@ -161,19 +161,20 @@ impl Settings {
     ///
     /// A longer election timeout implies slow disks or links, and the target needs two syncs: one for the log, and one for its vote. If writes resume before the target's vote request arrives, the target loses the election, and the partition has no leader for a whole election timeout.
     #[must_use]
-    pub fn transfer_timeout(&self) -> Duration {
-        self.transfer_patience + self.election_timeout.saturating_sub(ELECTION_TIMEOUT) / 2
+    pub fn leader_transfer_timeout(&self) -> Duration {
+        self.leader_transfer_timeout_min
+            + self.election_timeout.saturating_sub(ELECTION_TIMEOUT) / 2
     }
 
     /// Returns the no-vote period that every follower promises, whatever election timeout its view has.
     #[must_use]
-    pub fn vote_refusal_min(&self) -> Duration {
-        Self { election_timeout: ELECTION_TIMEOUT, ..*self }.vote_refusal()
+    pub fn no_vote_period_min(&self) -> Duration {
+        Self { election_timeout: ELECTION_TIMEOUT, ..*self }.no_vote_period()
     }
 
     /// Returns how long a follower rejects vote requests after a message from its leader. This is one tick less than the election timeout, because the first of the `election_ticks` may fire immediately.
     #[must_use]
-    pub fn vote_refusal(&self) -> Duration {
+    pub fn no_vote_period(&self) -> Duration {
         self.election_timeout - self.raft_tick()
     }
 
@@ -186,8 +187,8 @@ impl Settings {
     /// Returns the length of a leader's lease, counted from the sending of a heartbeat round in which the followers promised not to vote for the duration `promised`.
     #[must_use]
     pub fn lease(&self, promised: Duration) -> Duration {
-        let least = self.vote_refusal_min();
-        let promised = promised.min(self.vote_refusal()).max(least);
+        let least = self.no_vote_period_min();
+        let promised = promised.min(self.no_vote_period()).max(least);
         let margin = self.lease_margin.as_nanos() * promised.as_nanos() / least.as_nanos();
         promised.saturating_sub(Duration::from_nanos(u64::try_from(margin).unwrap_or(u64::MAX)))
     }

@@ -10,11 +10,11 @@ use std::time::Duration;
 use placement::{NodeId, PartitionId};
 
 use crate::clocks::Clocks;
-use crate::cluster::{ClusterState, Remnant};
+use crate::cluster::{ClusterState, SurvivingReplica};
 use crate::faults::Hold;
 use crate::flow::Flow;
 use crate::ids::Incarnation;
-use crate::message::{DiskRoom, GroupReport, NodeHeartbeat};
+use crate::message::{FreeSpace, GroupReport, NodeHeartbeat};
 use crate::time::Time;
 
 /// A message from the control to every shard.
@@ -35,7 +35,7 @@ pub(crate) enum ShardReport {
     /// The progress of moves in the partitions that the shard leads.
     Moves(Vec<GroupReport>),
     /// The shard's replicas, as a recovery would see them.
-    Replicas(Vec<(PartitionId, Remnant)>),
+    Replicas(Vec<(PartitionId, SurvivingReplica)>),
 }
 
 /// A message between two core threads of a node. It is opaque to the driver.
@@ -70,7 +70,7 @@ pub(crate) enum Change {
     /// A new process of a peer was admitted. `is_chosen` is set if an operator chose it over another.
     PeerReplaced { node: NodeId, is_chosen: bool },
     /// The free space on this node's disk has crossed a threshold.
-    DiskRoom(DiskRoom),
+    FreeSpace(FreeSpace),
     /// The node is shutting down, and transfers its leaderships.
     HandOver,
     /// A test holds plans at a step, or releases them.

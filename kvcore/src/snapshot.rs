@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::Since;
 use crate::configuration::Configuration;
 use crate::ids::{LogPosition, SnapshotId};
-use crate::outline::Tenure;
+use crate::log_summary::TermRange;
 use crate::partition::PartitionState;
 
 /// A partition's snapshot, ready to be offered to a replica.
@@ -38,7 +38,7 @@ pub struct SnapshotManifest {
     pub system_chunks: u32,
     /// The most recent term ranges up to the snapshot's index.
     #[serde(with = "Since::<8>")]
-    pub tenures: Vec<Tenure>,
+    pub term_ranges: Vec<TermRange>,
     /// Whether the source streams the snapshot without measuring it first. If so, `bytes` is an estimate, and the chunk counts and the checksum are zero. One empty chunk then ends the records, and a second ends the system rows.
     #[serde(with = "Since::<10>")]
     pub is_streamed: bool,

@@ -15,7 +15,7 @@ use crate::cluster::{ClusterState, ViewChange};
 use crate::codec::Since;
 use crate::configuration::Configuration;
 use crate::ids::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term};
-use crate::outline::Tenure;
+use crate::log_summary::TermRange;
 use crate::partition::{Need, PartitionState, RowKind, RowRead};
 use crate::snapshot::SnapshotManifest;
 
@@ -39,7 +39,7 @@ pub struct ReplicaRecord {
     pub compared: Comparison,
     /// The most recent applied term ranges.
     #[serde(with = "Since::<8>")]
-    pub tenures: Vec<Tenure>,
+    pub term_ranges: Vec<TermRange>,
     /// Whether the log contradicts the log of a leader that has a majority.
     #[serde(with = "Since::<8>")]
     pub is_set_aside: bool,
@@ -134,7 +134,7 @@ pub struct StoreError {
 
 impl StoreError {
     /// The value of [`StoreError::what`] if the store lacks entries that this node had acknowledged.
-    pub const FORGOTTEN: &str = "the Raft log has lost entries";
+    pub const LOST_ENTRIES: &str = "the Raft log has lost entries";
 }
 
 /// Part of one partition's data cannot be read, because of corruption or a disk error.
@@ -187,7 +187,7 @@ impl Prefetch {
         let (mut fetched, mut bytes) = (Vec::new(), 0);
         for wanted in self.rows {
             let row = read(self.ticket.generation.of(wanted.kind), &wanted.key);
-            let row = row.map(|row| row.map(|row| wanted.need.of(&row)));
+            let row = row.map(|row| row.map(|row| wanted.need.extract(&row)));
             if let (Need::Whole, Ok(Some(row))) = (wanted.need, &row) {
                 bytes += row.len();
                 if bytes > self.bytes_max && !fetched.is_empty() {
@@ -243,12 +243,12 @@ pub struct Boot {
     /// See [`WriteOp::ElectionTimeout`]. `None` if the node has only used the default.
     pub election_timeout: Option<Duration>,
     /// The incoming snapshot transfers that were interrupted.
-    pub partial_copies: Vec<PartialCopy>,
+    pub partial_transfers: Vec<PartialTransfer>,
 }
 
 /// An incoming snapshot transfer that was in progress when the node stopped. Its chunks are kept until it resumes or its generation is swept.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PartialCopy {
+pub struct PartialTransfer {
     pub group: GroupId,
     /// The generation that the snapshot is installed into.
     pub generation: Generation,

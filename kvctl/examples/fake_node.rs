@@ -27,15 +27,15 @@ struct Node {
     client_address: String,
     peer_address: String,
     /// Marker file, shared by all nodes of a test, that exists once the cluster is bootstrapped.
-    founded: PathBuf,
+    bootstrap_marker: PathBuf,
     /// Directory of canned responses, shared by all nodes of a test.
     ///
     /// - A file named `METHOD path` with `_` for `/`, such as `GET_v1_admin_plan`, is the response to that request. A problem document is sent with its own status.
     /// - The body of a POST is saved as `asked-...`.
     /// - The files in a subdirectory `after-...` replace the responses once that request has been served.
-    answers: PathBuf,
+    responses_dir: PathBuf,
     /// Whether to act as an evicted node, which never becomes ready and exits on its own.
-    leaves: bool,
+    is_evicted: bool,
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -56,55 +56,55 @@ fn main() -> Result<(), Box<dyn Error>> {
         zone: flag("--zone")?.parse()?,
         client_address: flag("--client-addr")?,
         peer_address: flag("--peer-addr")?,
-        founded: data_dir.join("../../founded"),
-        answers: data_dir.join("../../answers"),
-        leaves: data_dir.join("../leaves").exists(),
+        bootstrap_marker: data_dir.join("../../founded"),
+        responses_dir: data_dir.join("../../answers"),
+        is_evicted: data_dir.join("../leaves").exists(),
     });
-    let is_stubborn = arguments.iter().any(|argument| argument == "--stubborn");
+    let ignores_sigterm = arguments.iter().any(|argument| argument == "--stubborn");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let listener = TcpListener::bind(&node.client_address).await?;
         let mut terminate = signal(SignalKind::terminate())?;
-        let leaves_at = tokio::time::Instant::now() + Duration::from_millis(300);
+        let exits_at = tokio::time::Instant::now() + Duration::from_millis(300);
         loop {
             tokio::select! {
                 accepted = listener.accept() => {
                     let node = Arc::clone(&node);
                     tokio::spawn(async move {
-                        let service = service_fn(|request| answer(Arc::clone(&node), request));
+                        let service = service_fn(|request| response(Arc::clone(&node), request));
                         let stream = TokioIo::new(accepted?.0);
                         // A client disconnect is not an error.
                         let _ = http1::Builder::new().serve_connection(stream, service).await;
                         Ok::<(), std::io::Error>(())
                     });
                 }
-                _ = terminate.recv(), if !is_stubborn => return Ok(()),
-                () = tokio::time::sleep_until(leaves_at), if node.leaves => return Ok(()),
+                _ = terminate.recv(), if !ignores_sigterm => return Ok(()),
+                () = tokio::time::sleep_until(exits_at), if node.is_evicted => return Ok(()),
             }
         }
     })
 }
 
-async fn answer(
+async fn response(
     node: Arc<Node>,
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     // A truncated body is treated as empty.
     let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-    let is_founded = node.founded.exists();
+    let is_bootstrapped = node.bootstrap_marker.exists();
     let path = head.uri.path();
-    let answer = match path {
+    let response = match path {
         "/livez" => text(StatusCode::OK, "alive"),
-        "/readyz" if is_founded && !node.leaves => text(StatusCode::OK, "ready"),
+        "/readyz" if is_bootstrapped && !node.is_evicted => text(StatusCode::OK, "ready"),
         "/readyz" => text(StatusCode::SERVICE_UNAVAILABLE, "not initialised"),
-        "/v1/admin/node" => json(&info(&node, is_founded)),
-        "/v1/admin/init" if is_founded => {
+        "/v1/admin/node" => json(&info(&node, is_bootstrapped)),
+        "/v1/admin/init" if is_bootstrapped => {
             problem(Problem::new(ProblemCode::AlreadyInitialised, "by an earlier run"))
         }
         "/v1/admin/init" => {
             let nodes = vec![node.name.clone()];
-            match std::fs::write(&node.founded, body) {
+            match std::fs::write(&node.bootstrap_marker, body) {
                 Ok(()) => json(&InitAnswer {
                     cluster_id: "c1".into(),
                     epoch: Epoch::new(1),
@@ -114,35 +114,38 @@ async fn answer(
                 Err(error) => problem(Problem::new(ProblemCode::Internal, error.to_string())),
             }
         }
-        _ if !is_founded => {
+        _ if !is_bootstrapped => {
             problem(Problem::new(ProblemCode::ClusterNotInitialised, "no data yet"))
         }
-        path if path.starts_with("/v1/admin/") || path == "/v1/ring" => canned(&node, &head, &body),
+        path if path.starts_with("/v1/admin/") || path == "/v1/ring" => {
+            canned_response(&node, &head, &body)
+        }
         path if KeyPath::split(path).is_some() => key_response(&head.method),
         path => problem(Problem::new(ProblemCode::NoSuchRoute, path)),
     };
-    Ok(answer.map(Full::new))
+    Ok(response.map(Full::new))
 }
 
 /// Returns the response that the test prepared for this request.
-fn canned(node: &Node, head: &http::request::Parts, body: &Bytes) -> Response<Bytes> {
+fn canned_response(node: &Node, head: &http::request::Parts, body: &Bytes) -> Response<Bytes> {
     let name = format!("{}{}", head.method, head.uri.path().replace('/', "_"));
-    if head.method == Method::POST && std::fs::create_dir_all(&node.answers).is_ok() {
+    if head.method == Method::POST && std::fs::create_dir_all(&node.responses_dir).is_ok() {
         // If this write fails, so does the test that reads the file.
-        let _ = std::fs::write(node.answers.join(format!("asked-{name}")), body);
+        let _ = std::fs::write(node.responses_dir.join(format!("asked-{name}")), body);
     }
-    let Ok(answer) = std::fs::read(node.answers.join(&name)) else {
+    let Ok(response) = std::fs::read(node.responses_dir.join(&name)) else {
         return problem(Problem::new(ProblemCode::NoSuchRoute, name));
     };
-    for next in std::fs::read_dir(node.answers.join(format!("after-{name}"))).into_iter().flatten()
+    for next in
+        std::fs::read_dir(node.responses_dir.join(format!("after-{name}"))).into_iter().flatten()
     {
         // If this copy fails, so does the test that waits for the new response.
-        let _ =
-            next.and_then(|next| std::fs::copy(next.path(), node.answers.join(next.file_name())));
+        let _ = next
+            .and_then(|next| std::fs::copy(next.path(), node.responses_dir.join(next.file_name())));
     }
-    match serde_json::from_slice::<Problem>(&answer) {
-        Ok(refusal) if !refusal.type_uri.is_empty() => problem(refusal),
-        Ok(_) | Err(_) => Response::new(Bytes::from(answer)),
+    match serde_json::from_slice::<Problem>(&response) {
+        Ok(rejection) if !rejection.type_uri.is_empty() => problem(rejection),
+        Ok(_) | Err(_) => Response::new(Bytes::from(response)),
     }
 }
 
@@ -155,18 +158,18 @@ fn key_response(method: &Method) -> Response<Bytes> {
     response
 }
 
-fn info(node: &Node, is_founded: bool) -> NodeInfo {
+fn info(node: &Node, is_bootstrapped: bool) -> NodeInfo {
     let number = node.name.as_str().trim_start_matches('n').parse().unwrap_or(0);
     NodeInfo {
-        cluster_id: is_founded.then(|| "c1".to_owned()),
+        cluster_id: is_bootstrapped.then(|| "c1".to_owned()),
         id: NodeId::from_u128(number),
         name: node.name.clone(),
         zone: node.zone.clone(),
         weight: 1,
         client_address: node.client_address.clone(),
         peer_address: node.peer_address.clone(),
-        stage: if is_founded { NodeStage::Member } else { NodeStage::Uninitialised },
-        epoch: Epoch::new(u64::from(is_founded)),
+        stage: if is_bootstrapped { NodeStage::Member } else { NodeStage::Uninitialised },
+        epoch: Epoch::new(u64::from(is_bootstrapped)),
         view_revision: 1,
         view_age_ms: 0,
         partitions: 0,
@@ -185,9 +188,9 @@ fn info(node: &Node, is_founded: bool) -> NodeInfo {
 }
 
 fn text(status: StatusCode, text: &'static str) -> Response<Bytes> {
-    let mut answer = Response::new(Bytes::from_static(text.as_bytes()));
-    *answer.status_mut() = status;
-    answer
+    let mut response = Response::new(Bytes::from_static(text.as_bytes()));
+    *response.status_mut() = status;
+    response
 }
 
 fn json(document: &impl serde::Serialize) -> Response<Bytes> {

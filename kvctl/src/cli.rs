@@ -18,7 +18,7 @@ use crate::commands::{
     upgrade, watch,
 };
 use crate::exit::{Exit, Failure};
-use crate::globals::{Form, Globals};
+use crate::globals::{FormatArg, Globals};
 use crate::output::Format;
 
 #[cfg(test)]
@@ -119,11 +119,13 @@ pub enum Command {
 
 impl Cli {
     /// Resolves the output format and the security settings. Only `simulate` supports CSV.
-    pub fn settle(mut self) -> Result<Self, Failure> {
+    pub fn resolve(mut self) -> Result<Self, Failure> {
         self.globals.output = match (self.globals.form, &self.command) {
-            (Form::Table | Form::Wide, _) | (Form::Csv, Command::Simulate(_)) => Format::Table,
-            (Form::Json, _) => Format::Json,
-            (Form::Csv, _) => {
+            (FormatArg::Table | FormatArg::Wide, _) | (FormatArg::Csv, Command::Simulate(_)) => {
+                Format::Table
+            }
+            (FormatArg::Json, _) => Format::Json,
+            (FormatArg::Csv, _) => {
                 return Err(Failure::usage("`-o csv` is supported only by `kvctl simulate`"));
             }
         };
@@ -137,7 +139,7 @@ impl Cli {
                 | Command::Mirror(_)
         );
         if !is_offline {
-            self.globals.settle_security()?;
+            self.globals.resolve_security()?;
         }
         Ok(self)
     }
@@ -304,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_names_no_command_gets_the_help() {
+    fn a_missing_subcommand_prints_the_help() {
         let bare: [(&[&str], &str); 4] = [
             (&["kvctl"], "Key commands:"),
             (&["kvctl", "--endpoints", "a:1"], "Key commands:"),

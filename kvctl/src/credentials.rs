@@ -23,27 +23,27 @@ use x509_parser::pem::parse_x509_pem;
 use crate::exit::{Exit, Failure};
 
 /// Validity of a CA certificate.
-const AUTHORITY_DAYS: u64 = 3650;
+const CA_DAYS: u64 = 3650;
 /// Validity of a node certificate.
 const NODE_DAYS: u64 = 365;
 /// Validity of an operator certificate, enough for one command.
 const OPERATOR_VALIDITY: Duration = Duration::from_secs(600);
 /// Certificates are backdated by this much, because other machines' clocks may be behind.
-const CLOCKS_APART: Duration = Duration::from_secs(3600);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 /// Default client port of a node.
 const CLIENT_PORT: u16 = 7400;
 /// The last line of every PEM certificate.
 const PEM_END: &str = "-----END CERTIFICATE-----\n";
 
-const AUTHORITIES: &str = "ca.crt";
-const AUTHORITY_KEY: &str = "ca.key";
+const CA_CERTIFICATES: &str = "ca.crt";
+const CA_KEY: &str = "ca.key";
 const ADMIN_TOKEN: &str = "admin.token";
 const ADMIN_FINGERPRINT: &str = "admin.token.sha256";
 const KEY: &str = "node.key";
 const CERTIFICATE: &str = "node.crt";
 const NODES: &str = "nodes";
 /// Names that a node's subdirectory must not have.
-const FILES: [&str; 6] = [AUTHORITIES, AUTHORITY_KEY, ADMIN_TOKEN, NODES, ".", ".."];
+const RESERVED_NAMES: [&str; 6] = [CA_CERTIFICATES, CA_KEY, ADMIN_TOKEN, NODES, ".", ".."];
 
 /// A node and its client address: `NAME=HOST[:PORT][,HOST...]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl FromStr for NodeSpec {
         let form = || format!("invalid node `{text}`: expected NAME=HOST[:PORT][,HOST...]");
         let (name, hosts) = text.split_once('=').ok_or_else(form)?;
         let name = NodeName::parse(name).map_err(|error| error.to_string())?;
-        if FILES.contains(&name.as_str()) {
+        if RESERVED_NAMES.contains(&name.as_str()) {
             return Err(format!(
                 "invalid node name {name}: reserved for a file in the credentials directory"
             ));
@@ -139,24 +139,24 @@ impl Credentials {
         // Build in a temporary directory, so that a partial result never looks complete.
         let unfinished = root.with_extension("unfinished");
         let _ = fs::remove_dir_all(&unfinished);
-        let made = Self::at(&unfinished).fill(nodes).and_then(|()| {
+        let created = Self::at(&unfinished).fill(nodes).and_then(|()| {
             let _ = fs::remove_dir(root);
-            fs::rename(&unfinished, root).map_err(|error| of_file("create", root, &error))
+            fs::rename(&unfinished, root).map_err(|error| file_failure("create", root, &error))
         });
-        if made.is_err() {
+        if created.is_err() {
             // Do not leave secrets in a directory that the user does not know about.
             let _ = fs::remove_dir_all(&unfinished);
         }
-        made.map(|()| Self::at(root))
+        created.map(|()| Self::at(root))
     }
 
     /// Writes the CA, the admin token and the node certificates.
     fn fill(&self, nodes: &[NodeSpec]) -> Result<(), Failure> {
         make_directory(&self.root)?;
         let key = new_key()?;
-        let certificate = new_authority(&key)?;
-        self.write(AUTHORITY_KEY, key.serialize_pem().as_bytes(), true)?;
-        self.write(AUTHORITIES, certificate.as_bytes(), false)?;
+        let certificate = new_ca(&key)?;
+        self.write(CA_KEY, key.serialize_pem().as_bytes(), true)?;
+        self.write(CA_CERTIFICATES, certificate.as_bytes(), false)?;
         let token = Token::new(rand::random(), rand::random());
         self.write(ADMIN_TOKEN, format!("{}\n", token.reveal()).as_bytes(), true)?;
         nodes.iter().try_for_each(|node| self.issue(node))?;
@@ -193,53 +193,54 @@ impl Credentials {
                 Failure::new(Exit::NotFound, format!("{name} has no credentials")).with_hint(hint)
             );
         }
-        let is_meant = |node: &&NodeSpec| names.is_empty() || names.contains(&node.name);
-        let meant: Vec<&NodeSpec> = nodes.iter().filter(is_meant).collect();
-        meant.iter().try_for_each(|node| self.issue(node))?;
-        Ok(meant.iter().map(|node| node.name.clone()).collect())
+        let is_selected = |node: &&NodeSpec| names.is_empty() || names.contains(&node.name);
+        let selected: Vec<&NodeSpec> = nodes.iter().filter(is_selected).collect();
+        selected.iter().try_for_each(|node| self.issue(node))?;
+        Ok(selected.iter().map(|node| node.name.clone()).collect())
     }
 
     /// Creates a new CA. The old CA stays trusted, so its certificates remain valid.
-    pub fn add_authority(&self) -> Result<(), Failure> {
-        let before = self.read(AUTHORITIES)?;
+    pub fn add_ca(&self) -> Result<(), Failure> {
+        let before = self.read(CA_CERTIFICATES)?;
         let key = new_key()?;
-        let certificate = new_authority(&key)?;
+        let certificate = new_ca(&key)?;
         // Write the certificate first: a new key alone would sign certificates that nobody trusts.
-        self.write_authorities(&format!("{certificate}{before}"))?;
-        self.write(AUTHORITY_KEY, key.serialize_pem().as_bytes(), true)
+        self.write_ca_certificates(&format!("{certificate}{before}"))?;
+        self.write(CA_KEY, key.serialize_pem().as_bytes(), true)
     }
 
     /// Stops trusting all CAs except the newest. Fails unless that CA issued every node's certificate.
-    pub fn retire_authorities(&self) -> Result<(), Failure> {
-        let authorities = self.read(AUTHORITIES)?;
-        let newest = first_certificate(&authorities);
-        if newest == authorities {
+    pub fn retire_old_cas(&self) -> Result<(), Failure> {
+        let ca_certificates = self.read(CA_CERTIFICATES)?;
+        let newest = first_certificate(&ca_certificates);
+        if newest == ca_certificates {
             let message = "there is no old CA to retire: nothing was changed";
             return Err(Failure::new(Exit::Conflict, message)
                 .with_hint("run `kvctl credentials renew --new-ca` to create a new CA"));
         }
-        let authority = subject_and_issuer(&newest)?.0;
-        let mut left = Vec::new();
+        let ca = subject_and_issuer(&newest)?.0;
+        let mut outdated_nodes = Vec::new();
         for node in self.nodes()? {
-            let folder = Self::at(&self.of_node(node.name.as_str()));
-            if subject_and_issuer(&folder.read(CERTIFICATE)?)?.1 != authority {
-                left.push(node.name.to_string());
+            let dir = Self::at(&self.node_dir(node.name.as_str()));
+            if subject_and_issuer(&dir.read(CERTIFICATE)?)?.1 != ca {
+                outdated_nodes.push(node.name.to_string());
             }
         }
-        if !left.is_empty() {
-            let left = left.join(", ");
-            let message =
-                format!("the certificates of {left} were issued by an old CA: nothing was changed");
+        if !outdated_nodes.is_empty() {
+            let outdated_nodes = outdated_nodes.join(", ");
+            let message = format!(
+                "the certificates of {outdated_nodes} were issued by an old CA: nothing was changed"
+            );
             return Err(Failure::new(Exit::Conflict, message).with_hint(
                 "run `kvctl credentials renew` first, and copy each directory to its node",
             ));
         }
-        self.write_authorities(&newest)
+        self.write_ca_certificates(&newest)
     }
 
     /// Issues a short-lived operator certificate and its key. Returns `None` if the CA key is not present.
     pub fn for_operator(&self) -> Result<Option<(String, String)>, Failure> {
-        if !self.root.join(AUTHORITY_KEY).exists() {
+        if !self.root.join(CA_KEY).exists() {
             return Ok(None);
         }
         let mut params = params("ringkv operator", OPERATOR_VALIDITY);
@@ -254,22 +255,25 @@ impl Credentials {
     }
 
     /// Returns the trusted CA certificates as PEM, newest first.
-    pub fn authorities(&self) -> Result<String, Failure> {
-        self.read(AUTHORITIES)
+    pub fn ca_certificates(&self) -> Result<String, Failure> {
+        self.read(CA_CERTIFICATES)
     }
 
     /// Returns the TLS settings and the token for an administrator's client.
     pub fn security(&self) -> Result<Security, Failure> {
-        let (authorities, token) = (self.authorities()?, self.admin_token()?);
-        let authorities = authorities.as_bytes();
-        let credentials =
-            ClientCredentials { authorities, token: token.as_deref(), certificate: None };
+        let (ca_certificates, token) = (self.ca_certificates()?, self.admin_token()?);
+        let ca_certificates = ca_certificates.as_bytes();
+        let credentials = ClientCredentials {
+            authorities: ca_certificates,
+            token: token.as_deref(),
+            certificate: None,
+        };
         Security::new(&credentials).map_err(|error| Failure::usage(error.to_string()))
     }
 
     /// Whether the directory contains a CA certificate.
     pub fn exist(&self) -> bool {
-        self.root.join(AUTHORITIES).exists()
+        self.root.join(CA_CERTIFICATES).exists()
     }
 
     pub fn root(&self) -> &Path {
@@ -285,7 +289,7 @@ impl Credentials {
     }
 
     /// Returns the path of a node's subdirectory.
-    pub fn of_node(&self, name: &str) -> PathBuf {
+    pub fn node_dir(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
@@ -294,7 +298,7 @@ impl Credentials {
         let token = self.admin_token()?.and_then(|token| Token::parse(token.trim()));
         let (Some(token), Ok(nodes)) = (token, self.nodes()) else { return Ok(Vec::new()) };
         let is_other = |name: &NodeName| {
-            let fingerprint = Self::at(&self.of_node(name.as_str())).read(ADMIN_FINGERPRINT);
+            let fingerprint = Self::at(&self.node_dir(name.as_str())).read(ADMIN_FINGERPRINT);
             fingerprint.is_ok_and(|it| it.trim() != token.fingerprint())
         };
         Ok(nodes.into_iter().map(|node| node.name).filter(is_other).collect())
@@ -324,9 +328,9 @@ impl Credentials {
         params.subject_alt_names.push(uri(&format!("ringkv://node/{}", node.name))?);
         params.subject_alt_names.dedup();
         let (certificate, key) = self.sign(params)?;
-        let folder = Self::at(&self.of_node(node.name.as_str()));
-        make_directory(&folder.root)?;
-        folder.write(AUTHORITIES, self.read(AUTHORITIES)?.as_bytes(), false)?;
+        let dir = Self::at(&self.node_dir(node.name.as_str()));
+        make_directory(&dir.root)?;
+        dir.write(CA_CERTIFICATES, self.read(CA_CERTIFICATES)?.as_bytes(), false)?;
         if let Some(token) = self.admin_token()? {
             let token = Token::parse(token.trim()).ok_or_else(|| {
                 Failure::usage(format!(
@@ -334,36 +338,32 @@ impl Credentials {
                     self.root.join(ADMIN_TOKEN).display()
                 ))
             })?;
-            folder.write(
-                ADMIN_FINGERPRINT,
-                format!("{}\n", token.fingerprint()).as_bytes(),
-                false,
-            )?;
+            dir.write(ADMIN_FINGERPRINT, format!("{}\n", token.fingerprint()).as_bytes(), false)?;
         }
-        folder.write(KEY, key.as_bytes(), true)?;
-        folder.write(CERTIFICATE, certificate.as_bytes(), false)
+        dir.write(KEY, key.as_bytes(), true)?;
+        dir.write(CERTIFICATE, certificate.as_bytes(), false)
     }
 
-    fn write_authorities(&self, certificates: &str) -> Result<(), Failure> {
-        self.write(AUTHORITIES, certificates.as_bytes(), false)?;
+    fn write_ca_certificates(&self, certificates: &str) -> Result<(), Failure> {
+        self.write(CA_CERTIFICATES, certificates.as_bytes(), false)?;
         for node in self.nodes()? {
-            let folder = Self::at(&self.of_node(node.name.as_str()));
-            folder.write(AUTHORITIES, certificates.as_bytes(), false)?;
+            let dir = Self::at(&self.node_dir(node.name.as_str()));
+            dir.write(CA_CERTIFICATES, certificates.as_bytes(), false)?;
         }
         Ok(())
     }
 
     /// Signs a certificate with the newest CA, and returns it with its new key.
     fn sign(&self, params: CertificateParams) -> Result<(String, String), Failure> {
-        let authority = KeyPair::from_pem(&self.read(AUTHORITY_KEY)?).map_err(|it| failed(&it))?;
-        let certificate = first_certificate(&self.read(AUTHORITIES)?);
-        if !is_key_of(&certificate, &authority)? {
+        let ca = KeyPair::from_pem(&self.read(CA_KEY)?).map_err(|it| failed(&it))?;
+        let certificate = first_certificate(&self.read(CA_CERTIFICATES)?);
+        if !is_key_of(&certificate, &ca)? {
             // This happens if `add_ca` was interrupted between its two writes.
-            let message = format!("{AUTHORITY_KEY} does not match the newest CA certificate");
+            let message = format!("{CA_KEY} does not match the newest CA certificate");
             return Err(Failure::new(Exit::Conflict, message)
                 .with_hint("run `kvctl credentials renew --new-ca` to create a new CA"));
         }
-        let issuer = Issuer::from_ca_cert_pem(&certificate, authority).map_err(|it| failed(&it))?;
+        let issuer = Issuer::from_ca_cert_pem(&certificate, ca).map_err(|it| failed(&it))?;
         let key = new_key()?;
         let signed = params.signed_by(&key, &issuer).map_err(|it| failed(&it))?;
         Ok((signed.pem(), key.serialize_pem()))
@@ -375,32 +375,32 @@ impl Credentials {
         let text = File::open(&path).and_then(if is_pem { read_pem } else { read_small });
         text.map_err(|error| {
             if error.kind() == std::io::ErrorKind::InvalidData {
-                return of_file("read", &path, &error);
+                return file_failure("read", &path, &error);
             }
-            let hint = match name == AUTHORITY_KEY && self.exist() {
+            let hint = match name == CA_KEY && self.exist() {
                 true => {
                     "this command needs the CA key: put it there until the command has finished"
                 }
                 false => "run `kvctl credentials init` to create credentials",
             };
-            of_file("read", &path, &error).with_hint(hint)
+            file_failure("read", &path, &error).with_hint(hint)
         })
     }
 
     fn write(&self, name: &str, bytes: &[u8], is_secret: bool) -> Result<(), Failure> {
-        let (path, beside) = (self.root.join(name), self.root.join(format!(".{name}.new")));
+        let (path, temporary) = (self.root.join(name), self.root.join(format!(".{name}.new")));
         let mode = if is_secret { 0o600 } else { 0o644 };
-        let _ = fs::remove_file(&beside);
-        let written = File::options().create_new(true).write(true).mode(mode).open(&beside);
+        let _ = fs::remove_file(&temporary);
+        let written = File::options().create_new(true).write(true).mode(mode).open(&temporary);
         let written = written.and_then(|mut file| file.write_all(bytes));
-        let replaced = written.and_then(|()| fs::rename(&beside, &path));
-        replaced.map_err(|error| of_file("write", &path, &error))
+        let replaced = written.and_then(|()| fs::rename(&temporary, &path));
+        replaced.map_err(|error| file_failure("write", &path, &error))
     }
 }
 
 fn make_directory(path: &Path) -> Result<(), Failure> {
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(|error| of_file("create", path, &error))
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.map_err(|error| file_failure("create", path, &error))
 }
 
 /// Generates a P-256 key. It is universally supported, and other algorithms make each handshake many times slower for a node.
@@ -408,10 +408,10 @@ fn new_key() -> Result<KeyPair, Failure> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| failed(&error))
 }
 
-fn new_authority(key: &KeyPair) -> Result<String, Failure> {
+fn new_ca(key: &KeyPair) -> Result<String, Failure> {
     // Each CA needs a unique name, because verifiers identify the issuer by name.
     let name = format!("ringkv authority {:08x}", rand::random::<u32>());
-    let mut params = params(&name, Duration::from_secs(AUTHORITY_DAYS * 24 * 3600));
+    let mut params = params(&name, Duration::from_secs(CA_DAYS * 24 * 3600));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let certificate = params.self_signed(key).map_err(|error| failed(&error))?;
@@ -423,7 +423,7 @@ fn params(name: &str, valid_for: Duration) -> CertificateParams {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let epoch = date_time_ymd(1970, 1, 1);
     let mut params = CertificateParams::default();
-    params.not_before = epoch + now.saturating_sub(CLOCKS_APART);
+    params.not_before = epoch + now.saturating_sub(CLOCK_SKEW_MAX);
     params.not_after = epoch + now + valid_for;
     params.distinguished_name.remove(DnType::CommonName);
     params.distinguished_name.push(DnType::CommonName, name);
@@ -469,7 +469,7 @@ fn failed(error: &dyn std::fmt::Display) -> Failure {
     Failure::new(Exit::CheckFailed, format!("cannot create a certificate: {error}"))
 }
 
-fn of_file(verb: &str, path: &Path, error: &std::io::Error) -> Failure {
+fn file_failure(verb: &str, path: &Path, error: &std::io::Error) -> Failure {
     Failure::usage(format!("cannot {verb} {}: {error}", path.display()))
 }
 
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_read_as_it_is_written() {
+    fn a_node_spec_round_trips() {
         for (text, written) in [
             ("n1=10.0.0.1", "n1=10.0.0.1:7400"),
             ("n1=10.0.0.1:1", "n1=10.0.0.1:1"),
@@ -501,10 +501,10 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_for_their_owner_alone_and_nothing_is_replaced_by_mistake() {
+    fn secrets_are_owner_only_and_existing_credentials_are_not_overwritten() {
         let directory = tempfile::tempdir().expect("a directory");
         let root = directory.path().join("creds");
-        let made = Credentials::create(&root, &[node("n1=h1"), node("n2=h2")]).expect("made");
+        let created = Credentials::create(&root, &[node("n1=h1"), node("n2=h2")]).expect("made");
         let mode = |path: &str| {
             let metadata = fs::metadata(root.join(path)).expect("it is there");
             metadata.permissions().mode() & 0o777
@@ -514,59 +514,60 @@ mod tests {
         }
         assert_eq!([mode("."), mode("n1")], [0o700, 0o700]);
         assert!(!root.join("n1/ca.key").exists() && !root.join("n1/admin.token").exists());
-        let before = made.authorities().expect("readable");
+        let before = created.ca_certificates().expect("readable");
         let again = Credentials::create(&root, &[node("n1=h1")]).expect_err("it is there");
         assert_eq!(again.exit, Exit::Conflict);
-        assert_eq!(made.authorities().expect("readable"), before);
-        assert_eq!(made.add(node("n1=h3")).expect_err("known").exit, Exit::Conflict);
-        made.add(node("n3=h3:7500")).expect("added");
+        assert_eq!(created.ca_certificates().expect("readable"), before);
+        assert_eq!(created.add(node("n1=h3")).expect_err("known").exit, Exit::Conflict);
+        created.add(node("n3=h3:7500")).expect("added");
         let endpoints: Vec<String> =
-            made.endpoints().expect("readable").iter().map(ToString::to_string).collect();
+            created.endpoints().expect("readable").iter().map(ToString::to_string).collect();
         assert_eq!(endpoints, ["https://h1:7400", "https://h2:7400", "https://h3:7500"]);
     }
 
     #[test]
-    fn nodes_name_a_replaced_admin_token_until_they_are_renewed() {
+    fn nodes_refer_to_a_replaced_admin_token_until_they_are_renewed() {
         let directory = tempfile::tempdir().expect("a directory");
-        let made =
+        let created =
             Credentials::create(&directory.path().join("creds"), &[node("n1=h1"), node("n2=h2")])
                 .expect("made");
-        let outdated = || made.nodes_with_another_token().expect("readable").len();
+        let outdated = || created.nodes_with_another_token().expect("readable").len();
         assert_eq!(outdated(), 0);
         let replacement = Token::new(rand::random(), rand::random()).reveal();
-        made.write(ADMIN_TOKEN, replacement.as_bytes(), true).expect("written");
+        created.write(ADMIN_TOKEN, replacement.as_bytes(), true).expect("written");
         assert_eq!(outdated(), 2);
-        made.renew(&[]).expect("renewed");
+        created.renew(&[]).expect("renewed");
         assert_eq!(outdated(), 0);
     }
 
     #[test]
-    fn an_authority_follows_another_with_both_trusted_in_between() {
+    fn both_cas_are_trusted_during_a_rotation() {
         let directory = tempfile::tempdir().expect("a directory");
         let root = directory.path().join("creds");
-        let made = Credentials::create(&root, &[node("n1=h1")]).expect("made");
-        let count =
-            |made: &Credentials| made.authorities().expect("readable").matches(PEM_END).count();
-        let old = made.authorities().expect("readable");
-        let key = fs::read(root.join(AUTHORITY_KEY)).expect("readable");
-        made.add_authority().expect("added");
-        let new_key = fs::read(root.join(AUTHORITY_KEY)).expect("readable");
-        fs::write(root.join(AUTHORITY_KEY), key).expect("writable");
-        let error = made.renew(&[]).expect_err("the new key was not written before a crash");
+        let created = Credentials::create(&root, &[node("n1=h1")]).expect("made");
+        let count = |created: &Credentials| {
+            created.ca_certificates().expect("readable").matches(PEM_END).count()
+        };
+        let old = created.ca_certificates().expect("readable");
+        let key = fs::read(root.join(CA_KEY)).expect("readable");
+        created.add_ca().expect("added");
+        let new_key = fs::read(root.join(CA_KEY)).expect("readable");
+        fs::write(root.join(CA_KEY), key).expect("writable");
+        let error = created.renew(&[]).expect_err("the new key was not written before a crash");
         assert!(error.to_string().contains("ca.key does not match the newest CA"), "{error}");
-        fs::write(root.join(AUTHORITY_KEY), new_key).expect("writable");
-        assert_eq!(count(&made), 2);
-        assert!(made.authorities().expect("readable").ends_with(&old));
-        let refused = made.retire_authorities().expect_err("n1 has an old certificate");
-        assert!(refused.to_string().contains("n1"), "{refused}");
-        assert_eq!(made.renew(&[]).expect("renewed").len(), 1);
-        made.retire_authorities().expect("retired");
-        let error = made.retire_authorities().expect_err("only one CA is left");
+        fs::write(root.join(CA_KEY), new_key).expect("writable");
+        assert_eq!(count(&created), 2);
+        assert!(created.ca_certificates().expect("readable").ends_with(&old));
+        let rejected = created.retire_old_cas().expect_err("n1 has an old certificate");
+        assert!(rejected.to_string().contains("n1"), "{rejected}");
+        assert_eq!(created.renew(&[]).expect("renewed").len(), 1);
+        created.retire_old_cas().expect("retired");
+        let error = created.retire_old_cas().expect_err("only one CA is left");
         assert!(error.to_string().contains("no old CA to retire"), "{error}");
-        assert_eq!(count(&made), 1);
-        assert_ne!(made.authorities().expect("readable"), old);
+        assert_eq!(count(&created), 1);
+        assert_ne!(created.ca_certificates().expect("readable"), old);
         let of_node = fs::read_to_string(root.join("n1/ca.crt")).expect("readable");
-        assert_eq!(of_node, made.authorities().expect("readable"));
-        assert!(made.for_operator().expect("made").is_some());
+        assert_eq!(of_node, created.ca_certificates().expect("readable"));
+        assert!(created.for_operator().expect("made").is_some());
     }
 }

@@ -65,8 +65,8 @@ impl Failure {
     }
 
     /// Creates a failure for Ctrl-C. `consequence` describes the state of the unfinished work.
-    pub fn interrupted(left: impl fmt::Display) -> Self {
-        Self::new(Exit::Interrupted, format!("interrupted; {left}"))
+    pub fn interrupted(consequence: impl fmt::Display) -> Self {
+        Self::new(Exit::Interrupted, format!("interrupted; {consequence}"))
     }
 
     /// Sets the suggested next step.

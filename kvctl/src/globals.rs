@@ -72,7 +72,7 @@ pub struct Globals {
         hide_possible_values = true,
         default_value_t
     )]
-    pub form: Form,
+    pub form: FormatArg,
     /// `form` reduced to table or JSON, the two formats that most commands support.
     #[arg(skip)]
     pub output: Format,
@@ -90,7 +90,7 @@ pub struct Globals {
 
 /// The values of `--output`. Most commands support only table and JSON ([`Format`]).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Form {
+pub enum FormatArg {
     /// A table that fits the terminal.
     #[default]
     Table,
@@ -105,7 +105,7 @@ pub enum Form {
 impl Globals {
     /// Whether tables show all columns, regardless of the terminal width.
     pub fn is_wide(&self) -> bool {
-        self.form == Form::Wide
+        self.form == FormatArg::Wide
     }
 
     /// Renders a table with as many columns as fit, or with all columns for `-o wide`.
@@ -125,7 +125,7 @@ impl Globals {
     }
 
     /// Resolves the endpoints, the CA and the token from flags, environment variables and files.
-    pub fn settle_security(&mut self) -> Result<(), Failure> {
+    pub fn resolve_security(&mut self) -> Result<(), Failure> {
         let directory = self.credentials.as_deref().map(Credentials::at);
         if self.endpoints.is_empty() {
             self.endpoints = match &directory {
@@ -133,12 +133,12 @@ impl Globals {
                 None => vec![ENDPOINT_DEFAULT.parse().expect("it is an address")],
             };
         }
-        let authorities = match (&self.authority_file, &directory) {
+        let ca_certificates = match (&self.authority_file, &directory) {
             (Some(file), _) => Some(read(file, read_pem)?),
-            (None, Some(directory)) => Some(directory.authorities()?),
+            (None, Some(directory)) => Some(directory.ca_certificates()?),
             (None, None) => None,
         };
-        let Some(authorities) = authorities else {
+        let Some(ca_certificates) = ca_certificates else {
             let secure = self.endpoints.iter().find(|it| it.scheme() == Some(Scheme::Https));
             return match (secure, &self.token_file) {
                 (Some(endpoint), _) => Err(Failure::usage(format!(
@@ -173,7 +173,7 @@ impl Globals {
                 file.display()
             )));
         }
-        self.security = Some(security(&authorities, token.as_deref(), None)?);
+        self.security = Some(security(&ca_certificates, token.as_deref(), None)?);
         Ok(())
     }
 
@@ -220,20 +220,21 @@ impl Globals {
         let Some(directory) = directory else { return Ok(self.client()) };
         let Some((certificate, key)) = directory.for_operator()? else { return Ok(self.client()) };
         let certificate = Some((certificate.as_bytes(), key.as_bytes()));
-        let security = security(&directory.authorities()?, None, certificate)?;
+        let security = security(&directory.ca_certificates()?, None, certificate)?;
         let options = ClientOptions { security: Some(security), ..self.options() };
         Ok(Client::new(&self.endpoints, options))
     }
 }
 
 fn security(
-    authorities: &str,
+    ca_certificates: &str,
     token: Option<&str>,
     certificate: Option<(&[u8], &[u8])>,
 ) -> Result<Security, Failure> {
-    let authorities = authorities.as_bytes();
-    let made = Security::new(&ClientCredentials { authorities, token, certificate });
-    made.map_err(|error| Failure::usage(error.to_string()))
+    let ca_certificates = ca_certificates.as_bytes();
+    let result =
+        Security::new(&ClientCredentials { authorities: ca_certificates, token, certificate });
+    result.map_err(|error| Failure::usage(error.to_string()))
 }
 
 fn read(file: &Path, decode: fn(File) -> io::Result<String>) -> Result<String, Failure> {

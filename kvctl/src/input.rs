@@ -23,13 +23,13 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Returns a parser for integers from `min` to `max`, inclusive.
-pub fn within<T>(least: T, most: T) -> impl Fn(&str) -> Result<T, String> + Clone
+pub fn within<T>(min: T, max: T) -> impl Fn(&str) -> Result<T, String> + Clone
 where
     T: TryFrom<i128> + PartialOrd + Copy + Display,
 {
     move |text| {
-        let number = whole(text).ok().filter(|number| (least..=most).contains(number));
-        number.ok_or_else(|| format!("expected a whole number from {least} to {most}"))
+        let number = whole(text).ok().filter(|number| (min..=max).contains(number));
+        number.ok_or_else(|| format!("expected a whole number from {min} to {max}"))
     }
 }
 

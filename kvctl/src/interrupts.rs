@@ -40,21 +40,21 @@ impl Interrupts {
 /// Runs `work` to completion, or returns the failure from `on_interrupt` if a signal arrives first.
 pub async fn unless_interrupted<T>(
     work: impl Future<Output = Result<T, Failure>>,
-    left: impl FnOnce() -> Failure,
+    on_interrupt: impl FnOnce() -> Failure,
 ) -> Result<T, Failure> {
     tokio::select! {
         biased;
-        failure = interruption(left) => Err(failure),
+        failure = interruption(on_interrupt) => Err(failure),
         done = work => done,
     }
 }
 
 /// Listens for signals from its first poll, and returns the failure from `on_interrupt` at the first signal.
-pub async fn interruption(left: impl FnOnce() -> Failure) -> Failure {
+pub async fn interruption(on_interrupt: impl FnOnce() -> Failure) -> Failure {
     match Interrupts::listen() {
         Ok(mut interrupts) => {
             interrupts.next().await;
-            left()
+            on_interrupt()
         }
         Err(failure) => failure,
     }

@@ -39,7 +39,7 @@ pub fn main() -> ExitCode {
         }
         Err(ParseError::Clap(error)) => error.exit(),
     };
-    match cli.settle().and_then(Cli::run) {
+    match cli.resolve().and_then(Cli::run) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             terminal::close();

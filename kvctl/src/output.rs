@@ -56,16 +56,16 @@ const ENTRY_INDENT: usize = 13;
 
 /// Formats a labeled line, such as `epoch        7`. Long text wraps with a hanging indent.
 pub fn entry(label: &str, text: &str) -> String {
-    broken(&format!("{label:<width$}", width = ENTRY_INDENT - 1), text)
+    wrap(&format!("{label:<width$}", width = ENTRY_INDENT - 1), text)
 }
 
 /// Formats a list item, wrapped like an entry.
 pub fn item(text: &str) -> String {
-    broken("-", text)
+    wrap("-", text)
 }
 
 /// Wraps `text` after the prefix `begin`. Lines break between words, but never inside a command in backticks, so that it can be copied.
-fn broken(begin: &str, text: &str) -> String {
+fn wrap(begin: &str, text: &str) -> String {
     let width = width().min(WIDTH);
     let indent = begin.chars().count() + 1;
     let mut lines = vec![begin.to_owned()];
@@ -95,7 +95,7 @@ fn words(text: &str) -> Vec<String> {
 }
 
 /// Like [`entry`], but does not wrap unless stdout is a terminal, so that the line can be grepped.
-pub fn unbroken_entry(label: &str, text: &str) -> String {
+pub fn unwrapped_entry(label: &str, text: &str) -> String {
     match terminal::size(io::stdout()) {
         Some(_) => entry(label, text),
         None => format!("{label:<width$}{text}\n", width = ENTRY_INDENT),
@@ -149,7 +149,7 @@ pub fn rate(per_second: f64) -> String {
 /// Prompts before an action that destroys or moves data, or cannot be undone. `consequence` describes the effect in full sentences. Without a terminal, only `--yes` confirms.
 pub fn confirm(consequence: &str, is_confirmed: bool) -> Result<(), Failure> {
     require_confirmable(consequence, is_confirmed)?;
-    if is_confirmed || is_answered_yes(consequence) {
+    if is_confirmed || prompt_yes_no(consequence) {
         return Ok(());
     }
     Err(declined())
@@ -166,9 +166,9 @@ pub async fn confirm_or_interrupt(
         return Ok(());
     }
     let (sender, answer) = oneshot::channel();
-    let question = consequence.to_owned();
+    let prompt = consequence.to_owned();
     // The thread is detached: after an interrupt, it stays blocked on stdin until the process exits.
-    std::thread::spawn(move || sender.send(is_answered_yes(&question)));
+    std::thread::spawn(move || sender.send(prompt_yes_no(&prompt)));
     let is_yes = tokio::select! {
         answer = answer => answer.unwrap_or(false),
         () = interrupts.next() => {
@@ -205,7 +205,7 @@ fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-fn is_answered_yes(consequence: &str) -> bool {
+fn prompt_yes_no(consequence: &str) -> bool {
     let _ = write!(io::stderr(), "{consequence} Continue? [y/N] ");
     let mut answer = String::new();
     let read = io::stdin().read_line(&mut answer);
@@ -213,8 +213,8 @@ fn is_answered_yes(consequence: &str) -> bool {
 }
 
 fn is_coloured() -> bool {
-    let is_refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    !is_refused && io::stdout().is_terminal()
+    let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    !is_disabled && io::stdout().is_terminal()
 }
 
 #[cfg(test)]
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_not_broken() {
+    fn commands_are_not_wrapped() {
         let text =
             "start it again with an empty one, then `kvctl replace storage-eu-west-1c-022 --now`";
         let want = "- start it again with an empty one, then\n  `kvctl replace storage-eu-west-1c-022 --now`\n";
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_told_for_people() {
+    fn durations_are_human_readable() {
         assert_eq!(
             [0, 1, 119_000, 120_000, 7_200_000, 604_800_000].map(span),
             ["0 s", "1 s", "119 s", "2 min", "2.0 h", "7 days"]

@@ -11,11 +11,11 @@ use crate::output::{amount, bytes, note, rate, span};
 use crate::terminal;
 
 /// Redraw interval. Work that finishes sooner shows nothing.
-const DRAW_EVERY: Duration = Duration::from_millis(200);
+const DRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// Without a terminal, a line is printed this often.
-const TELL_EVERY: Duration = Duration::from_secs(10);
+const PRINT_INTERVAL: Duration = Duration::from_secs(10);
 /// The window over which the rate is measured.
-const RATE_OF: Duration = Duration::from_secs(10);
+const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Width of the bar in characters, without its ends.
 const BAR_WIDTH: u64 = 12;
 
@@ -23,7 +23,7 @@ const BAR_WIDTH: u64 = 12;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Unit {
     /// Items of work, such as partitions.
-    Pieces,
+    Items,
     Bytes,
     /// Elapsed seconds, which advance automatically.
     Seconds,
@@ -61,13 +61,13 @@ impl Progress {
     /// Starts a display for `total` items. `what` is the label, such as `partitions read`.
     pub fn new(total: impl TryInto<u64>, what: &'static str) -> Self {
         let total = Some(count(total));
-        Self::start(Task { unit: Unit::Pieces, total, what, is_quiet: false })
+        Self::start(Task { unit: Unit::Items, total, what, is_quiet: false })
     }
 
     /// Like `new`, but prints nothing without a terminal.
     pub fn quiet(total: impl TryInto<u64>, what: &'static str) -> Self {
         let total = Some(count(total));
-        Self::start(Task { unit: Unit::Pieces, total, what, is_quiet: true })
+        Self::start(Task { unit: Unit::Items, total, what, is_quiet: true })
     }
 
     /// Starts a display for `total` bytes, if known.
@@ -76,8 +76,8 @@ impl Progress {
     }
 
     /// Starts a display for an unknown number of items.
-    pub fn without_end(what: &'static str) -> Self {
-        Self::start(Task { unit: Unit::Pieces, total: None, what, is_quiet: false })
+    pub fn without_total(what: &'static str) -> Self {
+        Self::start(Task { unit: Unit::Items, total: None, what, is_quiet: false })
     }
 
     /// Starts a display for work of a fixed duration.
@@ -131,25 +131,25 @@ impl Drop for Progress {
 }
 
 fn follow(mut task: Task, counts: &Counts, has_ended: &mpsc::Receiver<()>) {
-    let is_drawn = terminal::has_last_line();
+    let is_drawn = terminal::has_status_line();
     let started = Instant::now();
-    let (mut speed, mut told) = (Speed::default(), started);
-    while has_ended.recv_timeout(DRAW_EVERY) == Err(RecvTimeoutError::Timeout) {
+    let (mut speed, mut printed_at) = (Speed::default(), started);
+    while has_ended.recv_timeout(DRAW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let now = Instant::now();
         let done = match task.unit {
-            Unit::Pieces | Unit::Bytes => counts.done.load(Ordering::Relaxed),
+            Unit::Items | Unit::Bytes => counts.done.load(Ordering::Relaxed),
             Unit::Seconds => now.duration_since(started).as_secs(),
         };
         if let total @ 1.. = counts.total.load(Ordering::Relaxed) {
             task.total = Some(total);
         }
-        let line = task.in_words(done, speed.after(now, done));
+        let line = task.describe(done, speed.update(now, done));
         if is_drawn {
             let bar = task.total.map(|total| format!("{} ", bar(done, total)));
             terminal::draw(&format!("{}{line}", bar.unwrap_or_default()));
-        } else if !task.is_quiet && now.duration_since(told) >= TELL_EVERY {
+        } else if !task.is_quiet && now.duration_since(printed_at) >= PRINT_INTERVAL {
             note(&line);
-            told = now;
+            printed_at = now;
         }
     }
     terminal::draw("");
@@ -165,17 +165,17 @@ pub fn bar(done: u64, total: u64) -> String {
 
 impl Task {
     /// Formats a line such as `120 of 256 partitions read, 34/s, 4 s left`. The last two parts need a known rate.
-    fn in_words(&self, done: u64, per_second: Option<f64>) -> String {
+    fn describe(&self, done: u64, per_second: Option<f64>) -> String {
         let amount = match (self.unit, self.total) {
             (Unit::Bytes, Some(total)) => amount(done, total),
             (Unit::Bytes, None) => bytes(done),
-            (Unit::Pieces | Unit::Seconds, Some(total)) => format!("{done} of {total}"),
-            (Unit::Pieces | Unit::Seconds, None) => done.to_string(),
+            (Unit::Items | Unit::Seconds, Some(total)) => format!("{done} of {total}"),
+            (Unit::Items | Unit::Seconds, None) => done.to_string(),
         };
         let mut text = format!("{amount} {}", self.what);
         let Some(per_second) = per_second else { return text };
         match self.unit {
-            Unit::Pieces => text.push_str(&format!(", {}/s", rate(per_second))),
+            Unit::Items => text.push_str(&format!(", {}/s", rate(per_second))),
             Unit::Bytes => text.push_str(&format!(", {}/s", bytes(per_second as u64))),
             Unit::Seconds => {}
         }
@@ -198,12 +198,12 @@ struct Speed {
 
 impl Speed {
     /// Records the completed amount and returns the rate, or `None` on the first sample. The rate decays while there is no progress.
-    fn after(&mut self, now: Instant, done: u64) -> Option<f64> {
+    fn update(&mut self, now: Instant, done: u64) -> Option<f64> {
         if self.steps.back().is_none_or(|(_, before)| *before < done) {
             self.steps.push_back((now, done));
         }
         // Keep at least two samples, so that steps longer than the window also have a rate.
-        while self.steps.len() > 2 && now.duration_since(self.steps[1].0) >= RATE_OF {
+        while self.steps.len() > 2 && now.duration_since(self.steps[1].0) >= RATE_WINDOW {
             self.steps.pop_front();
         }
         let (since, before) = self.steps.front()?;
@@ -219,19 +219,19 @@ mod tests {
     #[test]
     fn a_line_has_amount_rate_and_time_left() {
         let (total, what, is_quiet) = (Some(256), "partitions read", false);
-        let task = Task { unit: Unit::Pieces, total, what, is_quiet };
-        assert_eq!(task.in_words(120, None), "120 of 256 partitions read");
-        assert_eq!(task.in_words(120, Some(34.0)), "120 of 256 partitions read, 34/s, 4 s left");
-        assert_eq!(task.in_words(120, Some(0.0)), "120 of 256 partitions read, 0/s");
+        let task = Task { unit: Unit::Items, total, what, is_quiet };
+        assert_eq!(task.describe(120, None), "120 of 256 partitions read");
+        assert_eq!(task.describe(120, Some(34.0)), "120 of 256 partitions read, 34/s, 4 s left");
+        assert_eq!(task.describe(120, Some(0.0)), "120 of 256 partitions read, 0/s");
         let task = Task { total: None, what: "keys deleted", ..task };
-        assert_eq!(task.in_words(7000, Some(2.5)), "7000 keys deleted, 2.5/s");
+        assert_eq!(task.describe(7000, Some(2.5)), "7000 keys deleted, 2.5/s");
         let task = Task { unit: Unit::Bytes, total: Some(3 << 20), what: "imported", is_quiet };
         assert_eq!(
-            task.in_words(3 << 19, Some((1 << 19) as f64)),
+            task.describe(3 << 19, Some((1 << 19) as f64)),
             "1.50 of 3.00 MiB imported, 512.00 KiB/s, 3 s left"
         );
         let task = Task { unit: Unit::Seconds, total: Some(10), what: "s measured", is_quiet };
-        assert_eq!(task.in_words(4, Some(1.0)), "4 of 10 s measured, 6 s left");
+        assert_eq!(task.describe(4, Some(1.0)), "4 of 10 s measured, 6 s left");
     }
 
     #[test]
@@ -244,14 +244,14 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_is_that_of_the_last_seconds() {
+    fn the_rate_covers_only_the_last_seconds() {
         let (start, mut speed) = (Instant::now(), Speed::default());
         let at = |seconds| start + Duration::from_secs(seconds);
         // Work done by an earlier attempt does not count toward the rate.
-        assert_eq!(speed.after(at(0), 500), None);
-        assert_eq!(speed.after(at(1), 500), Some(0.0));
-        assert_eq!(speed.after(at(2), 520), Some(10.0));
-        assert_eq!(speed.after(at(20), 520), Some(1.0), "it slows down");
-        assert_eq!(speed.after(at(22), 540), Some(1.0), "the first seconds do not count any more");
+        assert_eq!(speed.update(at(0), 500), None);
+        assert_eq!(speed.update(at(1), 500), Some(0.0));
+        assert_eq!(speed.update(at(2), 520), Some(10.0));
+        assert_eq!(speed.update(at(20), 520), Some(1.0), "it slows down");
+        assert_eq!(speed.update(at(22), 540), Some(1.0), "the first seconds do not count any more");
     }
 }

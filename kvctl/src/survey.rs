@@ -11,17 +11,17 @@ use crate::globals::Globals;
 const NODE_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Queries the nodes at these addresses, and returns the results in the same order.
-pub async fn ask_all(globals: &Globals, addresses: &[String]) -> Vec<Result<NodeInfo, String>> {
-    join_all(addresses.iter().map(|address| ask(globals, address))).await
+pub async fn query_all(globals: &Globals, addresses: &[String]) -> Vec<Result<NodeInfo, String>> {
+    join_all(addresses.iter().map(|address| query(globals, address))).await
 }
 
-async fn ask(globals: &Globals, address: &str) -> Result<NodeInfo, String> {
+async fn query(globals: &Globals, address: &str) -> Result<NodeInfo, String> {
     let endpoint: Endpoint = address.parse().map_err(|error| format!("{error}"))?;
-    ask_once(globals, &endpoint, NODE_TIMEOUT).await.map_err(|error| error.to_string())
+    query_once(globals, &endpoint, NODE_TIMEOUT).await.map_err(|error| error.to_string())
 }
 
 /// Queries one node without retrying. A refused connection is a valid result here, and a retry would only delay it.
-pub async fn ask_once(
+pub async fn query_once(
     globals: &Globals,
     endpoint: &Endpoint,
     timeout: Duration,

@@ -15,10 +15,10 @@ pub use screen::Screen;
 /// The assumed width of a terminal that does not report its size.
 const COLUMNS_DEFAULT: usize = 80;
 /// Columns reserved for the `^C` that an interrupt echoes after the status line. If it wrapped to the next line, it would not be erased.
-const COLUMNS_FREE: usize = 3;
+const COLUMNS_RESERVED: usize = 3;
 
 /// The current status line: empty if none is shown, and `None` after `close`.
-static LAST_LINE: Mutex<Option<String>> = Mutex::new(Some(String::new()));
+static STATUS_LINE: Mutex<Option<String>> = Mutex::new(Some(String::new()));
 
 /// The size of a terminal in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub fn size(stream: impl AsFd) -> Option<Size> {
 }
 
 /// Whether stderr is a terminal that can redraw a status line.
-pub fn has_last_line() -> bool {
+pub fn has_status_line() -> bool {
     io::stderr().is_terminal() && can_move_cursor()
 }
 
@@ -45,13 +45,13 @@ fn can_move_cursor() -> bool {
 
 /// Replaces the status line. An empty line erases it.
 pub fn draw(line: &str) {
-    let mut last = LAST_LINE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = STATUS_LINE.lock().unwrap_or_else(PoisonError::into_inner);
     let Some(last) = last.as_mut().filter(|last| !(last.is_empty() && line.is_empty())) else {
         return;
     };
     let columns = size(io::stderr()).map_or(COLUMNS_DEFAULT, |size| size.columns);
-    *last = shortened(line, columns.saturating_sub(COLUMNS_FREE));
-    say(&format!("\r{last}\x1b[K"));
+    *last = shortened(line, columns.saturating_sub(COLUMNS_RESERVED));
+    write_stderr(&format!("\r{last}\x1b[K"));
 }
 
 /// Truncates a line to `columns`, and marks the truncation.
@@ -74,21 +74,21 @@ fn whole_clauses(line: &str, columns: usize) -> &str {
 
 /// Prints a line to stderr, above the status line.
 pub fn print(line: &str) {
-    let last = LAST_LINE.lock().unwrap_or_else(PoisonError::into_inner);
+    let last = STATUS_LINE.lock().unwrap_or_else(PoisonError::into_inner);
     match last.as_deref() {
-        None | Some("") => say(&format!("{line}\n")),
-        Some(last) => say(&format!("\r\x1b[K{line}\n{last}")),
+        None | Some("") => write_stderr(&format!("{line}\n")),
+        Some(last) => write_stderr(&format!("\r\x1b[K{line}\n{last}")),
     }
 }
 
 /// Erases the status line and disables it, because other threads may still draw while the process exits.
 pub fn close() {
     draw("");
-    *LAST_LINE.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    *STATUS_LINE.lock().unwrap_or_else(PoisonError::into_inner) = None;
 }
 
 /// Writes in one call to avoid flicker. A failed write to stderr cannot be reported.
-fn say(text: &str) {
+fn write_stderr(text: &str) {
     let _ = io::stderr().write_all(text.as_bytes());
 }
 

@@ -159,7 +159,7 @@ impl Items {
                 (b'[', ..) => self.is_in_list = true,
                 _ => return self.item(None).map(Some),
             }
-            self.lines.pass(&[byte]);
+            self.lines.advance(&[byte]);
             self.text.reader().consume(1);
         }
     }
@@ -192,7 +192,7 @@ impl Items {
     fn item(&mut self, field: Option<&'static str>) -> Result<Item, Error> {
         let line = self.lines.line;
         let mut scan =
-            Scan { is_alone: !self.is_in_list && !self.is_in_envelope, ..Scan::default() };
+            Scan { is_top_level: !self.is_in_list && !self.is_in_envelope, ..Scan::default() };
         let mut bytes = Vec::new();
         while !scan.is_done {
             let buffer = self.text.reader().fill_buf()?;
@@ -204,7 +204,7 @@ impl Items {
                 return Err(Error::too_long(line));
             }
             bytes.extend_from_slice(&buffer[..length]);
-            self.lines.pass(&buffer[..length]);
+            self.lines.advance(&buffer[..length]);
             self.text.reader().consume(length);
         }
         let text = String::from_utf8(bytes).map_err(|_| Error::at(line, NOT_UTF8))?;
@@ -222,7 +222,7 @@ const UNCLOSED: &str = "invalid JSON: a closing quote or bracket is missing";
 #[derive(Default)]
 struct Scan {
     /// Whether the value is outside any array or envelope, so that `{` at the start of a line begins the next record.
-    is_alone: bool,
+    is_top_level: bool,
     depth: usize,
     is_in_string: bool,
     is_escaped: bool,
@@ -247,7 +247,7 @@ impl Scan {
                     self.is_done = true;
                     return Ok(index);
                 }
-                b'{' if self.is_alone && matches!(last, Some(b'\n' | b'\r')) => {
+                b'{' if self.is_top_level && matches!(last, Some(b'\n' | b'\r')) => {
                     return Err(UNCLOSED.to_owned());
                 }
                 b'{' | b'[' if self.depth == DEPTH_MAX => {

@@ -38,7 +38,7 @@ pub struct Layout {
     /// The number of leading columns that every row must have. Defaults to all columns.
     pub required_columns: usize,
     /// Whether comments and separator rows are skipped. By default they are treated as data.
-    pub skips_remarks: bool,
+    pub skips_comments: bool,
 }
 
 impl Layout {
@@ -54,7 +54,7 @@ impl Layout {
                 let columns = names(&header);
                 is_header(&columns).then_some(Self {
                     required_columns: columns.len(),
-                    skips_remarks: false,
+                    skips_comments: false,
                     columns,
                     separator,
                     is_padded,
@@ -72,8 +72,13 @@ impl Layout {
         let lines = lines.filter(|line| !line.trim_ascii().is_empty());
         let rows = SEPARATORS
             .map(|it| lines.clone().take_while(|line| split(line, it).len() == fields).count());
-        let most = rows.into_iter().max().filter(|most| *most > 0);
-        SEPARATORS.into_iter().zip(rows).filter(|it| Some(it.1) == most).map(|it| it.0).collect()
+        let rows_max = rows.into_iter().max().filter(|rows_max| *rows_max > 0);
+        SEPARATORS
+            .into_iter()
+            .zip(rows)
+            .filter(|it| Some(it.1) == rows_max)
+            .map(|it| it.0)
+            .collect()
     }
 
     /// Returns the layout of a table that has these columns and no header.
@@ -87,14 +92,14 @@ impl Layout {
             header: Vec::new(),
             header_line: 0,
             required_columns: columns.len(),
-            skips_remarks: false,
+            skips_comments: false,
         }
     }
 }
 
 /// Normalizes a name for comparison: lower case, with `_` between words.
 #[must_use]
-pub fn name_of(text: &str) -> String {
+pub fn normalize_name(text: &str) -> String {
     let is_noise = |it: char| it.is_whitespace() || "\"#\u{feff}".contains(it);
     text.trim_matches(is_noise).to_lowercase().replace([' ', '-'], "_")
 }
@@ -106,7 +111,8 @@ pub fn is_total(field: &[u8]) -> bool {
 }
 
 fn names(fields: &[Vec<u8>]) -> Vec<String> {
-    let mut names: Vec<_> = fields.iter().map(|it| name_of(&String::from_utf8_lossy(it))).collect();
+    let mut names: Vec<_> =
+        fields.iter().map(|it| normalize_name(&String::from_utf8_lossy(it))).collect();
     while names.pop_if(|name| name.is_empty()).is_some() {}
     names
 }
@@ -133,12 +139,12 @@ pub struct Rows {
     ends: Vec<usize>,
     /// For each field of the last row, whether it was quoted.
     quoted: Vec<bool>,
-    remarks: Option<Remarks>,
+    skipped_comments: Option<SkippedComments>,
 }
 
 /// The comments and separator rows that were skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Remarks {
+pub struct SkippedComments {
     pub count: u64,
     /// The line of the first skipped row.
     pub first_line: u64,
@@ -157,14 +163,14 @@ impl Rows {
             bytes,
             ends,
             quoted: Vec::new(),
-            remarks: None,
+            skipped_comments: None,
         }
     }
 
     /// Returns the rows skipped so far because of [`Layout::skips_comments`].
     #[must_use]
-    pub fn remarks(&self) -> Option<Remarks> {
-        self.remarks
+    pub fn skipped_comments(&self) -> Option<SkippedComments> {
+        self.skipped_comments
     }
 
     /// Returns the next data row, or `None` at the end.
@@ -173,7 +179,8 @@ impl Rows {
     /// If reading fails, or a row does not match the header or exceeds a limit.
     pub fn read(&mut self) -> Result<Option<Row>, Error> {
         while let Some(Row { line, mut fields }) = self.read_any()? {
-            let Layout { columns, header_line, required_columns, skips_remarks, .. } = &self.layout;
+            let Layout { columns, header_line, required_columns, skips_comments, .. } =
+                &self.layout;
             let is_blank = |field: &[u8]| field.trim_ascii().is_empty();
             let filled = fields.iter().filter(|field| !is_blank(field)).count();
             if line < *header_line && filled > 1 && !fields[0].starts_with(b"#") {
@@ -183,8 +190,10 @@ impl Rows {
             if filled == 0 || line <= *header_line || self.is_header(&fields) {
                 continue;
             }
-            if *skips_remarks && !self.quoted[0] && is_remark(&fields) {
-                self.remarks.get_or_insert(Remarks { count: 0, first_line: line }).count += 1;
+            if *skips_comments && !self.quoted[0] && is_comment(&fields) {
+                self.skipped_comments
+                    .get_or_insert(SkippedComments { count: 0, first_line: line })
+                    .count += 1;
                 continue;
             }
             while fields.len() > columns.len() && fields.pop_if(|it| is_blank(it)).is_some() {}
@@ -227,7 +236,7 @@ impl Rows {
             // Skip padding here. The parser would keep it as text, and would not recognize a quote that follows it.
             if buffer.first().is_some_and(|byte| quotes.is_padding(*byte, &self.layout)) {
                 quotes = if quotes == Quotes::Closed { Quotes::Padding } else { quotes };
-                self.lines.pass(&buffer[..1]);
+                self.lines.advance(&buffer[..1]);
                 self.text.reader().consume(1);
                 continue;
             }
@@ -239,8 +248,8 @@ impl Rows {
                 self.parser.read_record(input, &mut self.bytes[length..], &mut self.ends[count..]);
             (length, count) = (length + written, count + ended);
             if !is_end {
-                let mut allow = |byte: &u8| {
-                    let is_allowed = quotes.allow(*byte, self.layout.separator);
+                let mut advance = |byte: &u8| {
+                    let is_allowed = quotes.advance(*byte, self.layout.separator);
                     match quotes {
                         Quotes::FieldStart => self.quoted.push(false),
                         Quotes::Open => *self.quoted.last_mut().expect("a row has a field") = true,
@@ -248,12 +257,12 @@ impl Rows {
                     }
                     is_allowed
                 };
-                if !input[..read].iter().all(&mut allow) {
+                if !input[..read].iter().all(&mut advance) {
                     let reason = "text follows a closing double quote: put the whole field in double quotes, \
                                   and write \"\" for each quote inside it";
                     return Err(Error::at(line, reason));
                 }
-                self.lines.pass(&input[..read]);
+                self.lines.advance(&input[..read]);
                 self.text.reader().consume(read);
             }
             match result {
@@ -312,14 +321,14 @@ impl Quotes {
                 return index;
             }
             let is_end = self != Self::Open && matches!(byte, b'\r' | b'\n');
-            if is_end || !self.allow(byte, layout.separator) {
+            if is_end || !self.advance(byte, layout.separator) {
                 return index + 1;
             }
         }
         bytes.len()
     }
 
-    fn allow(&mut self, byte: u8, separator: u8) -> bool {
+    fn advance(&mut self, byte: u8, separator: u8) -> bool {
         *self = match (*self, byte) {
             (Self::Open, b'"') => Self::Closed,
             (Self::Open, _) | (Self::FieldStart | Self::Closed, b'"') => Self::Open,
@@ -341,7 +350,7 @@ fn unpadded(name: &[u8]) -> &[u8] {
 }
 
 /// Whether a row is a comment, a line such as `---,---`, or a heading such as `=== Users ===`. `#ff0000,red` is data.
-fn is_remark(fields: &[Vec<u8>]) -> bool {
+fn is_comment(fields: &[Vec<u8>]) -> bool {
     let filled: Vec<&[u8]> =
         fields.iter().map(|it| it.trim_ascii()).filter(|it| !it.is_empty()).collect();
     let starts_with = |marks: &[&str]| {
@@ -399,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn text_in_quotes_is_kept_exactly_whatever_surrounds_it() {
+    fn quoted_text_is_preserved_regardless_of_padding() {
         let text = "key, value\na,\"> \"\n\"b \" ,  \" x, y \" \nkey, value\nc ,\t\"\"\"q\"\"\"";
         assert_eq!(
             read(text.as_bytes()),
@@ -410,18 +419,18 @@ mod tests {
     }
 
     #[test]
-    fn remarks_and_missing_optional_columns_are_accepted_on_request() {
+    fn comments_and_missing_optional_columns_are_accepted_if_enabled() {
         let text =
             "key,value,ttl\n# a, b, c, d\n---,---,---\n=== x ===,,\n#fff,white\n\"# k\",1,5\n";
         let text = Text::new(text.as_bytes()).expect("text");
         let layout = Layout::find(&text, |names| names.len() == 3).expect("a header");
         let mut rows =
-            Rows::new(text, Layout { required_columns: 2, skips_remarks: true, ..layout });
+            Rows::new(text, Layout { required_columns: 2, skips_comments: true, ..layout });
         let found: Vec<_> = std::iter::from_fn(|| rows.read().expect("a row"))
             .map(|it| it.fields.join(&b'|'))
             .collect();
         assert_eq!(found, [&b"#fff|white|"[..], b"# k|1|5"]);
-        assert_eq!(rows.remarks(), Some(Remarks { count: 3, first_line: 2 }));
+        assert_eq!(rows.skipped_comments(), Some(SkippedComments { count: 3, first_line: 2 }));
     }
 
     #[test]

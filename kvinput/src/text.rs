@@ -196,7 +196,7 @@ impl LineCounter {
         Self { line: 1, last: 0 }
     }
 
-    pub fn pass(&mut self, bytes: &[u8]) {
+    pub fn advance(&mut self, bytes: &[u8]) {
         for &byte in bytes {
             self.line += u64::from(byte == b'\r' || byte == b'\n' && self.last != b'\r');
             self.last = byte;
@@ -213,7 +213,7 @@ impl LineCounter {
             if !skips(self.line, byte) {
                 return Ok(Some(byte));
             }
-            self.pass(&[byte]);
+            self.advance(&[byte]);
             text.0.consume(1);
         }
         Ok(None)
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_named() {
+    fn errors_explain_why_a_file_is_unreadable() {
         let packed = gzip(b"some text that is cut off");
         for (bytes, reason) in [
             (b"a\nZ\xfcrich".to_vec(), "line 2: the text is not UTF-8"),

@@ -34,14 +34,15 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         let has_units = text.ends_with(char::is_alphabetic) && !has_gap_between_digits(text);
         (has_units || text.parse::<f64>().is_ok()) && text.matches('.').count() <= units_in(text)
     };
-    let parsed = short(text).filter(is_complete).and_then(|text| PARSER.parse(text).ok());
+    let parsed =
+        trim_within_limit(text).filter(is_complete).and_then(|text| PARSER.parse(text).ok());
     let parsed = parsed.and_then(|it| Duration::try_from(it).ok()).filter(|it| *it <= DURATION_MAX);
     parsed.ok_or_else(|| "expected a duration such as 500ms, 5s, 1h30m or 7d".to_owned())
 }
 
 /// Parses `4096`, `10 MiB`, `512Mi`, `1.5GB` or `1e6`. Units with an `i` are powers of 1024, and the others are powers of 1000.
 pub fn size(text: &str) -> Result<u64, String> {
-    let text = short(text).filter(|text| !has_gap_between_digits(text));
+    let text = trim_within_limit(text).filter(|text| !has_gap_between_digits(text));
     // `parse_size` requires a leading digit.
     let text =
         text.map(|text| if text.starts_with('.') { format!("0{text}") } else { text.into() });
@@ -63,7 +64,7 @@ pub fn whole<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
             "the point is ambiguous: write the number without a thousands separator".to_owned()
         );
     }
-    let number = short(text).and_then(exact).filter(Decimal::is_integer);
+    let number = trim_within_limit(text).and_then(exact).filter(Decimal::is_integer);
     let number = number.ok_or("expected a whole number")?.normalize().mantissa();
     T::try_from(number).map_err(|_| "the number is out of range".to_owned())
 }
@@ -102,7 +103,7 @@ pub fn is_grouped(text: &str, marks: &[char]) -> bool {
     })
 }
 
-fn short(text: &str) -> Option<&str> {
+fn trim_within_limit(text: &str) -> Option<&str> {
     Some(text.trim()).filter(|text| text.len() <= TEXT_BYTES_MAX)
 }
 

@@ -16,32 +16,32 @@ const TABLE_BYTES: usize = 112;
 
 /// Converts the reply of a command for a script that has selected `protocol`.
 pub(crate) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Value> {
-    let is_third = protocol == Protocol::Three;
+    let is_resp3 = protocol == Protocol::Resp3;
     let convert = |reply| to_lua(lua, reply, protocol);
     match reply {
         Reply::Status(text) => tagged(lua, "ok", &**text),
         Reply::Error(text) => tagged(lua, "err", text.as_str()),
         Reply::Number(number) => Ok(Value::Number(*number as f64)),
         Reply::Bulk(bytes) => lua.create_string(bytes).map(Value::String),
-        Reply::Null | Reply::NullArray if is_third => Ok(Value::Nil),
+        Reply::Null | Reply::NullArray if is_resp3 => Ok(Value::Nil),
         Reply::Null | Reply::NullArray => Ok(Value::Boolean(false)),
-        Reply::Boolean(flag) if is_third => Ok(Value::Boolean(*flag)),
+        Reply::Boolean(flag) if is_resp3 => Ok(Value::Boolean(*flag)),
         Reply::Boolean(flag) => Ok(Value::Integer((*flag).into())),
-        Reply::Double(text) if is_third => tagged(lua, "double", text.parse().unwrap_or(f64::NAN)),
-        Reply::BigNumber(text) if is_third => tagged(lua, "big_number", text.as_str()),
-        Reply::Text(text) if is_third => {
+        Reply::Double(text) if is_resp3 => tagged(lua, "double", text.parse().unwrap_or(f64::NAN)),
+        Reply::BigNumber(text) if is_resp3 => tagged(lua, "big_number", text.as_str()),
+        Reply::Text(text) if is_resp3 => {
             let fields = lua.create_table_from([("format", "txt"), ("string", text)])?;
             tagged(lua, "verbatim_string", fields)
         }
         Reply::Double(text) | Reply::BigNumber(text) | Reply::Text(text) => {
             text.as_str().into_lua(lua)
         }
-        Reply::Set(members) if is_third => {
+        Reply::Set(members) if is_resp3 => {
             let set = lua.create_table()?;
             members.iter().try_for_each(|member| set.raw_set(convert(member)?, true))?;
             tagged(lua, "set", set)
         }
-        Reply::Map(pairs) if is_third => {
+        Reply::Map(pairs) if is_resp3 => {
             let map = lua.create_table()?;
             pairs
                 .iter()
@@ -49,7 +49,7 @@ pub(crate) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
             tagged(lua, "map", map)
         }
         Reply::Array(items) | Reply::Set(items) => array(lua, items.iter().map(convert)),
-        Reply::Pairs(pairs) if is_third => array(
+        Reply::Pairs(pairs) if is_resp3 => array(
             lua,
             pairs.iter().map(|(key, value)| array(lua, [key, value].into_iter().map(convert))),
         ),
@@ -66,16 +66,16 @@ pub(crate) fn strings(lua: &Lua, strings: &[Bytes]) -> Result<Value> {
 
 /// Converts the result of a script that has selected `protocol`. Halts the run if the result is too large or deep.
 pub(crate) fn to_reply(lua: &Lua, value: &Value, protocol: Protocol) -> Result<Reply> {
-    Replier { meter: Meter::new(lua), protocol, bytes: 0 }.reply(value, 0)
+    ReplyBuilder { meter: Meter::new(lua), protocol, bytes: 0 }.reply(value, 0)
 }
 
-struct Replier<'a> {
+struct ReplyBuilder<'a> {
     meter: Meter<'a>,
     protocol: Protocol,
     bytes: usize,
 }
 
-impl Replier<'_> {
+impl ReplyBuilder<'_> {
     fn reply(&mut self, value: &Value, depth: usize) -> Result<Reply> {
         self.meter.value()?;
         self.grow(VALUE_BYTES)?;
@@ -84,7 +84,7 @@ impl Replier<'_> {
                 self.grow(text.as_bytes().len())?;
                 Reply::Bulk(Bytes::copy_from_slice(&text.as_bytes()))
             }
-            Value::Boolean(flag) if self.protocol == Protocol::Three => Reply::Boolean(*flag),
+            Value::Boolean(flag) if self.protocol == Protocol::Resp3 => Reply::Boolean(*flag),
             Value::Boolean(true) => Reply::Number(1),
             Value::Integer(number) => Reply::Number(*number),
             Value::Number(number) if number.abs() < i64::MAX as f64 => {

@@ -62,13 +62,13 @@ const TOO_LONG: &[&str] = &[
 ];
 
 #[test]
-fn replies_are_those_of_redis() {
+fn replies_match_redis() {
     let mut lua = Lua::new().unwrap();
     let lines = include_str!("../testdata/redis.txt").lines();
     let lines: Vec<_> = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
     let mut differences = Vec::new();
     for case in lines.chunks(2) {
-        let reply = written(&run(&mut lua, case[0]).unwrap(), Protocol::Two);
+        let reply = written(&run(&mut lua, case[0]).unwrap(), Protocol::Resp2);
         let reply = reply.replace(&script(case[0]).id().to_string(), "SHA");
         if reply != case[1].trim_start() {
             differences.push(format!("{}\n{}\n  {reply}", case[0], case[1]));
@@ -91,12 +91,12 @@ fn command_replies_follow_the_protocol_that_the_script_selects() {
     let mut lua = Lua::new().unwrap();
     let mut relay = |code| {
         let reply = lua.run(&script(code), &[], &[], &mut |_| Ok(reply.clone()));
-        written(&reply.unwrap(), Protocol::Three)
+        written(&reply.unwrap(), Protocol::Resp3)
     };
-    let third = "*6|%1|$1|k|:1|~1|$1|m|,1.5|(12|=5|txt:t|#f|";
-    assert_eq!(relay("redis.setresp(3) return redis.call('x')"), third);
-    let second = "*7|*2|$1|k|:1|*1|$1|m|$3|1.5|$2|12|$1|t|:0|_|";
-    assert_eq!(relay("return redis.call('x')"), second);
+    let resp3 = "*6|%1|$1|k|:1|~1|$1|m|,1.5|(12|=5|txt:t|#f|";
+    assert_eq!(relay("redis.setresp(3) return redis.call('x')"), resp3);
+    let resp2 = "*7|*2|$1|k|:1|*1|$1|m|$3|1.5|$2|12|$1|t|:0|_|";
+    assert_eq!(relay("return redis.call('x')"), resp2);
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn a_run_does_not_influence_the_next() {
 }
 
 #[test]
-fn no_catcher_stops_a_halt() {
+fn a_script_cannot_catch_a_halt() {
     let catchers = [
         "pcall(f)",
         "pcall(pcall, f)",
@@ -208,7 +208,7 @@ fn a_script_that_exceeds_a_lowered_memory_limit_can_run_again_with_the_full_limi
 }
 
 #[test]
-fn a_deadline_halts_a_script_until_it_is_lifted() {
+fn a_deadline_halts_scripts_until_it_is_cleared() {
     let (mut lua, code) = (Lua::new().unwrap(), "for i = 1, 1000 do end return 1");
     lua.limit_time(Some(Instant::now()));
     assert!(run(&mut lua, code).is_err());
@@ -272,7 +272,7 @@ fn memory_is_limited() {
 }
 
 #[test]
-fn any_allocation_may_be_the_one_that_fails() {
+fn any_failed_allocation_halts_the_script() {
     let work = "local deep = cjson.decode(('['):rep(250) .. (']'):rep(250)) \
         while true do deep = {deep, cjson.encode({1}), pcall(string.rep), redis.pcall('nope'), \
         coroutine.wrap(function() return ('ab'):match('(a)(b)') end)(), {pcall(redis.call)}} end";
@@ -331,10 +331,10 @@ fn the_cache_and_garbage_stay_bounded() {
 
 #[test]
 fn compiling_reports_syntax_errors_and_runs_nothing() {
-    fn sent(lua: impl Interpreter + Send) -> impl Interpreter {
+    fn require_send(lua: impl Interpreter + Send) -> impl Interpreter {
         lua
     }
-    let mut lua = sent(Lua::new().unwrap());
+    let mut lua = require_send(Lua::new().unwrap());
     assert_eq!(lua.compile(&script("while true do end")), Ok(()));
     let text = "Error compiling script (new function): user_script:2: unexpected symbol near '+'";
     assert_eq!(lua.compile(&script("#!lua\n+")), Err(Reply::error(text)));

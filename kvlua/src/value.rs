@@ -27,8 +27,8 @@ impl Arguments<'_> {
         if value.is_nil() { Ok(None) } else { Ok(Some(self.number(position, value)? as i64)) }
     }
 
-    pub(crate) fn invalid(self, position: usize, why: &str) -> Error {
-        Error::runtime(format!("bad argument #{position} to '{}' ({why})", self.1))
+    pub(crate) fn invalid(self, position: usize, reason: &str) -> Error {
+        Error::runtime(format!("bad argument #{position} to '{}' ({reason})", self.1))
     }
 
     fn mismatch(self, position: usize, expected: &str, found: &str) -> Error {

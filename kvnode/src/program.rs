@@ -20,7 +20,7 @@ use crate::config::{
     ByteSize, Config, ConfigError, DescriptorShares, HostPort, Invocation, Machine,
 };
 use crate::control::registration::RegistrationState;
-use crate::frontend::rejection::chain;
+use crate::frontend::rejection::error_chain;
 use crate::frontend::state::Frontend;
 use crate::http::{App, AuditLog, HttpSecurity, HttpServer, serve};
 use crate::identity::admission::Fenced;
@@ -44,8 +44,8 @@ enum Failure {
     Config(#[from] ConfigError),
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    #[error("{rule}")]
-    Runtime { rule: &'static str, source: std::io::Error },
+    #[error("{context}")]
+    Runtime { context: &'static str, source: std::io::Error },
     #[error("invalid log_level")]
     LogLevel(#[from] FilterError),
     #[error("cannot listen for clients on {address}")]
@@ -57,7 +57,7 @@ enum Failure {
     #[error("{}", .0.explain(.1))]
     Fenced(Box<Fenced>, PathBuf),
     #[error("the node did not stop within {} s", STOP_TIMEOUT.as_secs_f32())]
-    Overdue,
+    ShutdownTimeout,
 }
 
 impl Failure {
@@ -74,7 +74,7 @@ impl Failure {
                 StartError::Fenced(fenced, _) => exit_code_of_fence(&fenced.fence, 15),
                 StartError::Interrupted(_) | StartError::Thread(_) => 17,
             },
-            Self::Overdue => 18,
+            Self::ShutdownTimeout => 18,
             Self::Fenced(fenced, _) => exit_code_of_fence(&fenced.fence, 74),
             Self::Offline(error) => match error {
                 offline::Error::Usage(_) => 2,
@@ -82,8 +82,8 @@ impl Failure {
                 offline::Error::NotADataDirectory(_) => 13,
                 offline::Error::Write(..) => 1,
                 offline::Error::Change(..) => 16,
-                offline::Error::Nothing | offline::Error::Missing(_) => 19,
-                offline::Error::Histories | offline::Error::Undecided(_) => 20,
+                offline::Error::NoData | offline::Error::Missing(_) => 19,
+                offline::Error::DivergentHistories | offline::Error::AmbiguousHistory(_) => 20,
             },
         }
     }
@@ -92,8 +92,8 @@ impl Failure {
 /// Returns the exit code for a fence. An evicted node has left its cluster, which is a clean exit. An outdated clone exits with `outdated`, like a store that has lost writes.
 fn exit_code_of_fence(fence: &Fence, outdated: u8) -> u8 {
     match fence {
-        Fence::Barred { .. } => 0,
-        Fence::Rejected { why: IdentityConflict::Outdated, .. } => outdated,
+        Fence::Evicted { .. } => 0,
+        Fence::Rejected { reason: IdentityConflict::Outdated, .. } => outdated,
         Fence::Rejected { .. } | Fence::LeftOut { .. } | Fence::Rival { .. } => 21,
     }
 }
@@ -125,10 +125,12 @@ pub struct TestHooks {
 
 /// Runs `kvnode` with test hooks, then exits.
 pub fn run_with(arguments: Vec<OsString>, hooks: TestHooks) -> ! {
-    end_the_process_on_panic();
+    abort_on_panic();
     allocator::tune();
     let failure = invoke(arguments, hooks).err();
-    storage::last_words(failure.as_ref().map(|failure| chain(failure).replace('\n', " ")));
+    storage::flush_log_and_print(
+        failure.as_ref().map(|failure| error_chain(failure).replace('\n', " ")),
+    );
     // Remaining threads may still be using the store.
     storage::exit(failure.map_or(0, |failure| failure.exit_code().into()))
 }
@@ -150,7 +152,7 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
             let mut output = std::io::stdout();
             let printed = output.write_all(text.as_bytes()).and_then(|()| output.flush());
             printed.map_err(|source| Failure::Runtime {
-                rule: "cannot write to standard output",
+                context: "cannot write to standard output",
                 source,
             })
         }
@@ -172,13 +174,14 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
             if let Some(threads) = config.network_threads() {
                 builder.worker_threads(threads);
             }
-            let runtime = builder
-                .build()
-                .map_err(|source| Failure::Runtime { rule: "cannot start the runtime", source })?;
-            let ended = runtime.block_on(Box::pin(serve_until_stopped(&config, &machine, hooks)));
+            let runtime = builder.build().map_err(|source| Failure::Runtime {
+                context: "cannot start the runtime",
+                source,
+            })?;
+            let result = runtime.block_on(Box::pin(serve_until_stopped(&config, &machine, hooks)));
             // Remaining blocking calls must not delay the exit.
             runtime.shutdown_background();
-            ended
+            result
         }
     }
 }
@@ -188,14 +191,15 @@ async fn serve_until_stopped(
     machine: &Machine,
     hooks: TestHooks,
 ) -> Result<(), Failure> {
-    let no_signals = |source| Failure::Runtime { rule: "cannot install signal handlers", source };
-    let mut terminate = signal(SignalKind::terminate()).map_err(no_signals)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(no_signals)?;
+    let signal_error =
+        |source| Failure::Runtime { context: "cannot install signal handlers", source };
+    let mut terminate = signal(SignalKind::terminate()).map_err(signal_error)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(signal_error)?;
     let metrics = Arc::new(Metrics::install().unwrap_or_default());
     let credentials = credentials(config)?;
     let audit = config.audit_file.clone().map(AuditLog::open).transpose();
     let audit = audit.map_err(|source| Failure::Runtime {
-        rule: "cannot write to the audit log (--audit-file)",
+        context: "cannot write to the audit log (--audit-file)",
         source,
     })?;
 
@@ -207,13 +211,13 @@ async fn serve_until_stopped(
         "starting"
     );
     log_sizing(config, machine);
-    let socket = take(config.client_addr)?;
-    let listened = socket.1.local_addr().unwrap_or(config.client_addr);
-    let redis_socket = config.redis_addr.map(take).transpose()?;
+    let socket = bind(config.client_addr)?;
+    let bound_address = socket.1.local_addr().unwrap_or(config.client_addr);
+    let redis_socket = config.redis_addr.map(bind).transpose()?;
     // Startup may take long, because the store waits while its disk is full.
     let node = tokio::select! {
-        node = Node::start(node_config(config, listened, credentials.clone(), hooks)) => Arc::new(node?),
-        name = either(&mut terminate, &mut interrupt) => {
+        node = Node::start(node_config(config, bound_address, credentials.clone(), hooks)) => Arc::new(node?),
+        name = next_signal(&mut terminate, &mut interrupt) => {
             tracing::info!("stopping during startup: {name}");
             return Ok(());
         }
@@ -237,12 +241,12 @@ async fn serve_until_stopped(
         tokio::spawn(redis::serve(listener, server, stopping.clone()))
     });
     let server = tokio::spawn(serve(listener, HttpServer::new(app), stopping));
-    let traffic = tokio::spawn(node.traffic().clone().keep(Arc::clone(&metrics)));
-    let upkeep = tokio::spawn(keep_metrics(metrics));
-    tell_started(&node, listened, redis_address);
+    let traffic = tokio::spawn(node.traffic().clone().run(Arc::clone(&metrics)));
+    let upkeep = tokio::spawn(run_metrics_upkeep(metrics));
+    log_started(&node, bound_address, redis_address);
 
     tokio::select! {
-        name = either(&mut terminate, &mut interrupt) => tracing::info!("stopping: {name}"),
+        name = next_signal(&mut terminate, &mut interrupt) => tracing::info!("stopping: {name}"),
         fenced = node.fenced() => {
             stop.send_replace(true);
             tracing::error!("stopping: {}", fenced.reason);
@@ -254,16 +258,16 @@ async fn serve_until_stopped(
                 "stopping: this node has left its cluster; to add it again, start it with a new, \
                  empty data directory and run `kvctl join`"
             );
-            warn_of_replicas_left(&node);
+            warn_about_remaining_replicas(&node);
             tokio::select! {
-                () = node.give_space_back() => {}
-                name = either(&mut terminate, &mut interrupt) => {
+                () = node.reclaim_space() => {}
+                name = next_signal(&mut terminate, &mut interrupt) => {
                     tracing::info!("stopping before all disk space was reclaimed: {name}");
                 }
             }
         }
     }
-    let orderly = async {
+    let graceful_shutdown = async {
         // Transfer leaderships while open requests drain, since both take time.
         stop.send_replace(true);
         node.core().deliver(Event::HandOver).await;
@@ -282,8 +286,8 @@ async fn serve_until_stopped(
         }
     };
     tokio::select! {
-        ended = tokio::time::timeout(STOP_TIMEOUT, orderly) => ended.map_err(|_| Failure::Overdue)?,
-        name = either(&mut terminate, &mut interrupt) => {
+        result = tokio::time::timeout(STOP_TIMEOUT, graceful_shutdown) => result.map_err(|_| Failure::ShutdownTimeout)?,
+        name = next_signal(&mut terminate, &mut interrupt) => {
             tracing::warn!("stopping immediately: second {name}");
         }
     }
@@ -292,9 +296,9 @@ async fn serve_until_stopped(
 }
 
 /// Binds an address without listening, so that no other process takes it while the node starts.
-fn take(address: SocketAddr) -> Result<(SocketAddr, TcpSocket), Failure> {
-    let taken = listen::take(address).map(|socket| (address, socket));
-    taken.map_err(|source| Failure::Listen { address, source })
+fn bind(address: SocketAddr) -> Result<(SocketAddr, TcpSocket), Failure> {
+    let bound = listen::bind(address).map(|socket| (address, socket));
+    bound.map_err(|source| Failure::Listen { address, source })
 }
 
 /// Starts listening on a bound socket.
@@ -331,7 +335,7 @@ fn log_sizing(config: &Config, machine: &Machine) {
     }
 }
 
-fn tell_started(node: &Node, client_address: SocketAddr, redis_address: Option<SocketAddr>) {
+fn log_started(node: &Node, client_address: SocketAddr, redis_address: Option<SocketAddr>) {
     let epoch = node.view().load().map(|view| view.epoch().get());
     let replicas = replicas(node);
     let peer_address = node.peer_address();
@@ -340,12 +344,12 @@ fn tell_started(node: &Node, client_address: SocketAddr, redis_address: Option<S
 }
 
 fn replicas(node: &Node) -> usize {
-    let of_partition = |it: &(GroupId, _, _)| it.0.partition().is_some();
-    node.groups().load().local().filter(of_partition).count()
+    let is_partition = |it: &(GroupId, _, _)| it.0.partition().is_some();
+    node.groups().load().local().filter(is_partition).count()
 }
 
 /// Logs an error if a drained node still has replicas. That happens only if the node learned of the drain from another node's later disk snapshot.
-fn warn_of_replicas_left(node: &Node) {
+fn warn_about_remaining_replicas(node: &Node) {
     let is_drained =
         node.info().registration_state == RegistrationState::Departed { is_lost: false };
     if let count @ 1.. = replicas(node)
@@ -367,7 +371,7 @@ fn credentials(config: &Config) -> Result<Option<Credentials>, CredentialsError>
 
 fn node_config(
     config: &Config,
-    listened: SocketAddr,
+    bound_address: SocketAddr,
     credentials: Option<Credentials>,
     hooks: TestHooks,
 ) -> NodeConfig {
@@ -380,7 +384,7 @@ fn node_config(
         data_dir: config.data_dir.clone(),
         peer_listen: config.peer_addr,
         peer_advertised: config.advertise_peer_addr.as_ref().map(text),
-        client_advertised: advertised.unwrap_or_else(|| listened.to_string()),
+        client_advertised: advertised.unwrap_or_else(|| bound_address.to_string()),
         seeds: config.seeds.iter().map(text).collect(),
         value_bytes_max: config.value_bytes_max.get(),
         memory_bytes: config.memory_bytes.get(),
@@ -395,14 +399,14 @@ fn node_config(
     }
 }
 
-async fn either(terminate: &mut Signal, interrupt: &mut Signal) -> &'static str {
+async fn next_signal(terminate: &mut Signal, interrupt: &mut Signal) -> &'static str {
     tokio::select! {
         _ = terminate.recv() => "SIGTERM",
         _ = interrupt.recv() => "SIGINT",
     }
 }
 
-async fn keep_metrics(metrics: Arc<Metrics>) {
+async fn run_metrics_upkeep(metrics: Arc<Metrics>) {
     let mut ticks = tokio::time::interval(UPKEEP_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -412,12 +416,12 @@ async fn keep_metrics(metrics: Arc<Metrics>) {
 }
 
 /// Makes a panic in any thread abort the process, because a node that has lost a component would still look alive. The location and message are printed on one line.
-fn end_the_process_on_panic() {
+fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("a thread");
         let line = panic.to_string().replace('\n', " ");
-        storage::last_words(Some(format!("internal error in {name}: {line}")));
+        storage::flush_log_and_print(Some(format!("internal error in {name}: {line}")));
         std::process::abort();
     }));
 }

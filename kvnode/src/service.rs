@@ -12,28 +12,28 @@ use futures_util::future::BoxFuture;
 use kvapi::NodeInfo;
 use kvapi::scan::ScanOrder;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
-use kvcore::decisions::bootstrap::Founded;
-use kvcore::decisions::bootstrap::{FoundingOptions, InitError, SeedInCluster};
-use kvcore::partition::{Command, Record, Restored, WriteOutcome};
+use kvcore::decisions::bootstrap::BootstrapSummary;
+use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
+use kvcore::partition::{Command, Record, RestoredRecord, WriteOutcome};
 use kvcore::report::NodeReport;
 use kvcore::{Level, Version};
 use kvredis::Reply;
+use kvredis::multi_key::KeysRead;
 use kvredis::script::{Script, ScriptId};
-use kvredis::several::KeysRead;
 use kvredis::transaction::{Transaction, Verdict};
 use placement::{Epoch, NodeId, NodeName, PartitionId};
 use thiserror::Error;
 
 use crate::observability::hot_keys::HottestKeys;
-use crate::observability::traffic::Lately;
-use crate::rate_limits::Use;
-use crate::router::contents::{Contents, ContentsWanted};
+use crate::observability::traffic::RecentTraffic;
+use crate::rate_limits::Access;
+use crate::router::contents::{Contents, ContentsRequest};
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
-use crate::rpc::listing::KeyRange;
+use crate::rpc::scan::KeyRange;
 use crate::view::{View, ViewHandle};
-use crate::watch::{Interest, Position, WatchError, Watching};
+use crate::watch::{Position, Subscription, WatchError, WatchHandle};
 
 /// An error of a leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -103,16 +103,16 @@ pub trait KeyService: Debug + Send + Sync + 'static {
     /// Starts a watch, either now or at the position from a resume token.
     fn watch(
         &self,
-        interest: Interest,
+        interest: Subscription,
         from: Option<Position>,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Watching, WatchError>>;
+    ) -> BoxFuture<'_, Result<WatchHandle, WatchError>>;
 }
 
 /// Runs the transactions, scripts and atomic reads of Redis clients.
 pub trait TransactionService: Debug + Send + Sync + 'static {
     /// Counts the keys of commands that are about to run as a transaction against the rate limits.
-    fn admit(&self, uses: &[(&[u8], Use)]) -> Result<(), RequestError>;
+    fn admit(&self, accesses: &[(&[u8], Access)]) -> Result<(), RequestError>;
 
     /// Runs a transaction, and waits for its verdict until the deadline.
     fn transact(
@@ -155,26 +155,26 @@ pub trait AdminService: KeyService {
     /// Bootstraps a cluster from the nodes at these peer addresses.
     fn init(
         &self,
-        founders: Vec<String>,
-        options: FoundingOptions,
-    ) -> BoxFuture<'_, Result<Founded, InitError>>;
+        initial_nodes: Vec<String>,
+        options: BootstrapOptions,
+    ) -> BoxFuture<'_, Result<BootstrapSummary, InitError>>;
 
     /// Collects reports on disks and replicas from the nodes that respond before the deadline. Queries only this node unless `include_peers` is set.
     fn reports(
         &self,
-        others: bool,
+        include_peers: bool,
         deadline: Instant,
     ) -> BoxFuture<'_, BTreeMap<NodeId, NodeReport>>;
 
     /// Collects the hottest keys of the nodes that respond before the deadline. Queries only this node unless `include_peers` is set.
     fn hot_keys(
         &self,
-        others: bool,
+        include_peers: bool,
         deadline: Instant,
     ) -> BoxFuture<'_, BTreeMap<NodeId, HottestKeys>>;
 
     /// Returns the recent client traffic of all nodes, as far as they respond before the deadline.
-    fn answered_lately(&self, deadline: Instant) -> BoxFuture<'_, Lately>;
+    fn recent_traffic(&self, deadline: Instant) -> BoxFuture<'_, RecentTraffic>;
 
     /// Returns the newest supported feature level of each node that responds before the deadline.
     fn supported_levels(&self, deadline: Instant) -> BoxFuture<'_, BTreeMap<NodeId, Level>>;
@@ -198,7 +198,7 @@ pub trait AdminService: KeyService {
     fn recover_group0(
         &self,
         node: NodeId,
-        gone: BTreeSet<NodeId>,
+        lost: BTreeSet<NodeId>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>>;
 
@@ -221,7 +221,7 @@ pub trait AdminService: KeyService {
     /// Streams the contents of a partition from the local replica.
     fn contents(
         &self,
-        wanted: ContentsWanted,
+        request: ContentsRequest,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Contents, RequestError>>;
 
@@ -229,7 +229,7 @@ pub trait AdminService: KeyService {
     fn restore(
         &self,
         above: Version,
-        records: Vec<Restored>,
+        records: Vec<RestoredRecord>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>>;
 

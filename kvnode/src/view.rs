@@ -33,7 +33,7 @@ impl View {
     }
 
     /// Builds the next view. Reuses the ring if it is unchanged, which is the common case.
-    fn followed_by(&self, state: Arc<ClusterState>) -> Self {
+    fn successor(&self, state: Arc<ClusterState>) -> Self {
         let ring = match state.ring.checksum() == self.state.ring.checksum() {
             true => Arc::clone(&self.ring),
             false => Arc::new(Ring::new(Arc::new(state.ring.clone()))),
@@ -72,7 +72,7 @@ impl View {
 
 fn measure(meters: &[Meter], state: &ClusterState) -> Vec<Meter> {
     let measure = |plan: &Plan| {
-        let throttle = state.settings.copy_rate(&plan.changes);
+        let throttle = state.settings.transfer_rate(&plan.changes);
         match meters.iter().find(|meter| meter.plan() == plan.id) {
             Some(meter) => meter.observe(plan, throttle, now_ms()),
             None => Meter::new(plan, throttle, now_ms()),
@@ -162,9 +162,9 @@ impl ViewHandle {
 
     /// Whether a snapshot transfer to `node` restores the group's redundancy: the node is a lagging voter, or it replaces an evicted node.
     #[must_use]
-    pub fn restores(&self, node: NodeId, group: GroupId) -> bool {
+    pub fn restores_redundancy(&self, node: NodeId, group: GroupId) -> bool {
         let is_member = |view: &View| view.state.members(group).iter().any(|it| it.node == node);
-        let comes_for_a_lost_one = |view: &View| {
+        let replaces_evicted_node = |view: &View| {
             let repairs = view.state.plans.iter().filter(|plan| plan.lost().next().is_some());
             let mut moves = repairs.flat_map(|plan| &plan.moves).filter(|it| !it.is_over());
             moves.any(|moved| {
@@ -172,7 +172,7 @@ impl ViewHandle {
                     && moved.gain.is_some_and(|gain| gain.node == node)
             })
         };
-        self.with(|view| view.is_some_and(|view| is_member(view) || comes_for_a_lost_one(view)))
+        self.with(|view| view.is_some_and(|view| is_member(view) || replaces_evicted_node(view)))
     }
 
     /// Returns the time since the view was last confirmed to be group 0's latest, or `None` without a view.
@@ -209,7 +209,7 @@ impl ViewHandle {
         let millis = timeout.and_then(|it| u64::try_from(it.as_millis()).ok());
         self.shared.election_timeout_ms.store(millis.unwrap_or(0), Ordering::Relaxed);
         let view = match self.load() {
-            Some(current) => current.followed_by(state),
+            Some(current) => current.successor(state),
             None => View::new(state),
         };
         let epoch = view.epoch();

@@ -14,7 +14,7 @@ use crate::script::{Script, ScriptId};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
     /// A command whose reply is known after parsing, such as `PING`.
-    Answered(Reply),
+    Immediate(Reply),
     /// A command on the connection or the node.
     Session(Session),
     /// A command on one key.
@@ -22,18 +22,18 @@ pub enum Call {
     /// A multi-key command such as `MGET` or `DEL`, with one operation per key.
     Keys(Vec<Operation>, Combine),
     /// `MSET` or `MSETNX`.
-    Together(Together),
+    MultiSet(MultiSet),
     /// `SCAN`.
     Scan(Scan),
     /// `DBSIZE`.
-    Size,
+    DbSize,
     /// `KEYS` with a pattern.
-    Names(Bytes),
+    ListKeys(Bytes),
     /// `FLUSHDB`.
     FlushDatabase,
     /// `FLUSHALL`.
     FlushAll,
-    Transfer(Transfer),
+    CopyOrRename(CopyOrRename),
     Eval(Eval),
     /// A command on the script cache.
     Scripts(ScriptCall),
@@ -43,7 +43,7 @@ pub enum Call {
 
 /// `RENAME`, `RENAMENX` or `COPY`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Transfer {
+pub struct CopyOrRename {
     /// The source key.
     pub from: Bytes,
     /// The destination key.
@@ -146,11 +146,11 @@ pub enum Session {
     /// `CLIENT SETNAME`.
     SetName(Bytes),
     /// `CLIENT INFO`.
-    Describe,
+    ClientInfo,
     /// `INFO` with the requested sections. An empty list selects all sections.
     Info(Vec<Bytes>),
     /// `CONFIG GET` with name patterns.
-    Settings(Vec<Bytes>),
+    ConfigGet(Vec<Bytes>),
     Cluster(ClusterQuery),
     Select(Database),
     /// `RESET`, which restores the connection's initial state.
@@ -160,32 +160,32 @@ pub enum Session {
 
 /// `MSET` or `MSETNX`. The write is atomic for keys that share a tag.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Together {
+pub struct MultiSet {
     /// The keys and their values. If the request repeats a key, its last value wins.
     pub pairs: Vec<(Bytes, Bytes)>,
     /// Whether all keys must be absent.
     pub only_new: bool,
 }
 
-impl Together {
+impl MultiSet {
     /// Returns the writes, which must be applied as one batch.
     #[must_use]
     pub fn writes(self) -> Vec<Write> {
         let condition = if self.only_new { Condition::Absent } else { Condition::Always };
         let write = |(key, value)| {
             let action = Action::Put { value, content_type: None, lifetime: Lifetime::Unlimited };
-            Write { key, action, condition, once: None }
+            Write { key, action, condition, idempotency_key: None }
         };
         self.pairs.into_iter().map(write).collect()
     }
 
     /// Converts the outcome of the batch to the command's reply.
     #[must_use]
-    pub fn answer(only_new: bool, outcome: WriteOutcome) -> Reply {
+    pub fn reply(only_new: bool, outcome: WriteOutcome) -> Reply {
         match Event::of(outcome) {
             Some(Event::Written(_)) if only_new => Reply::flag(true),
             Some(Event::Written(_)) => Reply::OK,
-            Some(Event::Refused(_)) if only_new => Reply::flag(false),
+            Some(Event::Rejected(_)) if only_new => Reply::flag(false),
             _ => Reply::error("unexpected result for this command"),
         }
     }
@@ -207,24 +207,24 @@ pub struct Scan {
 impl Call {
     /// Returns the keys that the call names, and how it uses them.
     #[must_use]
-    pub fn uses(&self) -> Vec<KeyUse<'_>> {
+    pub fn key_uses(&self) -> Vec<KeyUse<'_>> {
         let used = |reads, writes| move |key| KeyUse { key, reads, writes };
         match self {
             Self::Key(operation) => vec![operation.key_use()],
             Self::Keys(operations, _) => operations.iter().map(Operation::key_use).collect(),
-            Self::Together(it) => {
+            Self::MultiSet(it) => {
                 it.pairs.iter().map(|(key, _)| key).map(used(false, true)).collect()
             }
-            Self::Transfer(it) => {
+            Self::CopyOrRename(it) => {
                 vec![used(true, it.is_rename)(&it.from), used(false, true)(&it.to)]
             }
             Self::Eval(eval) => eval.keys.iter().map(used(false, false)).collect(),
             Self::Control(Control::Watch(keys)) => keys.iter().map(used(true, false)).collect(),
-            Self::Answered(_)
+            Self::Immediate(_)
             | Self::Session(_)
             | Self::Scan(_)
-            | Self::Size
-            | Self::Names(_)
+            | Self::DbSize
+            | Self::ListKeys(_)
             | Self::FlushDatabase
             | Self::FlushAll
             | Self::Scripts(_)
@@ -235,7 +235,7 @@ impl Call {
     /// Whether all keys of the call share a tag.
     #[must_use]
     pub fn has_one_tag(&self) -> bool {
-        self.uses().windows(2).all(|pair| share_tag(pair[0].key, pair[1].key))
+        self.key_uses().windows(2).all(|pair| share_tag(pair[0].key, pair[1].key))
     }
 
     /// Whether the call may change a key.
@@ -245,16 +245,16 @@ impl Call {
             Self::Key(operation) => operation.writes(),
             Self::Keys(operations, _) => operations.iter().any(Operation::writes),
             Self::Eval(eval) => !eval.is_read_only,
-            Self::Together(_)
-            | Self::Transfer(_)
+            Self::MultiSet(_)
+            | Self::CopyOrRename(_)
             | Self::FlushDatabase
             | Self::FlushAll
             | Self::Control(Control::Exec) => true,
-            Self::Answered(_)
+            Self::Immediate(_)
             | Self::Session(_)
             | Self::Scan(_)
-            | Self::Size
-            | Self::Names(_)
+            | Self::DbSize
+            | Self::ListKeys(_)
             | Self::Scripts(_)
             | Self::Control(_) => false,
         }
@@ -262,7 +262,7 @@ impl Call {
 
     /// Whether an unauthenticated client may send this call.
     #[must_use]
-    pub fn is_for_strangers(&self) -> bool {
+    pub fn is_allowed_unauthenticated(&self) -> bool {
         matches!(
             self,
             Self::Session(

@@ -41,13 +41,13 @@ fn one(pattern: &[u8], byte: u8) -> Option<usize> {
         [] => None,
         [b'?', ..] => Some(1),
         [b'\\', literal, ..] => (*literal == byte).then_some(2),
-        [b'[', set @ ..] => in_set(set, byte).map(|length| length + 1),
+        [b'[', set @ ..] => match_set(set, byte).map(|length| length + 1),
         [literal, ..] => (*literal == byte).then_some(1),
     }
 }
 
 /// Matches a byte against a set, given without its opening bracket. Returns the set's length if it matches. An unclosed set extends to the end of the pattern.
-fn in_set(set: &[u8], byte: u8) -> Option<usize> {
+fn match_set(set: &[u8], byte: u8) -> Option<usize> {
     let is_negated = set.first() == Some(&b'^');
     let mut at = usize::from(is_negated);
     let mut is_found = false;
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pattern_begins_with_is_known() {
+    fn the_literal_prefix_ends_at_the_first_special_byte() {
         assert_eq!(prefix(b"user:*"), b"user:");
         assert_eq!(prefix(b"a\\*"), b"a");
         assert_eq!(prefix(b"{shop}/1"), b"{shop}/1");

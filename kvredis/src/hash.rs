@@ -73,18 +73,18 @@ pub enum HashWrite {
     /// `HMSET`, which returns `OK`.
     SetMany(Vec<(Bytes, Bytes)>),
     /// `HSETNX`.
-    Create(Bytes, Bytes),
+    SetIfAbsent(Bytes, Bytes),
     /// `HDEL`.
     Delete(Vec<Bytes>),
     /// `HINCRBY`.
-    Add(Bytes, i64),
+    Increment(Bytes, i64),
     /// `HINCRBYFLOAT`.
-    AddFloat(Bytes, Float),
+    IncrementFloat(Bytes, Float),
 }
 
 impl HashRead {
     /// Executes the read on a record. Copies only the requested fields, unless the command can return any field.
-    pub(crate) fn answer(&self, record: Option<&Record>) -> Result<Reply, Reply> {
+    pub(crate) fn execute(&self, record: Option<&Record>) -> Result<Reply, Reply> {
         let mut wanted: Vec<&[u8]> = match self {
             Self::Get(field) | Self::Exists(field) | Self::ValueLength(field) => vec![&field[..]],
             Self::GetMany(fields) => fields.iter().map(|field| &field[..]).collect(),
@@ -213,24 +213,24 @@ impl Hash {
         Ok(match write {
             HashWrite::Set(pairs) => (Reply::count(self.set(pairs, bytes_max)?), true),
             HashWrite::SetMany(pairs) => self.set(pairs, bytes_max).map(|_| (Reply::OK, true))?,
-            HashWrite::Create(field, _) if self.fields.contains_key(field) => {
+            HashWrite::SetIfAbsent(field, _) if self.fields.contains_key(field) => {
                 (Reply::flag(false), false)
             }
-            HashWrite::Create(field, value) => {
+            HashWrite::SetIfAbsent(field, value) => {
                 (Reply::count(self.set(&[(field.clone(), value.clone())], bytes_max)?), true)
             }
             HashWrite::Delete(fields) => {
                 let count = self.delete(fields, bytes_max)?;
                 (Reply::count(count), count > 0)
             }
-            HashWrite::Add(field, by) => {
+            HashWrite::Increment(field, by) => {
                 let number = self.get(field).map_or(Some(0), |value| integer(value));
                 let number = number.ok_or_else(|| Reply::error("hash value is not an integer"))?;
                 let sum = number.checked_add(*by).ok_or_else(|| Reply::error(strings::OVERFLOW))?;
                 self.set(&[(field.clone(), sum.to_string().into())], bytes_max)?;
                 (Reply::Number(sum), true)
             }
-            HashWrite::AddFloat(field, by) => {
+            HashWrite::IncrementFloat(field, by) => {
                 let invalid = || Reply::error("hash value is not a float");
                 let number = self.get(field).map(|value| Float::parse(value).ok_or_else(invalid));
                 let sum = by.added_to(number.transpose()?.as_ref())?;

@@ -15,7 +15,7 @@ const SLOTS: i64 = 16384;
 
 /// The node's configuration and statistics, as reported to Redis clients.
 #[derive(Clone, Debug)]
-pub struct Facts {
+pub struct ServerInfo {
     /// The node's name.
     pub node: String,
     /// The version of ringkv.
@@ -55,7 +55,7 @@ struct KeyCount {
 impl KeyCounts {
     /// Whether `INFO` explicitly requests the section. Counting reads every key, so it is excluded from `all` and the default, which clients and exporters request constantly.
     #[must_use]
-    pub fn are_wanted(sections: &[Bytes]) -> bool {
+    pub fn are_requested(sections: &[Bytes]) -> bool {
         sections.iter().any(|name| name.eq_ignore_ascii_case(b"keyspace"))
     }
 
@@ -77,7 +77,7 @@ impl KeyCounts {
     }
 }
 
-impl Facts {
+impl ServerInfo {
     /// Returns the reply to `INFO` with the requested sections, or with all sections if none is named.
     #[must_use]
     pub fn info(&self, wanted: &[Bytes], counts: Option<&KeyCounts>) -> Reply {
@@ -195,7 +195,7 @@ impl Facts {
 
     /// Returns the reply to `CONFIG GET` with these patterns.
     #[must_use]
-    pub fn settings(&self, patterns: &[Bytes]) -> Reply {
+    pub fn config_get(&self, patterns: &[Bytes]) -> Reply {
         let settings = [
             // Every write is on disk before it is acknowledged.
             ("appendfsync", "always".to_owned()),

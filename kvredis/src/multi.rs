@@ -25,7 +25,7 @@ pub enum CrossTag {
 impl CrossTag {
     /// Returns the error for keys that must share a tag regardless of the setting.
     #[must_use]
-    pub fn never() -> Reply {
+    pub fn cross_slot_error() -> Reply {
         Reply::Error(strings::CROSS_SLOT.to_owned())
     }
 
@@ -98,29 +98,30 @@ impl Plan {
             plan.parts[part].watched.push((key, condition));
         }
         // A script without declared keys can use any key, so it must run in order with all other commands.
-        let any_key =
-            queued.iter().find_map(|it| Some(it.call.as_ref().ok()?.uses().first()?.key.clone()));
+        let any_key = queued
+            .iter()
+            .find_map(|it| Some(it.call.as_ref().ok()?.key_uses().first()?.key.clone()));
         for Queued { step, call } in queued {
             let slot = match call {
-                Err(reply) | Ok(Call::Answered(reply)) => Slot::Ready(reply),
+                Err(reply) | Ok(Call::Immediate(reply)) => Slot::Ready(reply),
                 Ok(Call::Eval(eval)) if eval.keys.is_empty() => {
                     is_indivisible = true;
                     let (part, index) = plan.add(any_key.as_ref(), step);
                     Slot::Step(part, index)
                 }
-                Ok(call) => plan.place(step, call)?,
+                Ok(call) => plan.assign(step, call)?,
             };
             plan.slots.push(slot);
         }
         match plan.parts.len() {
             0 | 1 => Ok(plan),
-            _ if is_indivisible => Err(CrossTag::never()),
+            _ if is_indivisible => Err(CrossTag::cross_slot_error()),
             _ => cross_tag.require_split().map(|()| plan),
         }
     }
 
-    fn place(&mut self, step: Step, call: Call) -> Result<Slot, Reply> {
-        let Some(first) = call.uses().first().map(|used| used.key.clone()) else {
+    fn assign(&mut self, step: Step, call: Call) -> Result<Slot, Reply> {
+        let Some(first) = call.key_uses().first().map(|used| used.key.clone()) else {
             return Ok(Slot::Local(call));
         };
         let (words_per_key, combine) = match &call {
@@ -129,8 +130,8 @@ impl Plan {
                 return Ok(Slot::Step(part, index));
             }
             Call::Keys(_, combine) => (1, Some(*combine)),
-            Call::Together(together) if !together.only_new => (2, None),
-            _ => return Err(CrossTag::never()),
+            Call::MultiSet(multi_set) if !multi_set.only_new => (2, None),
+            _ => return Err(CrossTag::cross_slot_error()),
         };
         let Step { database, words } = step;
         let pieces = words[1..].chunks(words_per_key).map(|piece| {

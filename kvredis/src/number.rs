@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_written_in_one_way() {
+    fn only_canonical_integers_are_accepted() {
         let number = |text: &str| integer(text.as_bytes());
         assert_eq!(number("0"), Some(0));
         assert_eq!(number("-12"), Some(-12));

@@ -2,11 +2,11 @@
 //!
 //! Most commands are one write. A command that returns the value it replaces is an atomic batch that starts with a read. A command that depends on the current value reads it, writes on the condition that its version is unchanged, and restarts on a conflict. To make that safe, changing a key's expiry here also gives the key a new version.
 
-mod look;
+mod lookup;
 
 use bytes::Bytes;
 use kvcore::partition::{
-    Action, Command, Condition, Lifetime, Record, Settled, Write, WriteOutcome, WriteResult,
+    Action, Command, Condition, Lifetime, Record, StoredResult, Write, WriteOutcome, WriteResult,
 };
 use kvcore::{Level, Version};
 
@@ -15,8 +15,8 @@ use crate::hash::{self, Hash, HashRead, HashWrite, is_hash};
 use crate::number::Float;
 use crate::reply::Reply;
 use crate::strings;
-pub use look::Look;
-pub(crate) use look::range;
+pub use lookup::Lookup;
+pub(crate) use lookup::range;
 
 /// The inputs of an operation other than its key.
 #[derive(Clone, Copy, Debug)]
@@ -32,13 +32,13 @@ pub struct Context {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The operation is starting or restarting.
-    Begun,
+    Start,
     /// The key was read.
     Read(Option<Record>),
     /// The writes took effect, with these results.
     Written(Vec<WriteResult>),
     /// A write was rejected, so no write of its batch took effect.
-    Refused(WriteResult),
+    Rejected(WriteResult),
 }
 
 /// The next step that the caller must perform for an operation.
@@ -49,41 +49,41 @@ pub enum Effect {
     /// Apply these writes atomically.
     Write(Vec<Write>),
     /// Send this reply. The operation is complete.
-    Answer(Reply),
+    Reply(Reply),
     /// Apply this write and send the reply. If the write's condition fails, continue with [`Event::Start`].
     Replace(Write, Reply),
 }
 
 /// When a value expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ends {
+pub enum Expiry {
     Never,
     /// Keeps the expiry of the previous value.
     Kept,
     /// A time in Unix milliseconds, computed from a TTL, and possibly in the past. The leader receives the TTL, so the nodes' clocks need not agree.
-    At(i64),
+    FromTtl(i64),
     /// A time in Unix milliseconds, given by the client, and possibly in the past. It is stored exactly.
-    Exactly(i64),
+    Absolute(i64),
 }
 
-impl Ends {
+impl Expiry {
     fn lifetime(self, context: &Context) -> Lifetime {
         let unsigned = |at| u64::try_from(at).unwrap_or(0);
         match self {
             Self::Never => Lifetime::Unlimited,
             Self::Kept => Lifetime::Kept,
-            Self::Exactly(at)
+            Self::Absolute(at)
                 if context.level >= Level::ABSOLUTE_EXPIRY && unsigned(at) > context.now_ms =>
             {
                 Lifetime::Until(unsigned(at))
             }
-            Self::At(at) | Self::Exactly(at) => {
+            Self::FromTtl(at) | Self::Absolute(at) => {
                 Lifetime::Millis(unsigned(at).saturating_sub(context.now_ms))
             }
         }
     }
 
-    fn is_over(self, context: &Context) -> bool {
+    fn is_past(self, context: &Context) -> bool {
         matches!(self.lifetime(context), Lifetime::Millis(0))
     }
 }
@@ -92,32 +92,32 @@ impl Ends {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExpiryRule {
     /// `NX`.
-    pub none: bool,
+    pub if_no_expiry: bool,
     /// `XX`.
-    pub some: bool,
+    pub if_has_expiry: bool,
     /// `GT`: the new expiry is later. A key without an expiry counts as expiring last.
-    pub earlier: bool,
+    pub if_greater: bool,
     /// `LT`: the new expiry is earlier.
-    pub later: bool,
+    pub if_less: bool,
 }
 
 impl ExpiryRule {
-    fn allows(self, current: Option<u64>, ends: Ends) -> bool {
-        let (Ends::At(new) | Ends::Exactly(new)) = ends else { return true };
+    fn allows(self, current: Option<u64>, expiry: Expiry) -> bool {
+        let (Expiry::FromTtl(new) | Expiry::Absolute(new)) = expiry else { return true };
         let current = current.map(|at| i64::try_from(at).unwrap_or(i64::MAX));
-        let refusals = [
-            self.none && current.is_some(),
-            self.some && current.is_none(),
-            self.earlier && current.is_none_or(|current| new <= current),
-            self.later && current.is_some_and(|current| new >= current),
+        let violations = [
+            self.if_no_expiry && current.is_some(),
+            self.if_has_expiry && current.is_none(),
+            self.if_greater && current.is_none_or(|current| new <= current),
+            self.if_less && current.is_some_and(|current| new >= current),
         ];
-        !refusals.contains(&true)
+        !violations.contains(&true)
     }
 }
 
 /// How the reply to a conditional write reports success and failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum ReplyFormat {
     /// `OK` or null.
     Status,
     /// 1 or 0.
@@ -126,27 +126,27 @@ pub enum Told {
 
 /// What a command does to its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Deed {
+pub enum OperationKind {
     /// Reads the string, or the key's type or expiry.
-    Look(Look),
+    Lookup(Lookup),
     /// Stores a value.
     Put {
         value: Bytes,
-        ends: Ends,
+        expiry: Expiry,
         condition: Condition,
-        told: Told,
+        reply_format: ReplyFormat,
     },
     /// Stores a value and returns the previous value.
-    Exchange {
+    GetAndSet {
         value: Bytes,
-        ends: Ends,
+        expiry: Expiry,
         condition: Condition,
     },
     Delete,
     /// `GETDEL`.
-    Take,
+    GetAndDelete,
     /// `INCRBY` and its variants.
-    Add(i64),
+    Increment(i64),
     Append(Bytes),
     /// `SETRANGE`.
     Overwrite {
@@ -155,13 +155,13 @@ pub enum Deed {
         part: Bytes,
     },
     /// `GETEX`.
-    LookAndExpire(Ends),
+    GetAndExpire(Expiry),
     /// `EXPIRE` and its variants.
-    Expire(Ends, ExpiryRule),
+    Expire(Expiry, ExpiryRule),
     /// Removes the key's expiry.
     Persist,
     /// `INCRBYFLOAT`.
-    AddFloat(Float),
+    IncrementFloat(Float),
     ReadHash(HashRead),
     WriteHash(HashWrite),
 }
@@ -171,7 +171,7 @@ pub enum Deed {
 pub struct Operation {
     /// The stored key.
     pub key: Bytes,
-    pub deed: Deed,
+    pub kind: OperationKind,
 }
 
 impl Event {
@@ -179,13 +179,15 @@ impl Event {
     #[must_use]
     pub fn of(outcome: WriteOutcome) -> Option<Self> {
         let settled = match outcome {
-            WriteOutcome::Settled { settled, is_repeat: _ } => settled,
+            WriteOutcome::Completed { stored_result, is_repeat: _ } => stored_result,
             _ => return None,
         };
         Some(match settled {
-            Settled::One(result) if result.is_success() => Self::Written(vec![result]),
-            Settled::All(results) => Self::Written(results),
-            Settled::One(result) | Settled::None { place: _, result } => Self::Refused(result),
+            StoredResult::Single(result) if result.is_success() => Self::Written(vec![result]),
+            StoredResult::Batch(results) => Self::Written(results),
+            StoredResult::Single(result) | StoredResult::BatchAborted { position: _, result } => {
+                Self::Rejected(result)
+            }
         })
     }
 }
@@ -201,19 +203,19 @@ impl Operation {
     #[must_use]
     pub fn reads(&self) -> bool {
         matches!(
-            self.deed,
-            Deed::Look(_)
-                | Deed::ReadHash(_)
-                | Deed::Exchange { .. }
-                | Deed::Take
-                | Deed::LookAndExpire(_)
+            self.kind,
+            OperationKind::Lookup(_)
+                | OperationKind::ReadHash(_)
+                | OperationKind::GetAndSet { .. }
+                | OperationKind::GetAndDelete
+                | OperationKind::GetAndExpire(_)
         )
     }
 
     /// Whether the operation may change its key.
     #[must_use]
     pub fn writes(&self) -> bool {
-        !matches!(self.deed, Deed::Look(_) | Deed::ReadHash(_))
+        !matches!(self.kind, OperationKind::Lookup(_) | OperationKind::ReadHash(_))
     }
 
     #[must_use]
@@ -224,82 +226,91 @@ impl Operation {
     /// Whether this is a write that depends on the value's type. Such a write must run in a transaction once hashes can exist.
     #[must_use]
     pub fn writes_by_type(&self) -> bool {
-        self.writes_string() || matches!(self.deed, Deed::WriteHash(_))
+        self.writes_string() || matches!(self.kind, OperationKind::WriteHash(_))
     }
 
     /// Whether this is a write that must fail on a hash. [`OperationKind::Increment`] fails anyway, because a hash is not a number.
     pub(crate) fn writes_string(&self) -> bool {
         matches!(
-            self.deed,
-            Deed::Exchange { .. }
-                | Deed::Take
-                | Deed::Append(_)
-                | Deed::Overwrite { .. }
-                | Deed::LookAndExpire(_)
-                | Deed::AddFloat(_)
+            self.kind,
+            OperationKind::GetAndSet { .. }
+                | OperationKind::GetAndDelete
+                | OperationKind::Append(_)
+                | OperationKind::Overwrite { .. }
+                | OperationKind::GetAndExpire(_)
+                | OperationKind::IncrementFloat(_)
         )
     }
 
     /// Whether the operation is always a single write. Several such operations on one key can share a log entry.
     #[must_use]
     pub fn is_one_write(&self) -> bool {
-        matches!(self.deed, Deed::Put { .. } | Deed::Delete | Deed::Add(_))
+        matches!(
+            self.kind,
+            OperationKind::Put { .. } | OperationKind::Delete | OperationKind::Increment(_)
+        )
     }
 
     /// Advances the state machine and returns the next effect.
     pub fn next(&self, event: Event, context: &Context) -> Effect {
         match event {
-            Event::Begun => self.begin(context),
-            Event::Read(record) => self.decide(record, context).unwrap_or_else(Effect::Answer),
-            Event::Written(results) => Effect::Answer(self.done(results)),
-            Event::Refused(result) => self.refused(&result),
+            Event::Start => self.begin(context),
+            Event::Read(record) => self.on_read(record, context).unwrap_or_else(Effect::Reply),
+            Event::Written(results) => Effect::Reply(self.on_written(results)),
+            Event::Rejected(result) => self.on_rejected(&result),
         }
     }
 
     fn begin(&self, context: &Context) -> Effect {
-        let lifetime = |ends: Ends| ends.lifetime(context);
-        let put = |value: &Bytes, ends: Ends, condition: Condition| {
-            let (value, lifetime) = (value.clone(), lifetime(ends));
+        let lifetime = |expiry: Expiry| expiry.lifetime(context);
+        let put = |value: &Bytes, expiry: Expiry, condition: Condition| {
+            let (value, lifetime) = (value.clone(), lifetime(expiry));
             self.write(Action::Put { value, content_type: None, lifetime }, condition)
         };
         let read = self.write(Action::Read, Condition::Always);
-        Effect::Write(match &self.deed {
-            Deed::Look(_)
-            | Deed::Overwrite { .. }
-            | Deed::Persist
-            | Deed::AddFloat(_)
-            | Deed::ReadHash(_)
-            | Deed::WriteHash(_) => return Effect::Read,
-            Deed::Put { value, ends, condition, told: _ } => vec![put(value, *ends, *condition)],
-            Deed::Exchange { value, ends, condition } => vec![read, put(value, *ends, *condition)],
-            Deed::Delete => vec![self.write(Action::Delete, Condition::Present)],
-            Deed::Take => vec![read, self.write(Action::Delete, Condition::Present)],
-            Deed::Add(by) => {
+        Effect::Write(match &self.kind {
+            OperationKind::Lookup(_)
+            | OperationKind::Overwrite { .. }
+            | OperationKind::Persist
+            | OperationKind::IncrementFloat(_)
+            | OperationKind::ReadHash(_)
+            | OperationKind::WriteHash(_) => return Effect::Read,
+            OperationKind::Put { value, expiry, condition, reply_format: _ } => {
+                vec![put(value, *expiry, *condition)]
+            }
+            OperationKind::GetAndSet { value, expiry, condition } => {
+                vec![read, put(value, *expiry, *condition)]
+            }
+            OperationKind::Delete => vec![self.write(Action::Delete, Condition::Present)],
+            OperationKind::GetAndDelete => {
+                vec![read, self.write(Action::Delete, Condition::Present)]
+            }
+            OperationKind::Increment(by) => {
                 let action = Action::Increment { by: *by, lifetime: Lifetime::Unlimited };
                 vec![self.write(action, Condition::Always)]
             }
-            Deed::Append(more) => {
+            OperationKind::Append(more) => {
                 let bytes_max = context.value_bytes_max;
                 vec![self.append(more.clone(), Condition::Always, bytes_max), read]
             }
-            Deed::LookAndExpire(ends) => {
+            OperationKind::GetAndExpire(expiry) => {
                 let mut writes = vec![read];
-                writes.extend(self.expire(*ends, Condition::Present, context));
+                writes.extend(self.expire(*expiry, Condition::Present, context));
                 writes
             }
-            Deed::Expire(ends, rule) if *rule == ExpiryRule::default() => {
-                self.expire(*ends, Condition::Present, context)
+            OperationKind::Expire(expiry, rule) if *rule == ExpiryRule::default() => {
+                self.expire(*expiry, Condition::Present, context)
             }
-            Deed::Expire(_, _) => return Effect::Read,
+            OperationKind::Expire(_, _) => return Effect::Read,
         })
     }
 
     /// Chooses the next effect after the key has been read.
-    fn decide(&self, record: Option<Record>, context: &Context) -> Result<Effect, Reply> {
+    fn on_read(&self, record: Option<Record>, context: &Context) -> Result<Effect, Reply> {
         let record = record.as_ref();
         let unchanged = record.map_or(Condition::Absent, |it| Condition::Version(it.version));
         let expires_at_ms = record.and_then(|record| record.expires_at_ms);
-        let needs_string = self.writes_string() || matches!(self.deed, Deed::Add(_));
+        let needs_string = self.writes_string() || matches!(self.kind, OperationKind::Increment(_));
         if needs_string && record.is_some_and(is_hash) {
             return Err(wrong_type());
         }
@@ -308,29 +319,29 @@ impl Operation {
             Effect::Replace(self.write(action, unchanged), reply)
         };
         let content_type = || record.and_then(|record| record.content_type.clone());
-        Ok(match &self.deed {
-            Deed::Look(look) => Effect::Answer(look.answer(record, context.now_ms)),
-            Deed::Overwrite { offset, part } => {
+        Ok(match &self.kind {
+            OperationKind::Lookup(lookup) => Effect::Reply(lookup.reply(record, context.now_ms)),
+            OperationKind::Overwrite { offset, part } => {
                 let before = record.map(|record| &record.value[..]).unwrap_or_default();
                 if part.is_empty() {
-                    return Ok(Effect::Answer(Reply::count(before.len())));
+                    return Ok(Effect::Reply(Reply::count(before.len())));
                 }
                 let mut value = before.to_vec();
                 overwrite(&mut value, *offset, part, context)?;
                 let length = Reply::count(value.len());
                 replace(value.into(), content_type(), length)
             }
-            Deed::AddFloat(by) => {
+            OperationKind::IncrementFloat(by) => {
                 let invalid = || Reply::error(strings::NOT_A_FLOAT);
                 let number = record.map(|record| Float::parse(&record.value).ok_or_else(invalid));
                 let sum = by.added_to(number.transpose()?.as_ref())?;
                 replace(sum.clone(), content_type(), Reply::Bulk(sum))
             }
-            Deed::ReadHash(read) => Effect::Answer(read.answer(record)?),
-            Deed::WriteHash(write) => {
+            OperationKind::ReadHash(read) => Effect::Reply(read.execute(record)?),
+            OperationKind::WriteHash(write) => {
                 let mut hash = Hash::of(record)?;
                 match hash.write(write, context.value_bytes_max)? {
-                    (reply, false) => Effect::Answer(reply),
+                    (reply, false) => Effect::Reply(reply),
                     (reply, true) if hash.is_empty() => {
                         Effect::Replace(self.write(Action::Delete, unchanged), reply)
                     }
@@ -339,110 +350,118 @@ impl Operation {
                     }
                 }
             }
-            Deed::Expire(ends, rule) if record.is_some() && rule.allows(expires_at_ms, *ends) => {
-                Effect::Write(self.expire(*ends, unchanged, context))
+            OperationKind::Expire(expiry, rule)
+                if record.is_some() && rule.allows(expires_at_ms, *expiry) =>
+            {
+                Effect::Write(self.expire(*expiry, unchanged, context))
             }
-            Deed::Persist if expires_at_ms.is_some() => {
-                Effect::Write(self.expire(Ends::Never, unchanged, context))
+            OperationKind::Persist if expires_at_ms.is_some() => {
+                Effect::Write(self.expire(Expiry::Never, unchanged, context))
             }
-            Deed::Expire(_, _) | Deed::Persist => Effect::Answer(Reply::flag(false)),
+            OperationKind::Expire(_, _) | OperationKind::Persist => {
+                Effect::Reply(Reply::flag(false))
+            }
             // The existing value made the conditional write fail. If the key has been deleted since, try again.
-            Deed::Exchange { .. } => match record {
-                Some(record) => Effect::Answer(Reply::Bulk(record.value.clone())),
+            OperationKind::GetAndSet { .. } => match record {
+                Some(record) => Effect::Reply(Reply::Bulk(record.value.clone())),
                 None => self.begin(context),
             },
-            Deed::Add(_) => Effect::Answer(Reply::error(strings::NOT_AN_INTEGER)),
-            Deed::Put { .. }
-            | Deed::Delete
-            | Deed::Take
-            | Deed::Append(_)
-            | Deed::LookAndExpire(_) => nonsense(),
+            OperationKind::Increment(_) => Effect::Reply(Reply::error(strings::NOT_AN_INTEGER)),
+            OperationKind::Put { .. }
+            | OperationKind::Delete
+            | OperationKind::GetAndDelete
+            | OperationKind::Append(_)
+            | OperationKind::GetAndExpire(_) => unexpected_result(),
         })
     }
 
     /// Builds the reply after the writes have taken effect.
-    fn done(&self, results: Vec<WriteResult>) -> Reply {
+    fn on_written(&self, results: Vec<WriteResult>) -> Reply {
         let read = |result: Option<&WriteResult>| match result {
             Some(WriteResult::Read(Some(bytes))) => Record::decode(bytes.clone()).ok().map(Some),
             Some(WriteResult::Read(None)) => Some(None),
             _ => None,
         };
-        match &self.deed {
-            Deed::Put { told: Told::Status, .. } => Reply::OK,
-            Deed::Put { told: Told::Flag, .. }
-            | Deed::Delete
-            | Deed::Expire(_, _)
-            | Deed::Persist => Reply::flag(true),
-            Deed::Exchange { .. } | Deed::Take | Deed::LookAndExpire(_) => {
-                match read(results.first()) {
-                    Some(record) => Look::Value.answer(record.as_ref(), 0),
-                    None => unread(),
-                }
-            }
-            Deed::Append(_) => match read(results.last()) {
-                Some(record) => Look::Length.answer(record.as_ref(), 0),
-                None => unread(),
+        match &self.kind {
+            OperationKind::Put { reply_format: ReplyFormat::Status, .. } => Reply::OK,
+            OperationKind::Put { reply_format: ReplyFormat::Flag, .. }
+            | OperationKind::Delete
+            | OperationKind::Expire(_, _)
+            | OperationKind::Persist => Reply::flag(true),
+            OperationKind::GetAndSet { .. }
+            | OperationKind::GetAndDelete
+            | OperationKind::GetAndExpire(_) => match read(results.first()) {
+                Some(record) => Lookup::Value.reply(record.as_ref(), 0),
+                None => result_unavailable(),
             },
-            Deed::Add(_) => match results.first() {
-                Some(WriteResult::Counted { version: _, number }) => Reply::Number(*number),
-                _ => unread(),
+            OperationKind::Append(_) => match read(results.last()) {
+                Some(record) => Lookup::Length.reply(record.as_ref(), 0),
+                None => result_unavailable(),
             },
-            Deed::Look(_)
-            | Deed::Overwrite { .. }
-            | Deed::AddFloat(_)
-            | Deed::ReadHash(_)
-            | Deed::WriteHash(_) => unread(),
+            OperationKind::Increment(_) => match results.first() {
+                Some(WriteResult::Incremented { version: _, number }) => Reply::Number(*number),
+                _ => result_unavailable(),
+            },
+            OperationKind::Lookup(_)
+            | OperationKind::Overwrite { .. }
+            | OperationKind::IncrementFloat(_)
+            | OperationKind::ReadHash(_)
+            | OperationKind::WriteHash(_) => result_unavailable(),
         }
     }
 
     /// Chooses the next effect after a write was rejected.
-    fn refused(&self, result: &WriteResult) -> Effect {
+    fn on_rejected(&self, result: &WriteResult) -> Effect {
         let text = match result {
-            WriteResult::ConditionFailed(current) => return self.overtaken(*current),
-            WriteResult::Absent => return self.overtaken(None),
+            WriteResult::ConditionFailed(current) => return self.on_condition_failed(*current),
+            WriteResult::Absent => return self.on_condition_failed(None),
             // Read the key, because the error depends on its type.
             WriteResult::NotANumber(_) => return Effect::Read,
             WriteResult::Overflow(_) => strings::OVERFLOW,
             WriteResult::TooLong { .. } => strings::TOO_LONG,
             WriteResult::Put(_)
             | WriteResult::Deleted(_)
-            | WriteResult::Counted { .. }
+            | WriteResult::Incremented { .. }
             | WriteResult::Touched(_)
             | WriteResult::Read(_)
             | WriteResult::Checked
-            | WriteResult::Unread => return nonsense(),
+            | WriteResult::ReadSkipped => return unexpected_result(),
         };
-        Effect::Answer(Reply::error(text))
+        Effect::Reply(Reply::error(text))
     }
 
     /// Chooses the next effect after a write's condition failed.
-    fn overtaken(&self, current: Option<Version>) -> Effect {
-        match &self.deed {
-            Deed::Put { told: Told::Status, .. } | Deed::Take | Deed::LookAndExpire(_) => {
-                Effect::Answer(Reply::Null)
+    fn on_condition_failed(&self, current: Option<Version>) -> Effect {
+        match &self.kind {
+            OperationKind::Put { reply_format: ReplyFormat::Status, .. }
+            | OperationKind::GetAndDelete
+            | OperationKind::GetAndExpire(_) => Effect::Reply(Reply::Null),
+            OperationKind::Put { reply_format: ReplyFormat::Flag, .. } | OperationKind::Delete => {
+                Effect::Reply(Reply::flag(false))
             }
-            Deed::Put { told: Told::Flag, .. } | Deed::Delete => Effect::Answer(Reply::flag(false)),
-            Deed::Expire(_, rule) if *rule == ExpiryRule::default() => {
-                Effect::Answer(Reply::flag(false))
+            OperationKind::Expire(_, rule) if *rule == ExpiryRule::default() => {
+                Effect::Reply(Reply::flag(false))
             }
-            Deed::Exchange { .. } if current.is_none() => Effect::Answer(Reply::Null),
-            Deed::Exchange { .. } | Deed::Expire(_, _) | Deed::Persist => Effect::Read,
-            Deed::Look(_)
-            | Deed::Add(_)
-            | Deed::Append(_)
-            | Deed::Overwrite { .. }
-            | Deed::AddFloat(_)
-            | Deed::ReadHash(_)
-            | Deed::WriteHash(_) => nonsense(),
+            OperationKind::GetAndSet { .. } if current.is_none() => Effect::Reply(Reply::Null),
+            OperationKind::GetAndSet { .. }
+            | OperationKind::Expire(_, _)
+            | OperationKind::Persist => Effect::Read,
+            OperationKind::Lookup(_)
+            | OperationKind::Increment(_)
+            | OperationKind::Append(_)
+            | OperationKind::Overwrite { .. }
+            | OperationKind::IncrementFloat(_)
+            | OperationKind::ReadHash(_)
+            | OperationKind::WriteHash(_) => unexpected_result(),
         }
     }
 
     /// Returns the writes that change the key's expiry and give it a new version.
-    fn expire(&self, ends: Ends, condition: Condition, context: &Context) -> Vec<Write> {
-        if ends.is_over(context) {
+    fn expire(&self, expiry: Expiry, condition: Condition, context: &Context) -> Vec<Write> {
+        if expiry.is_past(context) {
             return vec![self.write(Action::Delete, condition)];
         }
-        let touch = Action::Touch { lifetime: ends.lifetime(context) };
+        let touch = Action::Touch { lifetime: expiry.lifetime(context) };
         let renew = self.append(Bytes::new(), condition, usize::MAX);
         vec![renew, self.write(touch, Condition::Always)]
     }
@@ -453,7 +472,7 @@ impl Operation {
     }
 
     fn write(&self, action: Action, condition: Condition) -> Write {
-        Write { key: self.key.clone(), action, condition, once: None }
+        Write { key: self.key.clone(), action, condition, idempotency_key: None }
     }
 }
 
@@ -478,12 +497,12 @@ pub(crate) fn wrong_type() -> Reply {
     Reply::Error(strings::WRONG_TYPE.to_owned())
 }
 
-fn unread() -> Reply {
+fn result_unavailable() -> Reply {
     Reply::error("the command was applied, but its result is not available")
 }
 
-fn nonsense() -> Effect {
-    Effect::Answer(Reply::error("unexpected result for this command"))
+fn unexpected_result() -> Effect {
+    Effect::Reply(Reply::error("unexpected result for this command"))
 }
 
 #[cfg(test)]

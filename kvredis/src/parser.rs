@@ -16,9 +16,9 @@ const DROPPED_BYTES_MAX: i64 = 64 << 20;
 const ARGUMENT_OVERHEAD: usize = size_of::<Bytes>();
 /// Arguments up to this length are copied, because a slice would keep the whole input buffer alive. Longer arguments share the buffer.
 const COPIED_BYTES_MAX: usize = 16 << 10;
-const STRANGER_ARGUMENTS_MAX: i64 = 10;
+const UNAUTHENTICATED_ARGUMENTS_MAX: i64 = 10;
 /// The maximum length of an argument from an unauthenticated client.
-const STRANGER_BYTES_MAX: i64 = 16 << 10;
+const UNAUTHENTICATED_BYTES_MAX: i64 = 16 << 10;
 
 /// The size limits of requests.
 #[derive(Clone, Copy, Debug)]
@@ -58,7 +58,7 @@ pub enum ProtocolError {
     Count,
     /// Too many arguments before authentication.
     #[error("Protocol error: unauthenticated multibulk length")]
-    StrangerCount,
+    UnauthenticatedCount,
     /// The line with an argument's length exceeds the line limit.
     #[error("Protocol error: too big bulk count string")]
     LongLength,
@@ -70,14 +70,14 @@ pub enum ProtocolError {
     Length,
     /// An argument is too long before authentication.
     #[error("Protocol error: unauthenticated bulk length")]
-    StrangerLength,
+    UnauthenticatedLength,
 }
 
 /// The request parser of one connection.
 #[derive(Debug)]
 pub struct Parser {
     limits: ParserLimits,
-    is_stranger: bool,
+    is_unauthenticated: bool,
     drops_all: bool,
     partial: Option<Partial>,
 }
@@ -108,12 +108,12 @@ impl Partial {
 impl Parser {
     #[must_use]
     pub fn new(limits: ParserLimits) -> Self {
-        Self { limits, is_stranger: false, drops_all: false, partial: None }
+        Self { limits, is_unauthenticated: false, drops_all: false, partial: None }
     }
 
     /// Enables or disables the stricter limits for unauthenticated clients.
-    pub fn treat_as_stranger(&mut self, is_stranger: bool) {
-        self.is_stranger = is_stranger;
+    pub fn set_unauthenticated(&mut self, is_unauthenticated: bool) {
+        self.is_unauthenticated = is_unauthenticated;
     }
 
     /// Whether a request has been partially parsed.
@@ -155,7 +155,7 @@ impl Parser {
     pub fn next(&mut self, input: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
         loop {
             if let Some(partial) = &mut self.partial {
-                if !partial.read(input, self.limits, self.is_stranger)? {
+                if !partial.read(input, self.limits, self.is_unauthenticated)? {
                     return Ok(None);
                 }
                 let Partial { arguments, dropped, .. } =
@@ -170,8 +170,8 @@ impl Parser {
                     };
                     let count = integer(&line[1..]).filter(|count| *count <= ARGUMENTS_MAX);
                     let count = count.ok_or(ProtocolError::Count)?;
-                    if self.is_stranger && count > STRANGER_ARGUMENTS_MAX {
-                        return Err(ProtocolError::StrangerCount);
+                    if self.is_unauthenticated && count > UNAUTHENTICATED_ARGUMENTS_MAX {
+                        return Err(ProtocolError::UnauthenticatedCount);
                     }
                     if count > 0 {
                         self.partial = Some(Partial {
@@ -200,7 +200,7 @@ impl Partial {
         &mut self,
         input: &mut BytesMut,
         limits: ParserLimits,
-        is_stranger: bool,
+        is_unauthenticated: bool,
     ) -> Result<bool, ProtocolError> {
         while self.arguments_left > 0 {
             let length = match self.next {
@@ -209,7 +209,7 @@ impl Partial {
                     let Some(line) = take_line(input, ProtocolError::LongLength)? else {
                         return Ok(false);
                     };
-                    let length = length_of(&line, is_stranger)?;
+                    let length = length_of(&line, is_unauthenticated)?;
                     let bytes = self.bytes + length + ARGUMENT_OVERHEAD;
                     if length > limits.argument_bytes_max || bytes > limits.request_bytes_max {
                         self.drop_as(Request::TooLarge);
@@ -250,15 +250,15 @@ impl Partial {
 }
 
 /// Parses an argument's `$<length>` header.
-fn length_of(line: &[u8], is_stranger: bool) -> Result<usize, ProtocolError> {
+fn length_of(line: &[u8], is_unauthenticated: bool) -> Result<usize, ProtocolError> {
     match line.first() {
         Some(b'$') => {}
         other => return Err(ProtocolError::Argument(other.copied().unwrap_or(b'\r'))),
     }
     let length = integer(&line[1..]).filter(|length| *length <= DROPPED_BYTES_MAX);
     let length = length.ok_or(ProtocolError::Length)?;
-    if is_stranger && length > STRANGER_BYTES_MAX {
-        return Err(ProtocolError::StrangerLength);
+    if is_unauthenticated && length > UNAUTHENTICATED_BYTES_MAX {
+        return Err(ProtocolError::UnauthenticatedLength);
     }
     usize::try_from(length).map_err(|_| ProtocolError::Length)
 }

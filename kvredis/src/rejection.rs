@@ -46,13 +46,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_never_the_text_of_a_client() {
+    fn counted_names_never_contain_client_input() {
         let names = ["LPUSH", "MSET", "hunter2", ""].map(|word| name(&[word.into()]));
         assert_eq!(names, ["lpush", "mset", "other", "other"]);
     }
 
     #[test]
-    fn what_redis_cli_probes_for_is_not_counted() {
+    fn redis_cli_probes_are_not_counted() {
         let reply = |word| Reply::error(format!("unknown subcommand '{word}'. Try COMMAND HELP."));
         assert_eq!(reason(&reply("DOCS")), None);
         assert_eq!(reason(&reply("LIST")), Some("ERR unknown subcommand"));

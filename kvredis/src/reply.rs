@@ -15,17 +15,17 @@ pub const REPLY_BYTES_MAX: usize = 16 << 20;
 pub enum Protocol {
     /// RESP2, the default for a new connection.
     #[default]
-    Two,
+    Resp2,
     /// RESP3, which adds maps, sets and a single null type.
-    Three,
+    Resp3,
 }
 
 impl Protocol {
     #[must_use]
     pub fn number(self) -> i64 {
         match self {
-            Self::Two => 2,
-            Self::Three => 3,
+            Self::Resp2 => 2,
+            Self::Resp3 => 3,
         }
     }
 }
@@ -139,35 +139,35 @@ impl Reply {
 
     /// Appends the encoded reply to `output`.
     pub fn write(&self, protocol: Protocol, output: &mut BytesMut) {
-        let is_third = protocol == Protocol::Three;
+        let is_resp3 = protocol == Protocol::Resp3;
         match self {
             Self::Status(word) => text_line(output, b'+', word),
             Self::Error(text) => text_line(output, b'-', text),
-            Self::Number(number) => head(output, b':', *number),
+            Self::Number(number) => number_line(output, b':', *number),
             Self::Bulk(bytes) => bulk(output, b'$', &[bytes]),
-            Self::Text(text) if is_third => bulk(output, b'=', &[b"txt:", text.as_bytes()]),
+            Self::Text(text) if is_resp3 => bulk(output, b'=', &[b"txt:", text.as_bytes()]),
             Self::Text(text) => bulk(output, b'$', &[text.as_bytes()]),
-            Self::Null | Self::NullArray if is_third => output.put_slice(b"_\r\n"),
+            Self::Null | Self::NullArray if is_resp3 => output.put_slice(b"_\r\n"),
             Self::Null => output.put_slice(b"$-1\r\n"),
             Self::NullArray => output.put_slice(b"*-1\r\n"),
-            Self::Boolean(flag) if is_third => line(output, b'#', if *flag { b"t" } else { b"f" }),
-            Self::Boolean(flag) => head(output, b':', i64::from(*flag)),
-            Self::Double(text) if is_third => text_line(output, b',', text),
-            Self::BigNumber(text) if is_third => text_line(output, b'(', text),
+            Self::Boolean(flag) if is_resp3 => line(output, b'#', if *flag { b"t" } else { b"f" }),
+            Self::Boolean(flag) => number_line(output, b':', i64::from(*flag)),
+            Self::Double(text) if is_resp3 => text_line(output, b',', text),
+            Self::BigNumber(text) if is_resp3 => text_line(output, b'(', text),
             Self::Double(text) | Self::BigNumber(text) => bulk(output, b'$', &[text.as_bytes()]),
             Self::Array(items) => list(output, b'*', items, protocol),
-            Self::Set(items) => list(output, if is_third { b'~' } else { b'*' }, items, protocol),
-            Self::Pairs(pairs) if is_third => {
-                head(output, b'*', length(pairs.len()));
+            Self::Set(items) => list(output, if is_resp3 { b'~' } else { b'*' }, items, protocol),
+            Self::Pairs(pairs) if is_resp3 => {
+                number_line(output, b'*', length(pairs.len()));
                 for (name, value) in pairs {
-                    head(output, b'*', 2);
+                    number_line(output, b'*', 2);
                     name.write(protocol, output);
                     value.write(protocol, output);
                 }
             }
             Self::Map(pairs) | Self::Pairs(pairs) => {
-                let (kind, parts) = if is_third { (b'%', 1) } else { (b'*', 2) };
-                head(output, kind, length(pairs.len() * parts));
+                let (kind, parts) = if is_resp3 { (b'%', 1) } else { (b'*', 2) };
+                number_line(output, kind, length(pairs.len() * parts));
                 for (name, value) in pairs {
                     name.write(protocol, output);
                     value.write(protocol, output);
@@ -212,7 +212,7 @@ fn text_line(output: &mut BytesMut, kind: u8, text: &str) {
 }
 
 /// Writes a line with a number, without allocating.
-fn head(output: &mut BytesMut, kind: u8, number: i64) {
+fn number_line(output: &mut BytesMut, kind: u8, number: i64) {
     const DIGITS_MAX: usize = 20;
     let mut digits = [0; DIGITS_MAX];
     let (mut at, mut rest) = (DIGITS_MAX, number.unsigned_abs());
@@ -230,14 +230,14 @@ fn head(output: &mut BytesMut, kind: u8, number: i64) {
 
 fn bulk(output: &mut BytesMut, kind: u8, parts: &[&[u8]]) {
     let bytes = parts.iter().map(|part| part.len()).sum();
-    head(output, kind, length(bytes));
+    number_line(output, kind, length(bytes));
     output.reserve(bytes + 2);
     parts.iter().for_each(|part| output.put_slice(part));
     output.put_slice(b"\r\n");
 }
 
 fn list(output: &mut BytesMut, kind: u8, items: &[Reply], protocol: Protocol) {
-    head(output, kind, length(items.len()));
+    number_line(output, kind, length(items.len()));
     items.iter().for_each(|item| item.write(protocol, output));
 }
 
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_have_the_bytes_of_their_protocol() {
+    fn replies_are_encoded_for_each_protocol_version() {
         let map = Reply::Map(vec![(Reply::text("a"), Reply::Number(-7))]);
         let cases = [
             (Reply::OK, "+OK|", "+OK|"),
@@ -280,9 +280,9 @@ mod tests {
             (Reply::BigNumber("12".to_owned()), "$2|12|", "(12|"),
             (map, "*2|$1|a|:-7|", "%1|$1|a|:-7|"),
         ];
-        for (reply, second, third) in cases {
-            assert_eq!(written(&reply, Protocol::Two), second);
-            assert_eq!(written(&reply, Protocol::Three), third);
+        for (reply, resp2, resp3) in cases {
+            assert_eq!(written(&reply, Protocol::Resp2), resp2);
+            assert_eq!(written(&reply, Protocol::Resp3), resp3);
         }
     }
 }

@@ -79,7 +79,7 @@ rows! {
     "strlen" 2 "readonly fast" ONE_KEY keys::strlen;
     "substr" 4 "readonly" ONE_KEY keys::getrange;
     "touch" -2 "readonly fast" ALL_KEYS keys::exists;
-    "type" 2 "readonly fast" ONE_KEY keys::kind;
+    "type" 2 "readonly fast" ONE_KEY keys::key_type;
     "unlink" -2 "write fast" ALL_KEYS keys::del;
     "scan" -2 "readonly" NO_KEY keyspace::scan;
     "dbsize" 1 "readonly fast" NO_KEY keyspace::dbsize;
@@ -191,25 +191,25 @@ impl Arguments<'_> {
 
     /// Returns the words starting at position `from`, as pairs.
     fn pairs(&self, from: usize) -> Result<impl Iterator<Item = (Bytes, Bytes)>, Reply> {
-        let (pairs, []) = self.words[from..].as_chunks() else { return Err(self.wrong_number()) };
+        let (pairs, []) = self.words[from..].as_chunks() else { return Err(self.wrong_arity()) };
         Ok(pairs.iter().map(|[one, other]| (one.clone(), other.clone())))
     }
 
-    fn word(&self, place: usize) -> Bytes {
-        self.words[place].clone()
+    fn word(&self, position: usize) -> Bytes {
+        self.words[position].clone()
     }
 
-    fn number(&self, place: usize) -> Result<i64, Reply> {
-        number(&self.words[place])
+    fn number(&self, position: usize) -> Result<i64, Reply> {
+        number(&self.words[position])
     }
 
-    fn float(&self, place: usize) -> Result<Float, Reply> {
-        Float::parse(&self.words[place]).ok_or_else(|| Reply::error(strings::NOT_A_FLOAT))
+    fn float(&self, position: usize) -> Result<Float, Reply> {
+        Float::parse(&self.words[position]).ok_or_else(|| Reply::error(strings::NOT_A_FLOAT))
     }
 
     /// Returns the arity error, for argument counts that the table's arity cannot express.
-    fn wrong_number(&self) -> Reply {
-        wrong_number(self.name)
+    fn wrong_arity(&self) -> Reply {
+        wrong_arity(self.name)
     }
 }
 
@@ -218,9 +218,9 @@ fn number(word: &[u8]) -> Result<i64, Reply> {
 }
 
 /// Parses an integer within a range.
-fn number_within(word: &[u8], least: i64, most: i64) -> Result<i64, Reply> {
-    Some(number(word)?).filter(|number| (least..=most).contains(number)).ok_or_else(|| {
-        Reply::error(format_args!("value is out of range, value must between {least} and {most}"))
+fn number_within(word: &[u8], min: i64, max: i64) -> Result<i64, Reply> {
+    Some(number(word)?).filter(|number| (min..=max).contains(number)).ok_or_else(|| {
+        Reply::error(format_args!("value is out of range, value must between {min} and {max}"))
     })
 }
 
@@ -229,7 +229,7 @@ fn database(word: &[u8]) -> Result<Database, Reply> {
         .ok_or_else(|| Reply::error("DB index is out of range"))
 }
 
-fn wrong_number(name: &str) -> Reply {
+fn wrong_arity(name: &str) -> Reply {
     Reply::error(format_args!("wrong number of arguments for '{name}' command"))
 }
 
@@ -282,20 +282,20 @@ pub fn check(request: &[Bytes]) -> Result<(), Reply> {
 /// Returns the table row of a request's command, and the name of its subcommand.
 fn look_up(request: &[Bytes]) -> Result<(&'static Row, &'static str), Mismatch> {
     let row = request.first().and_then(|name| row(name)).ok_or(Mismatch::Command)?;
-    if !takes(row.arity, request.len()) {
+    if !matches_arity(row.arity, request.len()) {
         return Err(Mismatch::Arity(row.name.to_owned()));
     }
     let known = SUBCOMMANDS.iter().find(|(name, _)| *name == row.name);
     let Some(((_, known), word)) = known.zip(request.get(1)) else { return Ok((row, "")) };
     let found = known.iter().find(|(name, _)| name.as_bytes().eq_ignore_ascii_case(word));
     let &(name, arity) = found.ok_or(Mismatch::Subcommand(row))?;
-    if !takes(arity, request.len()) {
+    if !matches_arity(arity, request.len()) {
         return Err(Mismatch::Arity(format!("{}|{name}", row.name)));
     }
     Ok((row, name))
 }
 
-fn takes(arity: i64, words: usize) -> bool {
+fn matches_arity(arity: i64, words: usize) -> bool {
     let words = i64::try_from(words).unwrap_or(i64::MAX);
     if arity < 0 { words >= -arity } else { words == arity }
 }
@@ -358,7 +358,7 @@ impl Mismatch {
                  command"
                     .to_owned(),
             ),
-            Self::Arity(name) => wrong_number(&name),
+            Self::Arity(name) => wrong_arity(&name),
         }
     }
 }

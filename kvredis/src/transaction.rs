@@ -57,7 +57,7 @@ pub enum Verdict {
     /// The transaction failed with this error and changed nothing.
     Rejected(Reply),
     /// The transaction has no anchor and uses this key. Run it again with the key as its anchor.
-    Elsewhere(Bytes),
+    NeedsAnchor(Bytes),
 }
 
 impl Transaction {
@@ -86,14 +86,14 @@ impl Verdict {
             Self::Committed(replies) => replies.iter().map(|reply| 16 + reply.value_bytes()).sum(),
             Self::Aborted => 0,
             Self::Rejected(reply) => reply.value_bytes(),
-            Self::Elsewhere(key) => key.len(),
+            Self::NeedsAnchor(key) => key.len(),
         }
     }
 }
 
 /// The result of running a transaction in a round.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ran {
+pub struct RunResult {
     /// The verdict, which is valid only if the round commits.
     pub verdict: Verdict,
     /// Whether the transaction contributed writes to the round.
@@ -120,7 +120,7 @@ enum Stop {
     /// The round exceeds a limit. The error is returned if the transaction is the only one in the round.
     Full(Reply),
     Rejected(Reply),
-    Elsewhere(Bytes),
+    NeedsAnchor(Bytes),
     Unreadable,
     Interrupted,
 }
@@ -147,7 +147,7 @@ impl<'a> Round<'a> {
         transaction: &Transaction,
         interpreter: &mut dyn Interpreter,
         guard: &Guard<'_>,
-    ) -> Result<Ran, NotRun> {
+    ) -> Result<RunResult, NotRun> {
         if self.reply_bytes > REPLY_BYTES_MAX {
             return Err(NotRun::Full);
         }
@@ -155,7 +155,7 @@ impl<'a> Round<'a> {
         let stop = match self.execute(transaction, interpreter, guard) {
             Ok(verdict) => {
                 self.reply_bytes += verdict.size();
-                return Ok(Ran { verdict, has_written: self.workspace.keep() });
+                return Ok(RunResult { verdict, has_written: self.workspace.keep() });
             }
             Err(stop) => stop,
         };
@@ -165,9 +165,9 @@ impl<'a> Round<'a> {
             Stop::Unreadable => return Err(NotRun::Unreadable),
             Stop::Interrupted => return Err(NotRun::Interrupted),
             Stop::Full(error) | Stop::Rejected(error) => Verdict::Rejected(error),
-            Stop::Elsewhere(key) => Verdict::Elsewhere(key),
+            Stop::NeedsAnchor(key) => Verdict::NeedsAnchor(key),
         };
-        Ok(Ran { verdict, has_written: false })
+        Ok(RunResult { verdict, has_written: false })
     }
 
     fn execute(

@@ -8,23 +8,23 @@
 //!
 //! Start at [`run()`], which executes a [`Plan`] through any [`Client`].
 
-mod link;
+mod connection;
 mod plan;
 mod resolve;
 mod ringkv;
 mod routing;
 mod run;
-mod tally;
+mod stats;
 mod timeline;
 mod worker;
 
-pub use link::{LinkError, Reply, Watchdog};
+pub use connection::{ConnectionError, HttpResponse, Watchdog};
 pub use plan::{Distribution, Kind, Operation, Plan, PlanOptions};
-pub use ringkv::{RingkvClient, Route, Target, Write, end_of};
+pub use ringkv::{RingkvClient, Route, Target, Write, classify};
 pub use routing::{Routes, Routing};
-pub use run::{Intensity, Schedule, run, run_ringkv};
-pub use tally::{End, Latency, Report, Series, UNFINISHED};
-pub use timeline::{Moment, Timeline};
+pub use run::{RunOptions, Schedule, run, run_ringkv};
+pub use stats::{Completion, Latency, Report, Series, UNFINISHED};
+pub use timeline::{SlotSummary, Timeline};
 pub use worker::Client;
 
 /// An error that prevents a load from running. Failed operations are not errors: the [`Report`] counts them.

@@ -52,7 +52,7 @@ pub struct Plan {
     seed: u64,
     keys: u64,
     /// An operation is a read if its random draw is below this threshold.
-    read_below: u64,
+    read_threshold: u64,
     zipf: Option<Zipf>,
     value_bytes: usize,
     values: Bytes,
@@ -74,7 +74,7 @@ impl Plan {
         Self {
             seed: options.seed,
             keys: options.keys,
-            read_below: (options.read_share * u64::MAX as f64) as u64,
+            read_threshold: (options.read_share * u64::MAX as f64) as u64,
             zipf,
             value_bytes: options.value_bytes,
             values: Bytes::from(values),
@@ -96,7 +96,7 @@ impl Plan {
             Some(zipf) => zipf.rank(second),
         };
         // A draw of `u64::MAX` must also be a read when `read_share` is 1.
-        let is_read = first < self.read_below || self.read_below == u64::MAX;
+        let is_read = first < self.read_threshold || self.read_threshold == u64::MAX;
         Operation { kind: if is_read { Kind::Get } else { Kind::Put }, key }
     }
 
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_paths_name_the_same_key() {
+    fn a_path_decodes_to_its_key() {
         let plan = plan(Distribution::Uniform, 1000, 0.5);
         let mut key = Vec::new();
         for number in [0, 9, 10, 9_999_999_999, 10_000_000_000, u64::MAX] {
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_have_their_share_and_zero_and_one_are_exact() {
+    fn read_share_is_respected_and_exact_at_zero_and_one() {
         let reads = |share| {
             let plan = plan(Distribution::Uniform, 10, share);
             (0..10_000).filter(|index| plan.operation(*index).kind == Kind::Get).count()
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn uniform_keys_are_even_and_zipf_keys_follow_the_law() {
+    fn keys_follow_the_uniform_and_zipf_distributions() {
         let count = |plan: &Plan| {
             let mut counts = vec![0u32; 100];
             (0..100_000).for_each(|index| counts[plan.operation(index).key as usize] += 1);

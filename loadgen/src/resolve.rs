@@ -16,9 +16,9 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns the advertised addresses that do not resolve on this machine.
 pub async fn unresolvable(routes: &RouteTable) -> Vec<String> {
     let addresses = routes.nodes().iter().map(|node| node.client_address.as_str());
-    let lost = addresses.map(async |address| {
-        let is_known = matches!(timeout(RESOLVE_TIMEOUT, lookup_host(address)).await, Ok(Ok(_)));
-        (!is_known).then(|| address.to_owned())
+    let lookups = addresses.map(async |address| {
+        let is_resolved = matches!(timeout(RESOLVE_TIMEOUT, lookup_host(address)).await, Ok(Ok(_)));
+        (!is_resolved).then(|| address.to_owned())
     });
-    join_all(lost).await.into_iter().flatten().collect()
+    join_all(lookups).await.into_iter().flatten().collect()
 }

@@ -11,11 +11,11 @@ use kvapi::{Outcome, Problem, RouteTable, Security};
 use placement::PartitionId;
 use tokio::time::Instant;
 
-use super::link::{Call, Link, LinkError, Reply, Watchdog};
+use super::connection::{Connection, ConnectionError, HttpRequest, HttpResponse, Watchdog};
 use super::plan::{Kind, Operation, Plan};
 use super::routing::Routes;
-use super::tally::End;
-use super::worker::{COOL_DOWN, Client};
+use super::stats::Completion;
+use super::worker::{Client, RETRY_DELAY};
 
 /// Maximum number of consecutive redirects followed without a pause. During a leader change, two nodes may redirect to each other.
 const IMMEDIATE_REDIRECTS_MAX: u64 = 2;
@@ -61,7 +61,7 @@ pub struct RingkvClient {
     /// Selects the address for `Route::Any`. Incremented when that address is unreachable.
     number: usize,
     write: Write,
-    links: Vec<Option<Link>>,
+    connections: Vec<Option<Connection>>,
     table: Option<(u64, Arc<RouteTable>)>,
     watchdog: Watchdog,
     key: Vec<u8>,
@@ -73,7 +73,7 @@ impl RingkvClient {
         let watchdog = Watchdog::new(target.timeout);
         let key = Vec::with_capacity(64);
         let write = Write::Put;
-        Self { target, plan, number, write, links: Vec::new(), table: None, watchdog, key }
+        Self { target, plan, number, write, connections: Vec::new(), table: None, watchdog, key }
     }
 
     /// Sends all writes as this kind of request.
@@ -87,16 +87,16 @@ impl RingkvClient {
         &mut self,
         index: u64,
         operation: Operation,
-    ) -> (Result<Reply, LinkError>, u64) {
+    ) -> (Result<HttpResponse, ConnectionError>, u64) {
         let target = Arc::clone(&self.target);
         match &target.route {
             Route::Any(addresses) => {
                 let slot = self.number % addresses.len();
-                let reply = self.send(slot, &addresses[slot], false, index, operation).await;
-                if matches!(reply, Err(LinkError::NotSent)) {
+                let response = self.send(slot, &addresses[slot], false, index, operation).await;
+                if matches!(response, Err(ConnectionError::NotSent)) {
                     self.number += 1;
                 }
-                (reply, 0)
+                (response, 0)
             }
             Route::Ring(routes) => {
                 self.plan.write_key(operation.key, &mut self.key);
@@ -106,19 +106,19 @@ impl RingkvClient {
                     // Reload the table on each attempt: a newer ring may arrive during a leader change.
                     let table = self.table(routes);
                     let partition = table.ring().partition_of(&self.key);
-                    let (reply, followed) =
+                    let (response, followed) =
                         self.follow_leader(&table, partition, index, operation).await;
                     redirects += followed;
-                    if let Ok(Reply { epoch: Some(epoch), .. }) = reply
+                    if let Ok(HttpResponse { epoch: Some(epoch), .. }) = response
                         && epoch > table.epoch().get()
                     {
                         routes.is_outdated.store(true, Ordering::Relaxed);
                     }
-                    let is_led_elsewhere = matches!(&reply, Ok(reply) if reply.status == 421);
-                    if !is_led_elsewhere || Instant::now() + COOL_DOWN >= deadline {
-                        return (reply, redirects);
+                    let is_redirect = matches!(&response, Ok(response) if response.status == 421);
+                    if !is_redirect || Instant::now() + RETRY_DELAY >= deadline {
+                        return (response, redirects);
                     }
-                    tokio::time::sleep(COOL_DOWN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -131,37 +131,37 @@ impl RingkvClient {
         partition: PartitionId,
         index: u64,
         operation: Operation,
-    ) -> (Result<Reply, LinkError>, u64) {
+    ) -> (Result<HttpResponse, ConnectionError>, u64) {
         let mut redirects = 0;
-        let mut passed_over = 0;
+        let mut skipped = 0;
         let mut slot = table.first(partition);
         loop {
             let Some(node) = slot else {
-                return (Err(LinkError::NotSent), redirects);
+                return (Err(ConnectionError::NotSent), redirects);
             };
             let address = &table.nodes()[node].client_address;
-            let reply = self.send(node, address, true, index, operation).await;
-            let next = match &reply {
-                Err(LinkError::NotSent) => {
+            let response = self.send(node, address, true, index, operation).await;
+            let next = match &response {
+                Err(ConnectionError::NotSent) => {
                     table.forget(partition, node);
-                    passed_over += 1;
-                    table.owners(partition).filter(|owner| *owner != node).nth(passed_over - 1)
+                    skipped += 1;
+                    table.owners(partition).filter(|owner| *owner != node).nth(skipped - 1)
                 }
-                Err(LinkError::Broken | LinkError::Timeout) => {
+                Err(ConnectionError::Broken | ConnectionError::Timeout) => {
                     table.forget(partition, node);
                     None
                 }
-                Ok(reply) if reply.status == 421 => {
+                Ok(response) if response.status == 421 => {
                     redirects += 1;
                     let leader =
-                        leader_of(table, &reply.rejection).filter(|leader| *leader != node);
+                        leader_of(table, &response.error_body).filter(|leader| *leader != node);
                     match leader {
                         Some(leader) => table.learn(partition, leader),
                         None => table.forget(partition, node),
                     }
                     leader.filter(|_| redirects <= IMMEDIATE_REDIRECTS_MAX)
                 }
-                Ok(reply) if reply.status == 503 => {
+                Ok(response) if response.status == 503 => {
                     table.forget(partition, node);
                     None
                 }
@@ -174,7 +174,7 @@ impl RingkvClient {
             };
             match next {
                 Some(_) => slot = next,
-                None => return (reply, redirects),
+                None => return (response, redirects),
             }
         }
     }
@@ -186,38 +186,42 @@ impl RingkvClient {
         is_direct: bool,
         index: u64,
         operation: Operation,
-    ) -> Result<Reply, LinkError> {
-        let call = self.call(index, operation)?;
+    ) -> Result<HttpResponse, ConnectionError> {
+        let request = self.build_request(index, operation)?;
         let target = &self.target;
-        if self.links.len() <= slot {
-            self.links.resize_with(slot + 1, || None);
+        if self.connections.len() <= slot {
+            self.connections.resize_with(slot + 1, || None);
         }
         let started = Instant::now();
-        let mut reply = Err(LinkError::NotSent);
+        let mut response = Err(ConnectionError::NotSent);
         // Retry once, in case the node has closed the cached connection.
         for _ in 0..2 {
-            let mut link = match self.links[slot].take() {
-                Some(link) => link,
+            let mut connection = match self.connections[slot].take() {
+                Some(connection) => connection,
                 None => {
-                    let opening = Link::open(address, is_direct, target.security.as_ref());
+                    let opening = Connection::open(address, is_direct, target.security.as_ref());
                     match tokio::time::timeout(target.timeout, opening).await {
-                        Ok(Ok(link)) => link,
-                        Ok(Err(_)) | Err(_) => return Err(LinkError::NotSent),
+                        Ok(Ok(connection)) => connection,
+                        Ok(Err(_)) | Err(_) => return Err(ConnectionError::NotSent),
                     }
                 }
             };
-            reply = link.exchange(call.clone(), started, &mut self.watchdog).await;
-            match &reply {
-                Ok(_) => self.links[slot] = Some(link),
-                Err(LinkError::NotSent) => continue,
-                Err(LinkError::Broken | LinkError::Timeout) => {}
+            response = connection.exchange(request.clone(), started, &mut self.watchdog).await;
+            match &response {
+                Ok(_) => self.connections[slot] = Some(connection),
+                Err(ConnectionError::NotSent) => continue,
+                Err(ConnectionError::Broken | ConnectionError::Timeout) => {}
             }
             break;
         }
-        reply
+        response
     }
 
-    fn call(&self, index: u64, operation: Operation) -> Result<Call, LinkError> {
+    fn build_request(
+        &self,
+        index: u64,
+        operation: Operation,
+    ) -> Result<HttpRequest, ConnectionError> {
         let Self { target, plan, .. } = self;
         let path = plan.path(operation.key);
         let with_query = |query: &str| Bytes::from([path.as_ref(), query.as_bytes()].concat());
@@ -234,20 +238,22 @@ impl RingkvClient {
             (Kind::Put, Write::Increment) => (Method::POST, with_query("?op=incr"), None),
         };
         let body = if method == Method::PUT { plan.value(index) } else { Bytes::new() };
-        let uri = Uri::from_maybe_shared(path).map_err(|_| LinkError::NotSent)?;
-        Ok(Call { method, uri, header, body })
+        let uri = Uri::from_maybe_shared(path).map_err(|_| ConnectionError::NotSent)?;
+        Ok(HttpRequest { method, uri, header, body })
     }
 
     fn table(&mut self, routes: &Routes) -> Arc<RouteTable> {
-        routes.note_use();
+        routes.mark_used();
         let generation = routes.generation.load(Ordering::Acquire);
         match &self.table {
-            Some((known, table)) if *known == generation => Arc::clone(table),
+            Some((cached, table)) if *cached == generation => Arc::clone(table),
             Some(_) | None => {
                 let table = routes.table.lock().unwrap_or_else(PoisonError::into_inner).clone();
-                let earlier = self.table.replace((generation, Arc::clone(&table)));
-                self.links = match earlier {
-                    Some((_, earlier)) => moved(std::mem::take(&mut self.links), &earlier, &table),
+                let previous = self.table.replace((generation, Arc::clone(&table)));
+                self.connections = match previous {
+                    Some((_, previous)) => {
+                        reindex(std::mem::take(&mut self.connections), &previous, &table)
+                    }
                     None => Vec::new(),
                 };
                 table
@@ -257,20 +263,25 @@ impl RingkvClient {
 }
 
 impl Client for RingkvClient {
-    async fn perform(&mut self, index: u64, operation: Operation) -> (End, u64) {
-        let (reply, redirects) = self.request(index, operation).await;
-        (end_of(operation.kind, &reply), redirects)
+    async fn perform(&mut self, index: u64, operation: Operation) -> (Completion, u64) {
+        let (response, redirects) = self.request(index, operation).await;
+        (classify(operation.kind, &response), redirects)
     }
 }
 
 /// Reorders `connections` to match the node indexes of the table `to`.
-fn moved(mut links: Vec<Option<Link>>, from: &RouteTable, to: &RouteTable) -> Vec<Option<Link>> {
-    let mut link_to = |address: &str| links.get_mut(from.node_by_address(address)?)?.take();
-    to.nodes().iter().map(|node| link_to(&node.client_address)).collect()
+fn reindex(
+    mut connections: Vec<Option<Connection>>,
+    from: &RouteTable,
+    to: &RouteTable,
+) -> Vec<Option<Connection>> {
+    let mut connection_to =
+        |address: &str| connections.get_mut(from.node_by_address(address)?)?.take();
+    to.nodes().iter().map(|node| connection_to(&node.client_address)).collect()
 }
 
-fn leader_of(table: &RouteTable, rejection: &[u8]) -> Option<usize> {
-    let problem: Problem = serde_json::from_slice(rejection).ok()?;
+fn leader_of(table: &RouteTable, error_body: &[u8]) -> Option<usize> {
+    let problem: Problem = serde_json::from_slice(error_body).ok()?;
     let leader = problem.leader?;
     table
         .node_by_name(leader.name.as_str())
@@ -278,24 +289,26 @@ fn leader_of(table: &RouteTable, rejection: &[u8]) -> Option<usize> {
 }
 
 /// Classifies a response for the statistics.
-pub fn end_of(kind: Kind, reply: &Result<Reply, LinkError>) -> End {
-    match reply {
-        Err(LinkError::NotSent) => End::Connect,
-        Err(LinkError::Broken) => End::Broken,
-        Err(LinkError::Timeout) => End::Timeout,
-        Ok(reply) => match (reply.status, kind) {
-            (200..=299, _) => End::Done,
-            (404, Kind::Get) => End::Miss,
-            (429 | 503, _) if is_not_applied(&reply.rejection) => End::Retryable(reply.status),
-            (421, _) => End::Redirects,
-            (504, _) => End::Unknown,
-            (status, _) => End::Status(status),
+pub fn classify(kind: Kind, response: &Result<HttpResponse, ConnectionError>) -> Completion {
+    match response {
+        Err(ConnectionError::NotSent) => Completion::Connect,
+        Err(ConnectionError::Broken) => Completion::Broken,
+        Err(ConnectionError::Timeout) => Completion::Timeout,
+        Ok(response) => match (response.status, kind) {
+            (200..=299, _) => Completion::Done,
+            (404, Kind::Get) => Completion::Miss,
+            (429 | 503, _) if is_not_applied(&response.error_body) => {
+                Completion::Retryable(response.status)
+            }
+            (421, _) => Completion::Redirects,
+            (504, _) => Completion::Unknown,
+            (status, _) => Completion::Status(status),
         },
     }
 }
 
-fn is_not_applied(rejection: &[u8]) -> bool {
-    serde_json::from_slice::<Problem>(rejection)
+fn is_not_applied(error_body: &[u8]) -> bool {
+    serde_json::from_slice::<Problem>(error_body)
         .is_ok_and(|problem| problem.outcome == Outcome::NotApplied)
 }
 

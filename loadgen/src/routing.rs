@@ -37,7 +37,7 @@ impl Routes {
     }
 
     /// Marks the routes as used. Loading the flag first avoids cache line contention between workers.
-    pub(super) fn note_use(&self) {
+    pub(super) fn mark_used(&self) {
         if !self.is_used.load(Ordering::Relaxed) {
             self.is_used.store(true, Ordering::Relaxed);
         }
@@ -57,8 +57,8 @@ impl Routes {
 #[derive(Debug)]
 pub struct Routing {
     pub route: Route,
-    is_over: Arc<AtomicBool>,
-    renewal: Option<std::thread::JoinHandle<()>>,
+    should_stop: Arc<AtomicBool>,
+    refresher: Option<std::thread::JoinHandle<()>>,
 }
 
 impl Routing {
@@ -67,65 +67,67 @@ impl Routing {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(Error::Runtime)?;
         let table = runtime.block_on(client.refresh())?;
-        let lost = runtime.block_on(unresolvable(&table));
-        if !lost.is_empty() {
-            let lost = lost.join(", ");
+        let unresolved = runtime.block_on(unresolvable(&table));
+        if !unresolved.is_empty() {
+            let unresolved = unresolved.join(", ");
             note(&format!(
-                "note: cannot resolve {lost}; sending requests to the endpoints instead"
+                "note: cannot resolve {unresolved}; sending requests to the endpoints instead"
             ));
             return Ok(Self::by_endpoint(&client));
         }
         let routes = Arc::new(Routes::new(table));
         let route = Route::Ring(Arc::clone(&routes));
-        let is_over = Arc::new(AtomicBool::new(false));
-        let stop = Arc::clone(&is_over);
-        let renewal = std::thread::spawn(move || runtime.block_on(renew(client, routes, stop)));
-        Ok(Self { route, is_over, renewal: Some(renewal) })
+        let should_stop = Arc::new(AtomicBool::new(false));
+        let stop = Arc::clone(&should_stop);
+        let refresher = std::thread::spawn(move || {
+            runtime.block_on(refresh_until_stopped(client, routes, stop))
+        });
+        Ok(Self { route, should_stop, refresher: Some(refresher) })
     }
 
     /// Routes requests to the client's endpoints, regardless of leadership.
     pub fn by_endpoint(client: &Client) -> Self {
         let addresses = client.endpoints().iter().map(|it| it.authority().to_string());
         let route = Route::Any(addresses.collect());
-        Self { route, is_over: Arc::default(), renewal: None }
+        Self { route, should_stop: Arc::default(), refresher: None }
     }
 }
 
 impl Drop for Routing {
     fn drop(&mut self) {
-        self.is_over.store(true, Ordering::Relaxed);
-        if let Some(renewal) = self.renewal.take() {
+        self.should_stop.store(true, Ordering::Relaxed);
+        if let Some(refresher) = self.refresher.take() {
             // The thread's result is not needed, even if it panicked.
-            let _ = renewal.join();
+            let _ = refresher.join();
         }
     }
 }
 
 /// Refreshes the routes until `should_stop` is set. Stopping cancels a refresh in progress.
-async fn renew(client: Client, routes: Arc<Routes>, is_over: Arc<AtomicBool>) {
-    let over = async {
-        while !is_over.load(Ordering::Relaxed) {
+async fn refresh_until_stopped(client: Client, routes: Arc<Routes>, should_stop: Arc<AtomicBool>) {
+    let stopped = async {
+        while !should_stop.load(Ordering::Relaxed) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {
-        () = over => {}
-        () = keep_renewing(client, routes) => {}
+        () = stopped => {}
+        () = refresh_loop(client, routes) => {}
     }
 }
 
 /// Refreshes the routes periodically while they are in use, and soon after a node reports a newer ring.
-async fn keep_renewing(client: Client, routes: Arc<Routes>) {
-    let mut renewed = Instant::now();
+async fn refresh_loop(client: Client, routes: Arc<Routes>) {
+    let mut refreshed_at = Instant::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let is_outdated = routes.is_outdated.swap(false, Ordering::Relaxed);
-        let is_due =
-            renewed.elapsed() >= REFRESH_INTERVAL && routes.is_used.swap(false, Ordering::Relaxed);
+        let is_due = refreshed_at.elapsed() >= REFRESH_INTERVAL
+            && routes.is_used.swap(false, Ordering::Relaxed);
         if !is_outdated && !is_due {
             continue;
         }
-        renewed = Instant::now();
+        refreshed_at = Instant::now();
         // Keep the current routes if the refresh fails.
         if let Ok(table) = client.refresh().await {
             routes.replace(table);

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::plan::Plan;
 use super::ringkv::RingkvClient;
-use super::tally::{Report, Tally};
+use super::stats::{Report, Stats};
 use super::worker::{Client, Load, Pace, Worker};
 use crate::Error;
 
@@ -19,19 +19,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum sleep of the open loop's pacing thread. Operations that become due during a sleep are released together.
 const TICK_MIN: Duration = Duration::from_micros(100);
 /// How long in-flight operations may take to complete after the run ends. The rest are counted as unfinished, so a run ends on time even if nodes hang.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The concurrency and controls of a run.
 #[derive(Clone, Debug)]
-pub struct Intensity {
+pub struct RunOptions {
     /// Maximum number of requests in flight.
     pub connections: usize,
     /// Number of load generator threads.
     pub threads: usize,
     /// Slot width of the latency timeline. `None` disables the timeline.
-    pub slot: Option<Duration>,
+    pub slot_width: Option<Duration>,
     /// Set to stop starting operations.
-    pub is_ended: Arc<AtomicBool>,
+    pub should_stop: Arc<AtomicBool>,
 }
 
 /// When operations start.
@@ -50,17 +50,17 @@ pub enum Schedule {
 pub fn run_ringkv(
     plan: &Arc<Plan>,
     schedule: Schedule,
-    intensity: &Intensity,
+    options: &RunOptions,
     client: &(dyn Fn(usize) -> RingkvClient + Sync),
 ) -> Result<Report, Error> {
-    run(plan, schedule, intensity, client)
+    run(plan, schedule, options, client)
 }
 
 /// Runs a load and returns its report. `client` is called with each worker's number, inside that worker's runtime.
 pub fn run<C: Client>(
     plan: &Arc<Plan>,
     schedule: Schedule,
-    intensity: &Intensity,
+    options: &RunOptions,
     client: impl Fn(usize) -> C + Sync,
 ) -> Result<Report, Error> {
     let started = Instant::now();
@@ -79,83 +79,83 @@ pub fn run<C: Client>(
         plan: Arc::clone(plan),
         pace,
         next: AtomicU64::new(0),
-        is_ended: Arc::clone(&intensity.is_ended),
+        should_stop: Arc::clone(&options.should_stop),
         is_aborted: AtomicBool::new(false),
     });
-    let (tallies, unstarted) = std::thread::scope(|scope| {
-        let threads = intensity.threads.min(intensity.connections).max(1);
+    let (thread_stats, unstarted) = std::thread::scope(|scope| {
+        let threads = options.threads.min(options.connections).max(1);
         let workers: Vec<_> = (0..threads)
             .map(|thread| {
-                let numbers = (thread..intensity.connections).step_by(threads);
-                let tally = Tally::new(intensity.slot.map(|width| (started, width)));
+                let numbers = (thread..options.connections).step_by(threads);
+                let stats = Stats::new(options.slot_width.map(|width| (started, width)));
                 let (load, client) = (&load, &client);
-                scope.spawn(move || run_thread(load, tally, numbers.map(client), ends_at))
+                scope.spawn(move || run_thread(load, stats, numbers.map(client), ends_at))
             })
             .collect();
         let unstarted = match schedule {
-            Schedule::Open(_, duration) => keep_time(&load, duration),
+            Schedule::Open(_, duration) => release_on_schedule(&load, duration),
             Schedule::Closed(_) | Schedule::Preload => 0,
         };
-        let tallies = workers
+        let thread_stats = workers
             .into_iter()
             .map(|thread| thread.join().unwrap_or(Err(Error::Panicked)))
             .collect::<Vec<_>>();
-        (tallies, unstarted)
+        (thread_stats, unstarted)
     });
     let elapsed = started.elapsed();
-    let mut total = Tally::new(intensity.slot.map(|width| (started, width)));
-    total.note_unstarted(unstarted);
-    for tally in tallies {
-        total.merge(&tally?);
+    let mut total = Stats::new(options.slot_width.map(|width| (started, width)));
+    total.record_unstarted(unstarted);
+    for stats in thread_stats {
+        total.merge(&stats?);
     }
     Ok(total.report(elapsed))
 }
 
 fn run_thread<C: Client>(
     load: &Arc<Load>,
-    tally: Tally,
+    stats: Stats,
     clients: impl Iterator<Item = C>,
     ends_at: Option<Instant>,
-) -> Result<Tally, Error> {
+) -> Result<Stats, Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(Error::Runtime)?;
-    let tally = Arc::new(Mutex::new(tally));
+    let stats = Arc::new(Mutex::new(stats));
     runtime.block_on(async {
         let mut workers = JoinSet::new();
         for client in clients {
-            workers.spawn(Worker::new(Arc::clone(load), Arc::clone(&tally), client).run());
+            workers.spawn(Worker::new(Arc::clone(load), Arc::clone(&stats), client).run());
         }
-        let all_ended = async { while workers.join_next().await.is_some() {} };
+        let all_finished = async { while workers.join_next().await.is_some() {} };
         tokio::select! {
-            () = all_ended => {}
-            () = drained(load, ends_at) => {}
+            () = all_finished => {}
+            () = wait_for_drain(load, ends_at) => {}
         }
     });
-    let mut tally = tally.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut tally = std::mem::replace(&mut *tally, Tally::new(None));
-    tally.note_unfinished();
-    Ok(tally)
+    let mut stats = stats.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut stats = std::mem::replace(&mut *stats, Stats::new(None));
+    stats.record_unfinished();
+    Ok(stats)
 }
 
 /// Waits until the run reaches its deadline or is stopped, then for `DRAIN_TIMEOUT`.
-async fn drained(load: &Load, ends_at: Option<Instant>) {
-    let is_over = || ends_at.is_some_and(|end| Instant::now() >= end);
-    while !is_over() && !load.is_ended.load(Ordering::Relaxed) {
+async fn wait_for_drain(load: &Load, ends_at: Option<Instant>) {
+    let is_expired = || ends_at.is_some_and(|end| Instant::now() >= end);
+    while !is_expired() && !load.should_stop.load(Ordering::Relaxed) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    tokio::time::sleep(DRAIN).await;
+    tokio::time::sleep(DRAIN_TIMEOUT).await;
 }
 
 /// Releases each operation of an open loop when it is due. A sleeping thread is twenty times more precise than the runtime's timer, which has millisecond resolution. Returns the number of operations that never started because no worker was free.
-fn keep_time(load: &Load, duration: Duration) -> u64 {
+fn release_on_schedule(load: &Load, duration: Duration) -> u64 {
     let Pace::Open { due, started, interval_nanos } = &load.pace else {
         return 0;
     };
     let total = (duration.as_nanos() as f64 / interval_nanos).ceil() as u64;
     let mut released = 0;
-    while released < total && !load.is_ended.load(Ordering::Relaxed) {
-        let passed = started.elapsed().as_nanos() as f64;
-        let arrived = ((passed / interval_nanos) as u64 + 1).min(total);
+    while released < total && !load.should_stop.load(Ordering::Relaxed) {
+        let elapsed_nanos = started.elapsed().as_nanos() as f64;
+        let arrived = ((elapsed_nanos / interval_nanos) as u64 + 1).min(total);
         if arrived > released {
             due.add_permits(usize::try_from(arrived - released).unwrap_or(usize::MAX));
             released = arrived;
@@ -166,7 +166,7 @@ fn keep_time(load: &Load, duration: Duration) -> u64 {
     }
     // Let the workers take the released permits before closing the semaphore.
     let is_taken = || load.next.load(Ordering::Relaxed) >= released;
-    let until = started.elapsed() + DRAIN;
+    let until = started.elapsed() + DRAIN_TIMEOUT;
     while !is_taken() && started.elapsed() < until {
         std::thread::sleep(Duration::from_millis(1));
     }

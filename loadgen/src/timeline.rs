@@ -28,7 +28,7 @@ struct Slot {
 
 /// Statistics of the operations scheduled in one time slot, or in a range of slots.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Moment {
+pub struct SlotSummary {
     /// Start of the slot, in seconds since the start of the run.
     pub second: f64,
     /// Operations that succeeded.
@@ -55,7 +55,7 @@ impl Timeline {
 
     fn record_at(&mut self, kind: Kind, due: Duration, latency: Duration, succeeded: bool) {
         let slot = (due.as_nanos() / self.width.as_nanos().max(1)) as usize;
-        self.reach(slot + 1);
+        self.grow_to(slot + 1);
         let slot = &mut self.slots[slot][kind as usize];
         match succeeded {
             true => slot.latencies.saturating_record(latency.as_micros() as u64),
@@ -65,27 +65,27 @@ impl Timeline {
 
     /// Adds another thread's operations.
     pub(super) fn merge(&mut self, other: &Self) {
-        self.reach(other.slots.len());
+        self.grow_to(other.slots.len());
         let pairs = self.slots.iter_mut().flatten().zip(other.slots.iter().flatten());
-        pairs.for_each(|(mine, theirs)| mine.merge(theirs));
+        pairs.for_each(|(merged, added)| merged.merge(added));
     }
 
     /// Returns a summary of each slot in time order, with gets and puts combined.
-    pub fn moments(&self) -> Vec<Moment> {
-        let moment =
-            |(number, slots): (usize, &[Slot; 2])| Slot::sum(slots).moment(number, self.width);
-        self.slots.iter().enumerate().map(moment).collect()
+    pub fn summaries(&self) -> Vec<SlotSummary> {
+        let summarize =
+            |(number, slots): (usize, &[Slot; 2])| Slot::sum(slots).summarize(number, self.width);
+        self.slots.iter().enumerate().map(summarize).collect()
     }
 
     /// Summarizes the operations of one kind in the slots that lie entirely between `from` and `to`.
-    pub fn between(&self, kind: Kind, from: Duration, to: Duration) -> Moment {
+    pub fn between(&self, kind: Kind, from: Duration, to: Duration) -> SlotSummary {
         let number = |time: Duration| time.as_secs_f64() / self.width.as_secs_f64();
         let (first, end) = (number(from).ceil() as usize, number(to).floor() as usize);
         let slots = self.slots.iter().take(end).skip(first);
-        Slot::sum(slots.map(|slots| &slots[kind as usize])).moment(first, self.width)
+        Slot::sum(slots.map(|slots| &slots[kind as usize])).summarize(first, self.width)
     }
 
-    fn reach(&mut self, count: usize) {
+    fn grow_to(&mut self, count: usize) {
         self.slots.resize_with(self.slots.len().max(count), || [Slot::new(), Slot::new()]);
     }
 }
@@ -107,8 +107,8 @@ impl Slot {
         self.failures += other.failures;
     }
 
-    fn moment(&self, number: usize, width: Duration) -> Moment {
-        Moment {
+    fn summarize(&self, number: usize, width: Duration) -> SlotSummary {
+        SlotSummary {
             second: number as f64 * width.as_secs_f64(),
             operations: self.latencies.len(),
             failures: self.failures,
@@ -132,11 +132,11 @@ mod tests {
         one.record_at(Kind::Put, millis(300), millis(800), true);
         two.record_at(Kind::Get, millis(0), millis(1100), false);
         one.merge(&two);
-        let moments = one.moments();
-        let counts: Vec<_> = moments.iter().map(|it| (it.operations, it.failures)).collect();
+        let summaries = one.summaries();
+        let counts: Vec<_> = summaries.iter().map(|it| (it.operations, it.failures)).collect();
         assert_eq!(counts, [(1, 1), (0, 0), (1, 0)]);
-        assert_eq!(moments[2].second, 1.0);
-        assert!((790_000.0..810_000.0).contains(&moments[0].p99), "{moments:?}");
+        assert_eq!(summaries[2].second, 1.0);
+        assert!((790_000.0..810_000.0).contains(&summaries[0].p99), "{summaries:?}");
         let later = one.between(Kind::Get, millis(400), millis(1500));
         assert_eq!((later.second, later.operations, later.failures), (0.5, 1, 0));
         assert_eq!(one.between(Kind::Put, millis(400), millis(1500)).operations, 0);

@@ -10,10 +10,10 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::plan::{Kind, Operation, Plan};
-use super::tally::{End, Tally};
+use super::stats::{Completion, Stats};
 
 /// Pause after a failed request, to avoid a retry storm during an outage.
-pub const COOL_DOWN: Duration = Duration::from_millis(5);
+pub const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Timeout for preloading one key, across all attempts. Exceeding it aborts the preload.
 const PRELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -24,7 +24,7 @@ pub trait Client: Send + 'static {
         &mut self,
         index: u64,
         operation: Operation,
-    ) -> impl Future<Output = (End, u64)> + Send;
+    ) -> impl Future<Output = (Completion, u64)> + Send;
 }
 
 /// When operations start.
@@ -52,7 +52,7 @@ pub struct Load {
     /// Index of the next operation.
     pub next: AtomicU64,
     /// Set to stop starting operations.
-    pub is_ended: Arc<AtomicBool>,
+    pub should_stop: Arc<AtomicBool>,
     /// Set when the preload fails to write a key.
     pub is_aborted: AtomicBool,
 }
@@ -60,18 +60,18 @@ pub struct Load {
 /// Performs one operation at a time through its own client.
 pub struct Worker<C> {
     load: Arc<Load>,
-    tally: Arc<Mutex<Tally>>,
+    stats: Arc<Mutex<Stats>>,
     client: C,
 }
 
 impl Load {
     /// Returns the next operation's index and the instant from which its latency is measured.
     async fn next(&self) -> Option<(u64, Instant)> {
-        let is_ended =
-            self.is_ended.load(Ordering::Relaxed) || self.is_aborted.load(Ordering::Relaxed);
+        let should_stop =
+            self.should_stop.load(Ordering::Relaxed) || self.is_aborted.load(Ordering::Relaxed);
         match &self.pace {
             // An open loop still runs the operations that it has already released.
-            Pace::Closed(_) | Pace::Preload if is_ended => None,
+            Pace::Closed(_) | Pace::Preload if should_stop => None,
             Pace::Closed(end) => {
                 let now = Instant::now();
                 (now < *end).then(|| (self.next.fetch_add(1, Ordering::Relaxed), now))
@@ -91,8 +91,8 @@ impl Load {
 }
 
 impl<C: Client> Worker<C> {
-    pub fn new(load: Arc<Load>, tally: Arc<Mutex<Tally>>, client: C) -> Self {
-        Self { load, tally, client }
+    pub fn new(load: Arc<Load>, stats: Arc<Mutex<Stats>>, client: C) -> Self {
+        Self { load, stats, client }
     }
 
     /// Performs operations until the load ends.
@@ -104,10 +104,10 @@ impl<C: Client> Worker<C> {
                 true => Operation { kind: Kind::Put, key: index },
                 false => load.plan.operation(index),
             };
-            self.tally().begin();
+            self.stats().begin();
             loop {
                 let (end, redirects) = self.client.perform(index, operation).await;
-                let succeeded = matches!(end, End::Done | End::Miss);
+                let succeeded = matches!(end, Completion::Done | Completion::Miss);
                 // A preloaded key is counted once, regardless of the number of attempts.
                 let is_aborted = is_preload && !succeeded && started.elapsed() >= PRELOAD_TIMEOUT;
                 if is_aborted {
@@ -115,10 +115,10 @@ impl<C: Client> Worker<C> {
                 }
                 let is_last = succeeded || !is_preload || load.is_aborted.load(Ordering::Relaxed);
                 if is_last {
-                    self.tally().record(operation.kind, end, started.elapsed(), redirects);
+                    self.stats().record(operation.kind, end, started.elapsed(), redirects);
                 }
                 if !succeeded {
-                    tokio::time::sleep(COOL_DOWN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 if is_last {
                     break;
@@ -127,7 +127,7 @@ impl<C: Client> Worker<C> {
         }
     }
 
-    fn tally(&self) -> MutexGuard<'_, Tally> {
-        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+    fn stats(&self) -> MutexGuard<'_, Stats> {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

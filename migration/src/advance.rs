@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::gate::{Gate, may_retire};
 use crate::ids::{LogIndex, Member, ReplicaId};
 use crate::moves::Move;
-use crate::observed::{CopyTrouble, Follower, Observed, Verification};
+use crate::observed::{Follower, Observed, TransferProblem, Verification};
 use crate::reconcile::LAG_MAX;
 use crate::rollback::{Reuse, is_reused_gate_refuted, reuse};
 use crate::since::Since;
@@ -43,7 +43,7 @@ pub struct Advance {
     /// Set when the owners' digests match after the swap.
     pub after_swap: Option<Gate>,
     /// Whether the replica left behind by an aborted move has been destroyed.
-    pub residue_gone: bool,
+    pub residue_destroyed: bool,
     /// Set with `gate`: the generation of the old replica whose digest matched.
     #[serde(with = "Since::<14>")]
     pub lose_generation: Option<u64>,
@@ -58,14 +58,14 @@ impl Advance {
 
     /// Returns whether there is nothing to log.
     #[must_use]
-    pub fn is_nothing(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
 /// The cluster-wide inputs of `next_advance`, which group 0's leader supplies.
 #[derive(Clone, Debug)]
-pub struct Standing<'a> {
+pub struct AdvanceContext<'a> {
     /// The owners of the move's partition in the published epoch.
     pub owners: &'a [Member],
     /// The owners that remain when the plan is done.
@@ -83,32 +83,34 @@ const PROGRESS_EVERY_MS: u64 = 1000;
 
 /// Returns the update to log for a move, given the report of its partition's leader.
 #[must_use]
-pub fn next_advance(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> Advance {
+pub fn next_advance(subject: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> Advance {
     let Some(step) = subject.stage.step() else {
-        let gone = subject.residue.is_some_and(|it| is_gone(it, observed));
-        return Advance { residue_gone: gone, ..Advance::default() };
+        let destroyed = subject.residue.is_some_and(|it| is_destroyed(it, observed));
+        return Advance { residue_destroyed: destroyed, ..Advance::default() };
     };
     let mut advance = match step {
         Step::Pending => Advance::default(),
         Step::Copying => copying(subject, observed),
-        Step::CatchingUp => catching_up(subject, observed, standing),
+        Step::CatchingUp => catching_up(subject, observed, context),
         Step::Verified => verified(subject, observed),
-        Step::Swapping => swapping(observed, standing),
-        Step::Serving => serving(subject, observed, standing),
-        Step::Retiring => retiring(subject, observed, standing),
+        Step::Swapping => swapping(observed, context),
+        Step::Serving => serving(subject, observed, context),
+        Step::Retiring => retiring(subject, observed, context),
     };
     if advance.transition.is_none() {
-        advance.transition = block(subject, step, observed, standing);
+        advance.transition = block(subject, step, observed, context);
     }
-    if matches!(step, Step::Copying) || subject.is_copied_late() {
-        advance.progress = progress(subject, observed, &advance, standing.now_ms);
+    if matches!(step, Step::Copying) || subject.is_transferred_late() {
+        advance.progress = progress(subject, observed, &advance, context.now_ms);
     }
     advance
 }
 
 fn copying(subject: &Move, observed: &Observed) -> Advance {
     let installed = subject.gain.is_some_and(|gain| {
-        observed.follower(gain.replica).is_some_and(|it| !it.copying && it.matched > LogIndex(0))
+        observed
+            .follower(gain.replica)
+            .is_some_and(|it| !it.needs_snapshot && it.matched > LogIndex(0))
             || observed.voters.contains(&gain.replica)
     });
     match installed {
@@ -120,21 +122,21 @@ fn copying(subject: &Move, observed: &Observed) -> Advance {
 }
 
 /// Returns whether the new replica needs another snapshot, or has dropped out of the configuration.
-fn is_lost(subject: &Move, observed: &Observed) -> bool {
+fn needs_new_snapshot(subject: &Move, observed: &Observed) -> bool {
     subject.gain.is_some_and(|gain| {
-        observed.follower(gain.replica).is_some_and(|it| it.copying)
+        observed.follower(gain.replica).is_some_and(|it| it.needs_snapshot)
             || !observed.contains(gain.replica)
     })
 }
 
-fn catching_up(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> Advance {
-    if is_lost(subject, observed) {
+fn catching_up(subject: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> Advance {
+    if needs_new_snapshot(subject, observed) {
         return Advance::to(Transition::Lost);
     }
-    let are_close =
-        || must_agree(subject, standing.staying).all(|id| observed.is_close(id, LAG_MAX));
+    let are_caught_up =
+        || must_agree(subject, context.staying).all(|id| observed.is_caught_up(id, LAG_MAX));
     match reuse(subject, observed) {
-        Reuse::Yes(gate) if are_close() => {
+        Reuse::Yes(gate) if are_caught_up() => {
             return Advance { gate: Some(gate), ..Advance::to(Transition::Verified) };
         }
         Reuse::Yes(_) | Reuse::Unknown(_) => return Advance::default(),
@@ -153,10 +155,11 @@ fn catching_up(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> 
             let is_leaving = |id: &ReplicaId| subject.lose.is_some_and(|lose| lose.replica == *id);
             let leaving =
                 generations.iter().find(|(id, _)| is_leaving(id) && replicas.contains(id));
-            let asked = must_agree(subject, standing.staying).all(|id| replicas.contains(&id));
+            let covered = must_agree(subject, context.staying).all(|id| replicas.contains(&id));
             let fresh = *index >= watermark && *index >= observed.changed_at;
-            let close = subject.gain.is_none_or(|it| observed.is_close(it.replica, LAG_MAX));
-            match asked && fresh && close {
+            let caught_up =
+                subject.gain.is_none_or(|it| observed.is_caught_up(it.replica, LAG_MAX));
+            match covered && fresh && caught_up {
                 true => Advance {
                     gate: Some(Gate { index: *index, digest: *digest }),
                     lose_generation: leaving.map(|(_, generation)| *generation),
@@ -184,16 +187,16 @@ pub fn verification_wanted(
     owners: &[Member],
     staying: &[Member],
 ) -> bool {
-    let known = |from: LogIndex, asked: Vec<ReplicaId>| {
+    let known = |from: LogIndex, covered: Vec<ReplicaId>| {
         observed.verification.as_ref().is_some_and(|verification| match verification {
             Verification::Agreed { index, replicas, .. } => {
                 *index >= from.max(observed.changed_at)
-                    && asked.iter().all(|id| replicas.contains(id))
+                    && covered.iter().all(|id| replicas.contains(id))
             }
             Verification::Differs { index, .. } => *index >= from.max(observed.changed_at),
         })
     };
-    let close = |id: ReplicaId| observed.is_close(id, LAG_MAX);
+    let caught_up = |id: ReplicaId| observed.is_caught_up(id, LAG_MAX);
     match (subject.stage.step(), subject.watermark) {
         (Some(Step::CatchingUp), Some(watermark)) => {
             let applied = |gain: Member| {
@@ -202,13 +205,13 @@ pub fn verification_wanted(
             };
             reuse(subject, observed) == Reuse::No
                 && subject.gain.is_none_or(applied)
-                && must_agree(subject, staying).all(close)
+                && must_agree(subject, staying).all(caught_up)
                 && !known(watermark, must_agree(subject, staying).collect())
         }
         (Some(Step::Serving), _) => {
             subject.after_swap.is_none()
-                && votes_as_owned(observed, owners)
-                && owners.iter().all(|owner| close(owner.replica))
+                && voters_are_owners(observed, owners)
+                && owners.iter().all(|owner| caught_up(owner.replica))
                 && !known(LogIndex(0), owners.iter().map(|owner| owner.replica).collect())
         }
         _ => false,
@@ -216,7 +219,7 @@ pub fn verification_wanted(
 }
 
 fn verified(subject: &Move, observed: &Observed) -> Advance {
-    if is_lost(subject, observed) {
+    if needs_new_snapshot(subject, observed) {
         return Advance::to(Transition::Lost);
     }
     // A replica that is briefly unreachable stays verified. Liveness is checked separately before publication.
@@ -232,21 +235,21 @@ fn verified(subject: &Move, observed: &Observed) -> Advance {
     }
 }
 
-fn swapping(observed: &Observed, standing: &Standing<'_>) -> Advance {
-    match votes_as_owned(observed, standing.owners) {
+fn swapping(observed: &Observed, context: &AdvanceContext<'_>) -> Advance {
+    match voters_are_owners(observed, context.owners) {
         true => Advance::to(Transition::Swapped),
         false => Advance::default(),
     }
 }
 
 /// Returns whether the voters are exactly the owners.
-fn votes_as_owned(observed: &Observed, owners: &[Member]) -> bool {
+fn voters_are_owners(observed: &Observed, owners: &[Member]) -> bool {
     !observed.is_joint()
         && observed.voters.len() == owners.len()
         && owners.iter().all(|owner| observed.voters.contains(&owner.replica))
 }
 
-fn serving(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> Advance {
+fn serving(subject: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> Advance {
     let mut advance = Advance::default();
     if mismatch(observed).is_some() {
         return advance;
@@ -254,15 +257,15 @@ fn serving(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> Adva
     match &observed.verification {
         Some(Verification::Agreed { index, digest, replicas, .. })
             if subject.after_swap.is_none()
-                && votes_as_owned(observed, standing.owners)
+                && voters_are_owners(observed, context.owners)
                 && *index >= observed.changed_at
-                && standing.owners.iter().all(|owner| replicas.contains(&owner.replica)) =>
+                && context.owners.iter().all(|owner| replicas.contains(&owner.replica)) =>
         {
             advance.after_swap = Some(Gate { index: *index, digest: *digest });
         }
         Some(Verification::Agreed { .. } | Verification::Differs { .. }) | None => {}
     }
-    let retire = may_retire(subject, standing.owners, observed, standing.grace_over);
+    let retire = may_retire(subject, context.owners, observed, context.grace_over);
     match (subject.lose, retire) {
         (None, _) if subject.after_swap.is_some() => {
             advance.transition = Some(Transition::Ended);
@@ -273,20 +276,20 @@ fn serving(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> Adva
     advance
 }
 
-fn retiring(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> Advance {
+fn retiring(subject: &Move, observed: &Observed, context: &AdvanceContext<'_>) -> Advance {
     let Some(lose) = subject.lose else { return Advance::to(Transition::Retired) };
-    let left = !observed.contains(lose.replica);
+    let has_left = !observed.contains(lose.replica);
     // An evicted node may have returned because a partition without a majority needed it.
-    let is_dead = subject.lose_is_dead && standing.down.contains(&lose.node);
-    match is_gone(lose, observed) || (left && is_dead) {
+    let is_dead = subject.lose_is_dead && context.down.contains(&lose.node);
+    match is_destroyed(lose, observed) || (has_left && is_dead) {
         true => Advance::to(Transition::Retired),
         false => Advance::default(),
     }
 }
 
 /// Returns whether a replica has left the configuration and its data is destroyed.
-fn is_gone(member: Member, observed: &Observed) -> bool {
-    !observed.contains(member.replica) && observed.gone.contains(&member.replica)
+fn is_destroyed(member: Member, observed: &Observed) -> bool {
+    !observed.contains(member.replica) && observed.destroyed.contains(&member.replica)
 }
 
 /// Returns the `Block` or `Unblock` transition, if the move's obstacle has changed.
@@ -294,9 +297,9 @@ fn block(
     subject: &Move,
     step: Step,
     observed: &Observed,
-    standing: &Standing<'_>,
+    context: &AdvanceContext<'_>,
 ) -> Option<Transition> {
-    match (obstacle(subject, step, observed, standing), &subject.stage) {
+    match (obstacle(subject, step, observed, context), &subject.stage) {
         (Some(reason), Stage::Blocked { reason: known, .. }) if reason == *known => None,
         (Some(reason), _) => Some(Transition::Block(reason)),
         (None, Stage::Blocked { .. }) => Some(Transition::Unblock),
@@ -318,30 +321,30 @@ fn obstacle(
     subject: &Move,
     step: Step,
     observed: &Observed,
-    standing: &Standing<'_>,
+    context: &AdvanceContext<'_>,
 ) -> Option<Obstacle> {
     if let Some(reason) = mismatch(observed).filter(|_| step == Step::Serving) {
         return Some(reason);
     }
-    let is_down = |node: &NodeId| standing.down.contains(node);
+    let is_down = |node: &NodeId| context.down.contains(node);
     let needs_target = |gain: &Member| match step {
         Step::Copying | Step::CatchingUp | Step::Verified => true,
         // A later plan may have replaced the target before it became a voter.
-        Step::Swapping => standing.owners.contains(gain),
+        Step::Swapping => context.owners.contains(gain),
         Step::Pending | Step::Serving | Step::Retiring => false,
     };
     if let Some(gain) = subject.gain.filter(needs_target) {
         if is_down(&gain.node) {
             return Some(Obstacle::TargetDown(gain.node));
         }
-        let copies = step == Step::Copying || subject.is_copied_late();
-        if let Some(reason) = copy_trouble(gain, observed).filter(|_| copies) {
+        let is_transferring = step == Step::Copying || subject.is_transferred_late();
+        if let Some(reason) = transfer_obstacle(gain, observed).filter(|_| is_transferring) {
             return Some(reason);
         }
     }
     // Verification, the swap and retirement all wait for every remaining owner.
     let needs_voters = step >= Step::CatchingUp;
-    let mut staying = standing.staying.iter().map(|it| it.node);
+    let mut staying = context.staying.iter().map(|it| it.node);
     if let Some(owner) = staying.find(is_down).filter(|_| needs_voters) {
         return Some(Obstacle::VoterDown(owner));
     }
@@ -353,20 +356,22 @@ fn obstacle(
     }
 }
 
-fn copy_trouble(gain: Member, observed: &Observed) -> Option<Obstacle> {
-    let copy = &observed.follower(gain.replica)?.copy;
-    match copy.trouble.as_ref()? {
-        CopyTrouble::DiskFull => Some(Obstacle::TargetDiskFull(gain.node)),
-        CopyTrouble::FellOff => Some(Obstacle::CopyTooSlow(gain.node, copy.failures)),
-        CopyTrouble::Other(words) if copy.failures >= FAILURES_TOLD => {
-            Some(Obstacle::CopyFails(gain.node, words.clone()))
+fn transfer_obstacle(gain: Member, observed: &Observed) -> Option<Obstacle> {
+    let transfer = &observed.follower(gain.replica)?.transfer;
+    match transfer.last_problem.as_ref()? {
+        TransferProblem::DiskFull => Some(Obstacle::TargetDiskFull(gain.node)),
+        TransferProblem::LogTruncated => {
+            Some(Obstacle::TransferTooSlow(gain.node, transfer.failures))
         }
-        CopyTrouble::Other(_) => None,
+        TransferProblem::Other(message) if transfer.failures >= FAILURES_TO_BLOCK => {
+            Some(Obstacle::TransferFailing(gain.node, message.clone()))
+        }
+        TransferProblem::Other(_) => None,
     }
 }
 
 /// The number of consecutive transfer failures after which a move is blocked.
-const FAILURES_TOLD: u32 = 3;
+const FAILURES_TO_BLOCK: u32 = 3;
 
 fn progress(
     subject: &Move,
@@ -374,34 +379,34 @@ fn progress(
     advance: &Advance,
     now_ms: u64,
 ) -> Option<Progress> {
-    let copy = &observed.follower(subject.gain?.replica)?.copy;
+    let transfer = &observed.follower(subject.gain?.replica)?.transfer;
     let known = &subject.progress;
     let since = now_ms.saturating_sub(known.at_ms);
     if advance.transition.is_none() && since < PROGRESS_EVERY_MS {
         return None;
     }
-    let moved = copy.bytes_done.saturating_sub(known.bytes_done);
+    let moved = transfer.bytes_done.saturating_sub(known.bytes_done);
     // The total is an estimate until the transfer ends, and a transfer may restart. A new leader reports a total of 0. The source's estimate omits unflushed writes, so it never lowers the recorded total.
     let is_installed = advance.transition == Some(Transition::Installed);
-    let (bytes_done, bytes_total) = match (copy.bytes_total, is_installed) {
+    let (bytes_done, bytes_total) = match (transfer.bytes_total, is_installed) {
         (0, false) => (known.bytes_done, known.bytes_total),
         (0, true) => (known.bytes_total, known.bytes_total),
-        (total, false) => (copy.bytes_done, total.max(known.bytes_total)),
+        (total, false) => (transfer.bytes_done, total.max(known.bytes_total)),
         (total, true) => (total, total),
     };
     let next = Progress {
         bytes_done: bytes_done.min(bytes_total),
         bytes_total,
         bytes_per_second: moved.saturating_mul(1000) / since.max(1),
-        failures: copy.failures,
-        last_error: copy.trouble.as_ref().map(ToString::to_string),
-        retry_at_ms: copy.retry_in_ms.map(|wait| now_ms.saturating_add(wait)),
+        failures: transfer.failures,
+        last_error: transfer.last_problem.as_ref().map(ToString::to_string),
+        retry_at_ms: transfer.retry_in_ms.map(|wait| now_ms.saturating_add(wait)),
         at_ms: known.at_ms,
     };
-    let told = Progress {
+    let comparable = Progress {
         bytes_per_second: known.bytes_per_second,
         retry_at_ms: known.retry_at_ms,
         ..next.clone()
     };
-    (told != *known).then_some(Progress { at_ms: now_ms, ..next })
+    (comparable != *known).then_some(Progress { at_ms: now_ms, ..next })
 }

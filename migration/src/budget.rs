@@ -50,16 +50,16 @@ pub fn admit(
     if plan.paused || !plan.is_moving() {
         return Vec::new();
     }
-    let mut given: BTreeMap<NodeId, u32> = BTreeMap::new();
-    let mut taken: BTreeMap<NodeId, u32> = BTreeMap::new();
+    let mut outgoing: BTreeMap<NodeId, u32> = BTreeMap::new();
+    let mut incoming: BTreeMap<NodeId, u32> = BTreeMap::new();
     let is_copying =
         |moved: &Move| moved.stage.step() == Some(Step::Copying) && !moved.stage.lacks_majority();
     for moved in plan.moves.iter().filter(|moved| is_copying(moved)) {
         if let Some(&from) = holders(moved).first() {
-            *given.entry(from).or_default() += 1;
+            *outgoing.entry(from).or_default() += 1;
         }
         if let Some(gain) = moved.gain {
-            *taken.entry(gain.node).or_default() += 1;
+            *incoming.entry(gain.node).or_default() += 1;
         }
     }
     let mut admitted = Vec::new();
@@ -75,12 +75,12 @@ pub fn admit(
         let busy = |counts: &BTreeMap<NodeId, u32>, node: NodeId| {
             counts.get(&node).is_some_and(|count| *count >= budget.moves_per_node)
         };
-        if busy(&taken, gain.node) || from.is_some_and(|from| busy(&given, from)) {
+        if busy(&incoming, gain.node) || from.is_some_and(|from| busy(&outgoing, from)) {
             continue;
         }
-        *taken.entry(gain.node).or_default() += 1;
+        *incoming.entry(gain.node).or_default() += 1;
         if let Some(from) = from {
-            *given.entry(from).or_default() += 1;
+            *outgoing.entry(from).or_default() += 1;
         }
         admitted.push((id, Transition::Admit));
     }

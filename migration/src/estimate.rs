@@ -10,13 +10,13 @@ use crate::stage::{Stage, Step};
 /// The cost of a move's round trips, expressed as bytes transferred.
 const MOVE_OVERHEAD_BYTES: f64 = 256.0 * 1024.0;
 /// Bounds on a rate's averaging window, which is a third of the time measured so far.
-const MEMORY_MS: (f64, f64) = (8_000.0, 600_000.0);
+const WINDOW_MS: (f64, f64) = (8_000.0, 600_000.0);
 /// The assumed ratio of the verification rate to the rate of paced transfers, after the transfers end. The real ratio is about 1 under heavy load and 3 to 4 under light load. This value is within a factor of two of both.
 const VERIFY_SPEEDUP: f64 = 1.8;
 /// Transfers below this rate, in bytes per millisecond, count as slowed by the pacer. It is twice the pacer's floor.
-const HELD_BACK_RATE: f64 = 64.0 * 1024.0 * 1024.0 / 1000.0;
+const PACED_RATE_MAX: f64 = 64.0 * 1024.0 * 1024.0 / 1000.0;
 /// The verification rate to assume under a throttle until it is measured, in bytes per millisecond. A throttle does not slow verification.
-const VERIFY_RATE_BESIDE_THROTTLE: f64 = 100.0 * 1024.0;
+const THROTTLED_VERIFY_RATE: f64 = 100.0 * 1024.0;
 /// The time that a measured rate needs to settle, because verifications finish in bursts.
 const GUESS_MS: f64 = 4_000.0;
 /// Verification speeds up after it begins: the pacer raises its rate, and nodes read partitions in different orders. Early measurements are therefore raised by this fraction, which decays to zero over `RAMP_MS`.
@@ -164,8 +164,7 @@ impl Meter {
     fn verify_rate_now(&self) -> Option<f64> {
         let transfer = self.transfer.per_ms()?;
         let is_throttled = transfer * 1000.0 > self.throttle as f64 / 2.0;
-        let assumed =
-            if is_throttled { transfer.max(VERIFY_RATE_BESIDE_THROTTLE) } else { transfer };
+        let assumed = if is_throttled { transfer.max(THROTTLED_VERIFY_RATE) } else { transfer };
         // No move has been verified yet, which bounds the rate.
         let at_most = self.work.move_size / self.verify.pending_ms.max(1.0);
         Some(self.verify.per_ms().unwrap_or(assumed.min(at_most)))
@@ -176,7 +175,7 @@ impl Meter {
         let (transfer, verify) = (self.transfer.per_ms()?, self.verify_rate_now()?);
         let is_starved = verify < transfer / 4.0;
         let faster = transfer * VERIFY_SPEEDUP;
-        Some(if is_starved { faster } else { faster.min(HELD_BACK_RATE).max(transfer).max(verify) })
+        Some(if is_starved { faster } else { faster.min(PACED_RATE_MAX).max(transfer).max(verify) })
     }
 }
 
@@ -191,8 +190,8 @@ impl Rate {
             return;
         }
         self.total_ms += step_ms;
-        let memory_ms = (self.total_ms / 3.0).clamp(MEMORY_MS.0, MEMORY_MS.1);
-        let kept = memory_ms / (memory_ms + step_ms);
+        let window_ms = (self.total_ms / 3.0).clamp(WINDOW_MS.0, WINDOW_MS.1);
+        let kept = window_ms / (window_ms + step_ms);
         self.bytes = self.bytes * kept + bytes;
         self.ms = self.ms * kept + step_ms;
         self.gap_ms = step_ms.max(self.gap_ms * kept);

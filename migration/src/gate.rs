@@ -66,22 +66,22 @@ pub enum RetireObstacle {
 ///
 /// The grace period must be over, unless the old replica's node is lost. The owners in the published epoch must be the only voters, must be live and caught up, and must have had matching digests after the swap.
 pub fn may_retire(
-    step: &Move,
+    subject: &Move,
     owners: &[Member],
     observed: &Observed,
     grace_over: bool,
 ) -> Result<(), RetireObstacle> {
-    if !grace_over && !step.lose_is_dead {
+    if !grace_over && !subject.lose_is_dead {
         return Err(RetireObstacle::Grace);
     }
-    if step.after_swap.is_none() {
+    if subject.after_swap.is_none() {
         return Err(RetireObstacle::Unverified);
     }
     let votes = |owner: &Member| observed.voters.contains(&owner.replica);
     if observed.is_joint() || observed.voters.len() != owners.len() || !owners.iter().all(votes) {
         return Err(RetireObstacle::NotOwners);
     }
-    match owners.iter().find(|owner| !observed.is_close(owner.replica, LAG_MAX)) {
+    match owners.iter().find(|owner| !observed.is_caught_up(owner.replica, LAG_MAX)) {
         Some(owner) => Err(RetireObstacle::OwnerDown(owner.node)),
         None => Ok(()),
     }

@@ -26,18 +26,20 @@ pub mod since;
 mod stage;
 mod why;
 
-pub use advance::{Advance, Progress, Standing, next_advance, verification_wanted};
+pub use advance::{Advance, AdvanceContext, Progress, next_advance, verification_wanted};
 pub use budget::{Budget, admit};
 pub use estimate::{Estimate, Meter, transferred_bytes};
 pub use gate::{Gate, PublishObstacle, RetireObstacle, may_publish, may_retire};
 pub use ids::{LogIndex, Member, PlanId, ReplicaId};
 pub use moves::{Move, MoveId};
-pub use observed::{Copy, CopyTrouble, Follower, Installation, Observed, Verification};
+pub use observed::{
+    Follower, Installation, Observed, ObservedTransfer, TransferProblem, Verification,
+};
 pub use plan::{Phase, Plan, PlanKind, Signals};
 pub use reconcile::{ChangeObstacle, Desired, GroupStep, LAG_MAX, Next, reconcile};
 pub use rollback::{EarlierGate, installation_wanted};
 pub use stage::{AbortReason, Obstacle, OutOfOrder, Stage, Step, Transition};
-pub use why::{Explanation, WayOut, during_grace, readable_bytes, why};
+pub use why::{Explanation, Remedy, grace_period_commands, readable_bytes, why};
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

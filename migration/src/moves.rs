@@ -94,7 +94,7 @@ impl Move {
 
     /// Returns whether the transfer runs after publication, because the partition had no majority before.
     #[must_use]
-    pub fn is_copied_late(&self) -> bool {
+    pub fn is_transferred_late(&self) -> bool {
         self.stage.step() == Some(Step::Swapping) && self.gain.is_some() && self.gate.is_none()
     }
 
@@ -107,10 +107,10 @@ impl Move {
     /// Returns whether the move involves a replica on `node`. After the move ends, only its residue counts.
     #[must_use]
     pub fn is_on(&self, node: NodeId) -> bool {
-        let here = |member: &Option<Member>| member.is_some_and(|it| it.node == node);
+        let is_on_node = |member: &Option<Member>| member.is_some_and(|it| it.node == node);
         match self.stage.is_ended() {
-            true => here(&self.residue),
-            false => here(&self.gain) || here(&self.lose),
+            true => is_on_node(&self.residue),
+            false => is_on_node(&self.gain) || is_on_node(&self.lose),
         }
     }
 
@@ -126,7 +126,7 @@ impl Move {
 
     /// Returns the replica that is due to be destroyed, if any.
     #[must_use]
-    pub fn condemned(&self) -> Option<Member> {
+    pub fn replica_to_destroy(&self) -> Option<Member> {
         match self.stage.step() {
             Some(Step::Retiring) => self.lose,
             Some(_) => None,
@@ -140,13 +140,13 @@ impl Move {
     /// Returns [`OutOfOrder`] and leaves the move unchanged if the stage does not allow the transition.
     pub fn advance(&mut self, advance: &Advance, now_ms: u64) -> Result<(), OutOfOrder> {
         if let Some(transition) = &advance.transition {
-            let was = self.stage.step();
+            let previous = self.stage.step();
             let next = self.stage.after(transition)?;
             if next != self.stage {
                 self.since_ms = now_ms;
             }
             self.stage = next;
-            self.left(was);
+            self.clear_stale_fields(previous);
         }
         if let Some(progress) = &advance.progress {
             self.progress = progress.clone();
@@ -160,26 +160,27 @@ impl Move {
             self.lose_generation = None;
         }
         self.after_swap = advance.after_swap.or(self.after_swap);
-        if advance.residue_gone {
+        if advance.residue_destroyed {
             self.residue = None;
         }
         Ok(())
     }
 
     /// Restarts the move after its partition was recovered from one surviving replica. An unpublished new replica is transferred and verified again.
-    pub fn begin_anew(&mut self, now_ms: u64) {
+    pub fn restart(&mut self, now_ms: u64) {
         let Some(step) = self.stage.step() else { return };
         // The survivor may lack entries that were compared.
         (self.lose_generation, self.earlier_gate) = (None, None);
-        let is_copy = matches!(step, Step::CatchingUp | Step::Verified) && self.gain.is_some();
-        self.stage = Stage::Running(if is_copy { Step::Copying } else { step });
+        let needs_transfer =
+            matches!(step, Step::CatchingUp | Step::Verified) && self.gain.is_some();
+        self.stage = Stage::Running(if needs_transfer { Step::Copying } else { step });
         self.since_ms = now_ms;
-        self.left(Some(step));
+        self.clear_stale_fields(Some(step));
     }
 
     /// Resets the fields that a stage change invalidates, and records the residue of an aborted move.
-    fn left(&mut self, was: Option<Step>) {
-        match (&self.stage, was) {
+    fn clear_stale_fields(&mut self, previous: Option<Step>) {
+        match (&self.stage, previous) {
             (Stage::Running(Step::Copying), Some(_)) => {
                 self.watermark = None;
                 (self.gate, self.lose_generation) = (None, None);

@@ -26,7 +26,7 @@ pub struct Observed {
     /// The result of this leader's last completed digest comparison.
     pub verification: Option<Verification>,
     /// Replicas that have left the configuration and whose data is destroyed.
-    pub gone: Vec<ReplicaId>,
+    pub destroyed: Vec<ReplicaId>,
     /// The state that the returning replicas of a rollback have reported to this leader.
     #[serde(with = "Since::<14>")]
     pub installations: Vec<Installation>,
@@ -53,41 +53,43 @@ pub struct Follower {
     /// Whether the follower responded recently, has a healthy disk, and lags by few bytes of log.
     pub active: bool,
     /// Whether the follower needs a snapshot or is receiving one.
-    pub copying: bool,
-    pub copy: Copy,
+    pub needs_snapshot: bool,
+    pub transfer: ObservedTransfer,
 }
 
 /// The state of a snapshot transfer to a follower.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Copy {
+pub struct ObservedTransfer {
     pub bytes_done: u64,
     /// The total size, or 0 while it is unknown.
     pub bytes_total: u64,
     /// The number of failed attempts.
     pub failures: u32,
     /// The cause of the last failure.
-    pub trouble: Option<CopyTrouble>,
+    pub last_problem: Option<TransferProblem>,
     /// Milliseconds until the next retry, if one is scheduled.
     pub retry_in_ms: Option<u64>,
 }
 
 /// The cause of a failed snapshot transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CopyTrouble {
+pub enum TransferProblem {
     /// The target's disk is full.
     DiskFull,
     /// The log entries that the target needs next were truncated, and log retention cannot grow any further.
-    FellOff,
+    LogTruncated,
     /// Any other failure, with its message.
     Other(String),
 }
 
-impl std::fmt::Display for CopyTrouble {
+impl std::fmt::Display for TransferProblem {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::DiskFull => formatter.write_str("the target's disk is full"),
-            Self::FellOff => formatter.write_str("the new replica fell behind the retained log"),
-            Self::Other(words) => formatter.write_str(words),
+            Self::LogTruncated => {
+                formatter.write_str("the new replica fell behind the retained log")
+            }
+            Self::Other(message) => formatter.write_str(message),
         }
     }
 }
@@ -120,7 +122,7 @@ pub enum Verification {
 impl Verification {
     /// Returns whether the result depends on this replica's data, so that replacing the data invalidates it.
     #[must_use]
-    pub fn is_about(&self, replica: ReplicaId) -> bool {
+    pub fn depends_on(&self, replica: ReplicaId) -> bool {
         match self {
             Self::Agreed { replicas, .. } => replicas.contains(&replica),
             Self::Differs { member, .. } => member.replica == replica,
@@ -147,11 +149,11 @@ impl Observed {
 
     /// Returns whether a replica is live and at most `lag` entries behind. The leader always is.
     #[must_use]
-    pub fn is_close(&self, replica: ReplicaId, lag: u64) -> bool {
+    pub fn is_caught_up(&self, replica: ReplicaId, lag: u64) -> bool {
         replica == self.leader
             || self.follower(replica).is_some_and(|it| {
-                let whole = !it.copying && it.matched > LogIndex(0);
-                it.active && whole && it.matched.get().saturating_add(lag) >= self.last.get()
+                let has_data = !it.needs_snapshot && it.matched > LogIndex(0);
+                it.active && has_data && it.matched.get().saturating_add(lag) >= self.last.get()
             })
     }
 }

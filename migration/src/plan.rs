@@ -150,7 +150,7 @@ impl Plan {
 
     /// Returns whether the plan is still installing its new voters: it is unpublished, or has a swap that is not blocked.
     #[must_use]
-    pub fn is_under_way(&self) -> bool {
+    pub fn is_in_progress(&self) -> bool {
         let swaps = |moved: &Move| moved.stage == Stage::Running(Step::Swapping);
         self.is_moving() || self.moves.iter().any(swaps)
     }
@@ -209,9 +209,9 @@ impl Plan {
                 | AbortReason::Superseded(_)
                 | AbortReason::Returned(_) => reason.clone(),
             };
-            let given_up = crate::advance::Advance::to(crate::stage::Transition::Abort(reason));
+            let abort = crate::advance::Advance::to(crate::stage::Transition::Abort(reason));
             // A move that has already aborted keeps its own reason.
-            let _ = it.advance(&given_up, now_ms);
+            let _ = it.advance(&abort, now_ms);
         }
         self.phase = Phase::Aborted { reason: reason.clone(), at_ms: now_ms };
     }

@@ -32,7 +32,7 @@ impl Desired {
 
     /// Drops the learners that must wait because their node still holds another member of the group. For example, a recovered partition may be led by a replica that is due for removal, while a repair places a new replica on the same node.
     #[must_use]
-    pub fn beside(mut self, members: &[Member]) -> Self {
+    pub fn without_conflicts(mut self, members: &[Member]) -> Self {
         self.learners.retain(|learner| {
             members.contains(learner) || members.iter().all(|member| member.node != learner.node)
         });
@@ -60,7 +60,7 @@ pub enum GroupStep {
         demote: Vec<ReplicaId>,
     },
     /// Transfers leadership to this incoming voter, because the leader is being demoted.
-    HandOver(ReplicaId),
+    TransferLeader(ReplicaId),
     LeaveJoint,
     /// Removes a learner.
     Remove(ReplicaId),
@@ -112,7 +112,9 @@ pub fn reconcile(desired: &Desired, observed: &Observed) -> Next {
         return Next::Steady;
     }
     // All moves of a partition swap together. A voter that is not ready would make the new quorum weaker than the old quorum.
-    if let Some(behind) = desired.voters.iter().find(|it| !observed.is_close(it.replica, LAG_MAX)) {
+    if let Some(behind) =
+        desired.voters.iter().find(|it| !observed.is_caught_up(it.replica, LAG_MAX))
+    {
         return Next::Wait(ChangeObstacle::Behind(behind.node));
     }
     let promote = promote.iter().map(|it| it.replica).collect();
@@ -133,7 +135,7 @@ fn leave_joint(desired: &Desired, observed: &Observed) -> Next {
                 .is_some_and(|it| it.active && it.matched >= observed.changed_at)
     };
     match in_order.into_iter().find(ready) {
-        Some(successor) => Next::Step(GroupStep::HandOver(successor)),
+        Some(successor) => Next::Step(GroupStep::TransferLeader(successor)),
         None => Next::Wait(ChangeObstacle::NoSuccessor),
     }
 }

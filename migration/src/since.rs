@@ -25,12 +25,12 @@ impl<const LEVEL: u8> Since<LEVEL> {
         T: Serialize + Default + PartialEq,
         S: Serializer,
     {
-        let (level, wanted) = LEVELS.get();
+        let (level, required) = LEVELS.get();
         if level >= LEVEL {
             return field.serialize(serializer);
         }
         if *field != T::default() {
-            LEVELS.set((level, wanted.max(LEVEL)));
+            LEVELS.set((level, required.max(LEVEL)));
         }
         serializer.serialize_unit()
     }
@@ -51,6 +51,6 @@ impl<const LEVEL: u8> Since<LEVEL> {
 /// Runs `work` at a feature level. Returns its result, and the highest level that any field required.
 pub fn at_level<T>(level: u8, work: impl FnOnce() -> T) -> (T, u8) {
     let outer = LEVELS.replace((level, level));
-    let done = work();
-    (done, LEVELS.replace(outer).1)
+    let result = work();
+    (result, LEVELS.replace(outer).1)
 }

@@ -87,10 +87,10 @@ pub enum Obstacle {
     TargetDiskFull(NodeId),
     /// The log was repeatedly truncated past the snapshot being transferred.
     #[error("the transfer to {0} fell behind new writes {1} times")]
-    CopyTooSlow(NodeId, u32),
+    TransferTooSlow(NodeId, u32),
     /// The transfer keeps failing for another reason.
     #[error("the transfer to {0} is failing: {1}")]
-    CopyFails(NodeId, String),
+    TransferFailing(NodeId, String),
     /// Digests differed after the epoch was published.
     #[error("the replica on {node} differs in {range} after the cut-over")]
     Mismatch {

@@ -1,5 +1,5 @@
-mod bench;
 mod estimates;
+mod harness;
 mod properties;
 mod reports;
 mod rollbacks;

@@ -8,7 +8,7 @@ use crate::stage::{AbortReason, Obstacle, Stage, Step};
 
 /// Returns the commands available to an operator during a plan's grace period.
 #[must_use]
-pub fn during_grace(can_roll_back: bool) -> &'static str {
+pub fn grace_period_commands(can_roll_back: bool) -> &'static str {
     match can_roll_back {
         true => {
             "kvctl migrate end-grace (deletes the old replicas now), or kvctl migrate rollback \
@@ -29,7 +29,7 @@ pub struct Explanation {
 
 /// A command that an explanation can suggest, if the cluster would currently accept it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WayOut {
+pub enum Remedy {
     Cancel,
     Rollback,
     /// Evicts a node.
@@ -44,32 +44,33 @@ pub fn why(
     subject: &Move,
     bytes_per_second: u64,
     name: impl Fn(NodeId) -> String,
-    is_open: impl Fn(WayOut) -> bool,
+    is_allowed: impl Fn(Remedy) -> bool,
 ) -> Explanation {
-    let say = |reason: String, command: Option<String>| Explanation { reason, command };
+    let explain = |reason: String, command: Option<String>| Explanation { reason, command };
     match &subject.stage {
-        Stage::Done => say("the move is complete".to_owned(), None),
+        Stage::Done => explain("the move is complete".to_owned(), None),
         Stage::Aborted(AbortReason::Mismatch { node, range }) => {
             let node = name(*node);
             let reason = format!("the move was aborted: the replica on {node} differs in {range}");
             let command = format!("check the disk of {node}, or use another node");
-            say(reason, Some(command))
+            explain(reason, Some(command))
         }
         Stage::Aborted(AbortReason::Returned(node)) => {
-            say(format!("the move was cancelled: {} is back", name(*node)), None)
+            explain(format!("the move was cancelled: {} is back", name(*node)), None)
         }
         Stage::Aborted(
             reason @ (AbortReason::Cancelled
             | AbortReason::PlanAborted
             | AbortReason::Superseded(_)),
-        ) => say(format!("the move was aborted: {reason}"), None),
+        ) => explain(format!("the move was aborted: {reason}"), None),
         Stage::Blocked { at: _, reason } => {
-            let (reason, command) = blocked(reason, name, is_open);
-            say(reason, command)
+            let (reason, command) = blocked(reason, name, is_allowed);
+            explain(reason, command)
         }
         Stage::Running(step) => {
-            let (reason, command) = running(plan, subject, *step, bytes_per_second, name, is_open);
-            say(reason, command)
+            let (reason, command) =
+                running(plan, subject, *step, bytes_per_second, name, is_allowed);
+            explain(reason, command)
         }
     }
 }
@@ -91,10 +92,10 @@ pub fn readable_bytes(count: u64) -> String {
 fn blocked(
     reason: &Obstacle,
     name: impl Fn(NodeId) -> String,
-    is_open: impl Fn(WayOut) -> bool,
+    is_allowed: impl Fn(Remedy) -> bool,
 ) -> (String, Option<String>) {
-    let or_cancel = if is_open(WayOut::Cancel) { ", or kvctl migrate cancel" } else { "" };
-    let start = |node: NodeId| match is_open(WayOut::Remove(node)) {
+    let or_cancel = if is_allowed(Remedy::Cancel) { ", or kvctl migrate cancel" } else { "" };
+    let start = |node: NodeId| match is_allowed(Remedy::Remove(node)) {
         true => format!("start {0}, or kvctl remove {0}", name(node)),
         false => format!("start {} if it is down", name(node)),
     };
@@ -115,7 +116,7 @@ fn blocked(
             let command = format!("free space on {node}{or_cancel}");
             (format!("the disk of the target {node} is full"), Some(command))
         }
-        Obstacle::CopyTooSlow(node, times) => {
+        Obstacle::TransferTooSlow(node, times) => {
             let reason = format!(
                 "the transfer to {0} fell behind new writes and restarted {times} times: {0} was \
                  unreachable, or the throttle or its disk is too slow",
@@ -127,12 +128,12 @@ fn blocked(
             );
             (reason, Some(command))
         }
-        Obstacle::CopyFails(node, words) => {
+        Obstacle::TransferFailing(node, message) => {
             let node = name(*node);
             let command = format!(
                 "check the disk, memory and network of {node} and of its source nodes{or_cancel}"
             );
-            (format!("the transfer to {node} is failing: {words}"), Some(command))
+            (format!("the transfer to {node} is failing: {message}"), Some(command))
         }
         Obstacle::Mismatch { node, range } => {
             let node = name(*node);
@@ -157,7 +158,7 @@ fn running(
     step: Step,
     bytes_per_second: u64,
     name: impl Fn(NodeId) -> String,
-    is_open: impl Fn(WayOut) -> bool,
+    is_allowed: impl Fn(Remedy) -> bool,
 ) -> (String, Option<String>) {
     if plan.paused && step.is_before_publication() {
         return ("the plan is paused".to_owned(), Some("kvctl migrate resume".to_owned()));
@@ -166,7 +167,7 @@ fn running(
     // Transfers that restore lost replicas have a separate budget.
     let throttled = bytes_per_second == 0 && plan.lost().next().is_none();
     let raise = || Some("kvctl migrate throttle --bytes-per-second N".to_owned());
-    let step = if subject.is_copied_late() { Step::Copying } else { step };
+    let step = if subject.is_transferred_late() { Step::Copying } else { step };
     match step {
         Step::Pending | Step::Copying if throttled => {
             ("copying is paused: the throttle is 0".to_owned(), raise())
@@ -218,7 +219,7 @@ fn running(
         }
         Step::Serving if plan.has_grace() => {
             let reason = "complete; the old replica is kept until the grace period ends".to_owned();
-            (reason, Some(during_grace(is_open(WayOut::Rollback)).to_owned()))
+            (reason, Some(grace_period_commands(is_allowed(Remedy::Rollback)).to_owned()))
         }
         Step::Serving => (
             "complete; the old replica is deleted when all replicas are up, caught up and compared"

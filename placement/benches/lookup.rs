@@ -97,7 +97,7 @@ fn strategies(criterion: &mut Criterion) {
         group.bench_function(strategy.name(), |bencher| {
             bencher.iter(|| {
                 for hash in &hashes {
-                    black_box(placer.place(black_box(*hash)));
+                    black_box(placer.owner_index(black_box(*hash)));
                 }
             });
         });

@@ -39,13 +39,13 @@ pub fn jump(hash: u64, buckets: NonZeroU32) -> u32 {
 
 /// Rendezvous hashing (Thaler and Ravishankar): returns the index of the node with the highest hash of key and node. When a node leaves, only its keys move. A new node takes keys evenly from all other nodes.
 pub fn rendezvous(hash: u64, nodes: &[NodeId]) -> Option<usize> {
-    (0..nodes.len()).max_by_key(|&place| (pair_hash(hash, nodes[place]), nodes[place]))
+    (0..nodes.len()).max_by_key(|&index| (pair_hash(hash, nodes[index]), nodes[index]))
 }
 
 /// Weighted rendezvous hashing with the score `-w / ln(u)`, where `u` is the hash of key and node as a number between 0 and 1. Raising a node's weight only moves keys to that node.
 pub fn weighted_rendezvous(hash: u64, nodes: &[(NodeId, Weight)]) -> Option<usize> {
-    let score = |place: usize| {
-        let (node, weight) = nodes[place];
+    let score = |index: usize| {
+        let (node, weight) = nodes[index];
         -f64::from(weight.get()) / unit_interval(pair_hash(hash, node)).ln()
     };
     (0..nodes.len())
@@ -79,7 +79,7 @@ impl FixedTable {
 
     /// Assigns partitions to buckets in proportion to their weights.
     pub fn weighted(bits: PartitionBits, weights: &[Weight]) -> Self {
-        Self { bits, bucket_of: vec![u32::MAX; bits.count() as usize] }.dealt_anew(weights)
+        Self { bits, bucket_of: vec![u32::MAX; bits.count() as usize] }.rebalanced(weights)
     }
 
     /// Returns the bucket of a hash.
@@ -94,7 +94,7 @@ impl FixedTable {
 
     /// Returns the table for buckets with these weights, moving only the partitions that the new shares require.
     #[must_use]
-    pub fn dealt_anew(&self, weights: &[Weight]) -> Self {
+    pub fn rebalanced(&self, weights: &[Weight]) -> Self {
         let mut held = vec![0; weights.len()];
         for &bucket in &self.bucket_of {
             if let Some(count) = held.get_mut(bucket as usize) {
@@ -104,18 +104,19 @@ impl FixedTable {
         let cap = self.bucket_of.len();
         let claim = |(weight, &held): (&Weight, _)| Claim { weight: weight.get(), cap, held };
         let claims: Vec<Claim> = weights.iter().zip(&held).map(claim).collect();
-        let mut room = divide(cap, &claims);
+        let mut free_slots = divide(cap, &claims);
 
-        let mut homeless = Vec::new();
+        let mut unassigned = Vec::new();
         let mut bucket_of = self.bucket_of.clone();
         for (partition, bucket) in bucket_of.iter().enumerate() {
-            match room.get_mut(*bucket as usize) {
-                Some(room) if *room > 0 => *room -= 1,
-                Some(_) | None => homeless.push(partition),
+            match free_slots.get_mut(*bucket as usize) {
+                Some(free_slots) if *free_slots > 0 => *free_slots -= 1,
+                Some(_) | None => unassigned.push(partition),
             }
         }
-        let free = (0..).zip(room).flat_map(|(b, room)| std::iter::repeat_n(b, room));
-        for (partition, bucket) in homeless.into_iter().zip(free) {
+        let free =
+            (0..).zip(free_slots).flat_map(|(b, free_slots)| std::iter::repeat_n(b, free_slots));
+        for (partition, bucket) in unassigned.into_iter().zip(free) {
             bucket_of[partition] = bucket;
         }
         Self { bits: self.bits, bucket_of }
@@ -131,6 +132,6 @@ impl FixedTable {
             Ordering::Greater => old - 1,
         };
         let bucket_of = self.bucket_of.iter().map(number).collect();
-        Self { bits: self.bits, bucket_of }.dealt_anew(weights)
+        Self { bits: self.bits, bucket_of }.rebalanced(weights)
     }
 }

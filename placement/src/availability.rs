@@ -52,9 +52,10 @@ impl Group {
     }
 
     fn is_majority(&self, counts: impl Fn(&Voter) -> bool) -> bool {
-        let holds =
+        let has_quorum =
             |half: &[Voter]| half.iter().filter(|voter| counts(voter)).count() > half.len() / 2;
-        holds(&self.voters) && (self.voters_outgoing.is_empty() || holds(&self.voters_outgoing))
+        has_quorum(&self.voters)
+            && (self.voters_outgoing.is_empty() || has_quorum(&self.voters_outgoing))
     }
 
     /// Returns whether the group can serve only reads, for lack of disk space.
@@ -66,13 +67,13 @@ impl Group {
     fn survives(&self, is_lost: impl Fn(NodeId) -> bool) -> bool {
         let is_read_only = self.is_read_only();
         self.is_majority(|voter| {
-            let goes_on = voter.state == VoterState::Current
+            let is_usable = voter.state == VoterState::Current
                 || (is_read_only && voter.state == VoterState::Full);
-            goes_on && !is_lost(voter.node)
+            is_usable && !is_lost(voter.node)
         })
     }
 
-    fn living(&self) -> impl Iterator<Item = NodeId> {
+    fn live_nodes(&self) -> impl Iterator<Item = NodeId> {
         let voters = self.voters.iter().chain(&self.voters_outgoing);
         voters.filter(|voter| voter.state != VoterState::Down).map(|voter| voter.node)
     }
@@ -103,16 +104,17 @@ impl Availability {
     /// Computes the availability of `groups`, each of which should have `replicas` voters. If `zone_of` returns `None`, the node is not affected by the loss of any zone.
     pub fn of<'a>(
         groups: impl IntoIterator<Item = Group>,
-        copies: usize,
+        replicas: usize,
         zone_of: impl Fn(NodeId) -> Option<&'a Zone>,
     ) -> Self {
         let mut all = Self::default();
         for group in groups {
             all.groups += 1;
             let has_majority = group.has_majority();
-            let has_all = |it: &&Voter| matches!(it.state, VoterState::Current | VoterState::Full);
-            let current = group.voters.iter().filter(has_all).count();
-            all.under_replicated += u32::from(current < copies);
+            let is_caught_up =
+                |it: &&Voter| matches!(it.state, VoterState::Current | VoterState::Full);
+            let current = group.voters.iter().filter(is_caught_up).count();
+            all.under_replicated += u32::from(current < replicas);
             for voter in group.voters.iter().filter(|it| it.state == VoterState::Behind) {
                 *all.behind_by_node.entry(voter.node).or_default() += 1;
             }
@@ -122,7 +124,7 @@ impl Availability {
                 continue;
             }
             all.read_only += u32::from(group.is_read_only());
-            let mut nodes: Vec<NodeId> = group.living().collect();
+            let mut nodes: Vec<NodeId> = group.live_nodes().collect();
             nodes.sort_unstable();
             nodes.dedup();
             let mut zones: Vec<&Zone> = nodes.iter().filter_map(|node| zone_of(*node)).collect();

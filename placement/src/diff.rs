@@ -75,15 +75,15 @@ impl RingDiff {
             primaries_moved: 0,
             primaries_moved_min: 0,
         };
-        let mut copies = Growth::default();
+        let mut replicas = Growth::default();
         let mut primaries = Growth::default();
         for partition in old.partition_bits().partitions() {
             let before: Vec<NodeId> = old.owner_ids(partition).collect();
             let after: Vec<NodeId> = new.owner_ids(partition).collect();
-            copies.count(&before, &after);
+            replicas.count(&before, &after);
             primaries.count(&before[..1], &after[..1]);
-            let only_in = |these: &[NodeId], others: &[NodeId]| -> Vec<NodeId> {
-                these.iter().copied().filter(|id| !others.contains(id)).collect()
+            let only_in = |owners: &[NodeId], others: &[NodeId]| -> Vec<NodeId> {
+                owners.iter().copied().filter(|id| !others.contains(id)).collect()
             };
             let change = PartitionDiff {
                 partition,
@@ -98,7 +98,7 @@ impl RingDiff {
                 diff.partitions.push(change);
             }
         }
-        diff.copies_moved_min = copies.sum();
+        diff.copies_moved_min = replicas.sum();
         diff.primaries_moved_min = primaries.sum();
         Ok(diff)
     }

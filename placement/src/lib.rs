@@ -44,8 +44,8 @@ pub use error::{DiffError, PlacementError, SnapshotError};
 pub use hash::{HashSpec, PartitionBits, key_hash, key_tag, share_tag};
 pub use ids::{Epoch, NodeId, NodeName, PartitionId, Zone};
 pub use plan::{
-    AffectedPartitions, CHANGES_MAX, Change, CopyFlow, NodeMovement, PlanRefusal, PlanRules,
-    PlanWarning, RingPlan, check_protection, plan,
+    AffectedPartitions, CHANGES_MAX, Change, NodeMovement, PlanRejection, PlanRules, PlanWarning,
+    ReplicaFlow, RingPlan, check_protection, plan,
 };
 pub use ring::{NodeIndex, Owner, OwnerRole, Placement, Redundancy, Ring};
 pub use snapshot::{Checksum, RingSnapshot, SnapshotParts};

@@ -12,7 +12,7 @@
 mod digest;
 mod movement;
 mod protection;
-mod refusal;
+mod rejection;
 mod staging;
 mod target;
 mod warning;
@@ -33,9 +33,9 @@ use crate::snapshot::{Checksum, RingSnapshot, SnapshotParts};
 use crate::tokens::TokenPolicy;
 use crate::topology::{NodeSpec, Weight};
 
-pub use movement::{CopyFlow, NodeMovement};
+pub use movement::{NodeMovement, ReplicaFlow};
 pub use protection::check_protection;
-pub use refusal::{AffectedPartitions, PlanRefusal};
+pub use rejection::{AffectedPartitions, PlanRejection};
 pub use warning::PlanWarning;
 
 /// Maximum number of changes in one plan. It allows replacing all nodes of the largest planned cluster (120), and keeps a draft in the log below 64 KiB.
@@ -141,7 +141,7 @@ pub struct RingPlan {
     /// Each node's gains and losses, ordered by node ID. Unaffected nodes are omitted.
     pub nodes: Vec<NodeMovement>,
     /// The replica transfers, grouped and ordered by source, then target.
-    pub flows: Vec<CopyFlow>,
+    pub flows: Vec<ReplicaFlow>,
     /// Risks that an operator should review. They do not block the plan.
     pub warnings: Vec<PlanWarning>,
     /// Identifies the plan: XXH3-128 of the base ring, the changes and the next ring.
@@ -170,7 +170,7 @@ pub fn plan(
     base: &RingSnapshot,
     changes: &[Change],
     rules: &PlanRules,
-) -> Result<RingPlan, PlanRefusal> {
+) -> Result<RingPlan, PlanRejection> {
     let staged = staging::stage(base, changes)?;
     let base_ring = Ring::new(Arc::new(base.clone()));
     let target = Ring::new(Arc::new(target::snapshot(base, &staged, rules)?));
@@ -181,14 +181,14 @@ pub fn plan(
     let balance_before = Balance::of(&base_ring);
     let balance_after = Balance::of(&target);
     let redundancy_after = target.redundancy();
-    let stuck = protection::without_majority(&base_ring, &staged);
-    let stuck = stuck.map(|partitions| PlanWarning::NoMajority { partitions });
+    let no_majority = protection::without_majority(&base_ring, &staged);
+    let no_majority = no_majority.map(|partitions| PlanWarning::NoMajority { partitions });
     let warnings = warning::warnings(&target, &balance_after, &redundancy_after);
     Ok(RingPlan {
         base_epoch: base.epoch(),
         nodes: movement::by_node(&base_ring, &target, &diff),
         flows: movement::flows(&base_ring, &target, &diff, &staged),
-        warnings: stuck.into_iter().chain(warnings).collect(),
+        warnings: no_majority.into_iter().chain(warnings).collect(),
         digest: digest::digest(base, &staged.changes, target.snapshot()),
         changes: staged.changes,
         target: Arc::new(target),

@@ -64,7 +64,7 @@ impl BlobBytes {
 
 impl Database {
     /// Enables blob files once the data directory's feature level allows them. Blocks on disk I/O.
-    pub(super) fn follow_level(&self) {
+    pub(super) fn enable_blobs_if_supported(&self) {
         let blobs = &self.inner.blobs;
         if blobs.are_enabled.load(Ordering::Relaxed)
             || self.inner.directory.level() < Level::BLOB_FILES
@@ -105,9 +105,9 @@ impl Database {
             let number = name.to_str().and_then(|name| name.strip_suffix(".blob")?.parse().ok());
             // A file without metadata was just deleted.
             if let Some(number) = number
-                && let Ok(found) = entry.metadata()
+                && let Ok(metadata) = entry.metadata()
             {
-                files.push(BlobFile { number, bytes: found.len(), path: entry.path() });
+                files.push(BlobFile { number, bytes: metadata.len(), path: entry.path() });
             }
         }
         files.sort_unstable_by_key(|file| file.number);
@@ -140,14 +140,14 @@ impl Database {
     /// Reads all data for as long as `should_continue` returns true. Returns `None` if all of it is readable. Otherwise returns the affected partitions with their errors; the list is empty if only data waiting to be swept is affected.
     pub(super) fn unreadable_replicas(
         &self,
-        go_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Option<Vec<(PartitionId, String)>> {
         let point = self.read_point();
-        if read_through(&point, keys::everything(), go_on).is_ok() && go_on() {
+        if read_range(&point, keys::everything(), should_continue).is_ok() && should_continue() {
             return None;
         }
         let check = |(partition, generation): (PartitionId, Generation)| {
-            let read = |it| read_through(&point, keys::data_range(partition, it), go_on);
+            let read = |it| read_range(&point, keys::data_range(partition, it), should_continue);
             let error = read(generation).and_then(|()| read(generation.system())).err()?;
             Some((partition, chain(&error)))
         };
@@ -155,13 +155,13 @@ impl Database {
     }
 }
 
-fn read_through(
+fn read_range(
     point: &ReadPoint,
     range: KeyRange,
-    go_on: &dyn Fn() -> bool,
+    should_continue: &dyn Fn() -> bool,
 ) -> Result<(), StorageError> {
     let mut iterator = point.scan(Family::Data, range);
-    while iterator.valid() && go_on() {
+    while iterator.valid() && should_continue() {
         iterator.next();
     }
     point.check_end(&iterator, "checking large values")

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvcore::cluster::{ClusterState, ViewChange};
-use kvcore::storage::{Boot, BootReplica, PartialCopy, Progress, ReplicaRecord};
+use kvcore::storage::{Boot, BootReplica, PartialTransfer, Progress, ReplicaRecord};
 use kvcore::{Generation, GroupId, LogIndex, ReplicaId};
 use placement::PartitionId;
 use raft::eraftpb::Entry;
@@ -45,7 +45,7 @@ pub(super) fn collect(database: &Database) -> Result<Boot, StorageError> {
         cluster: meta.cluster,
         view: meta.view,
         election_timeout: meta.election_timeout,
-        partial_copies: Vec::new(),
+        partial_transfers: Vec::new(),
     };
     for (group, record) in meta.records {
         let Some(progress) = meta.progress.remove(&group) else {
@@ -90,8 +90,8 @@ pub(super) fn collect(database: &Database) -> Result<Boot, StorageError> {
 }
 
 /// Finds the files of incoming snapshots that can be resumed, and deletes all others.
-pub(super) fn collect_copies(database: &Database, boot: &mut Boot) -> io::Result<()> {
-    boot.partial_copies = collect_partial(database, &boot.replicas)?;
+pub(super) fn collect_partial_snapshots(database: &Database, boot: &mut Boot) -> io::Result<()> {
+    boot.partial_transfers = collect_partial(database, &boot.replicas)?;
     Ok(())
 }
 
@@ -100,27 +100,30 @@ fn replica_of(replicas: &[BootReplica], group: GroupId) -> Option<&BootReplica> 
 }
 
 /// Returns the latest partially received snapshot of each local replica.
-fn collect_partial(database: &Database, replicas: &[BootReplica]) -> io::Result<Vec<PartialCopy>> {
-    let mut partial: BTreeMap<GroupId, (PathBuf, PartialCopy)> = BTreeMap::new();
-    let mut useless = Vec::new();
+fn collect_partial(
+    database: &Database,
+    replicas: &[BootReplica],
+) -> io::Result<Vec<PartialTransfer>> {
+    let mut partial: BTreeMap<GroupId, (PathBuf, PartialTransfer)> = BTreeMap::new();
+    let mut obsolete = Vec::new();
     for (path, header) in snapshot::list(database.path())? {
         let Some(Header { partition, generation, manifest }) = header else {
-            useless.push(path);
+            obsolete.push(path);
             continue;
         };
         let group = GroupId::of_partition(partition);
         // A generation that had data in the store was fully received: it is either current or was swept.
-        let goes_on =
+        let can_resume =
             replica_of(replicas, group).is_some_and(|replica| generation > replica.generation_max);
-        let earlier = partial.get(&group).is_some_and(|(_, it)| it.generation > generation);
-        if goes_on && !earlier {
-            let copy = PartialCopy { group, generation, manifest };
-            useless.extend(partial.insert(group, (path, copy)).map(|(path, _)| path));
+        let is_superseded = partial.get(&group).is_some_and(|(_, it)| it.generation > generation);
+        if can_resume && !is_superseded {
+            let copy = PartialTransfer { group, generation, manifest };
+            obsolete.extend(partial.insert(group, (path, copy)).map(|(path, _)| path));
         } else {
-            useless.push(path);
+            obsolete.push(path);
         }
     }
-    for path in useless {
+    for path in obsolete {
         tracing::debug!(path = %path.display(), "deleting a copy that will not go on");
         snapshot::discard(&path)?;
     }
@@ -248,7 +251,7 @@ fn generations(
             }
             (None, Ok(())) => return Ok(generations),
             (None, Err(error)) if error.kind() == ErrorKind::Corruption => {
-                database.note_damage(error.as_ref());
+                database.record_damage(error.as_ref());
                 let is_next = |(partition, generation): &(&PartitionId, &Generation)| {
                     keys::data_prefix(**partition, **generation) >= from
                 };
@@ -265,8 +268,8 @@ fn generations(
             (None, Err(source)) => return Err(StorageError::engine("listing the data")(source)),
         };
         let found = generations.found.entry(partition).or_default();
-        if !found.contains(&generation.installation()) {
-            found.push(generation.installation());
+        if !found.contains(&generation.without_system()) {
+            found.push(generation.without_system());
         }
         from = keys::data_successor(partition, generation);
     }

@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 use kvcore::{Generation, Version};
 use placement::PartitionId;
 
-use self::count::{Count, Stop, Tally};
+use self::count::{Count, StopReason, Tally};
 use super::database::Database;
 use super::keys::{self, Family, KeyRange};
 
 /// Counting uses at most `1 / TIME_SHARE` of the time.
 const TIME_SHARE: u32 = 50;
 /// Limits on the accumulated time budget, and on the time that one call may use.
-const SAVED_MAX: Duration = Duration::from_secs(1);
+const BUDGET_MAX: Duration = Duration::from_secs(1);
 const CALL_MAX: Duration = Duration::from_millis(100);
 /// A key count stays valid until there has been one write per this many keys.
 const KEYS_PER_WRITE: u64 = 20;
@@ -59,7 +59,7 @@ pub(super) struct Census {
     /// When the time spent counting will have been paid back.
     paid_at: Option<Instant>,
     /// RocksDB's super version number when the blobs were last measured.
-    files: u64,
+    super_version: u64,
 }
 
 /// A completed count, with the space usage at that time.
@@ -127,7 +127,7 @@ impl Database {
         let mut census = self.inner.census.lock().unwrap_or_else(PoisonError::into_inner);
         // The compactor also measures the blobs, but not while it is blocked in a compaction.
         let files = self.property(Family::Data, "rocksdb.current-super-version-number");
-        if std::mem::replace(&mut census.files, files) != files {
+        if std::mem::replace(&mut census.super_version, files) != files {
             self.measure_blobs();
         }
         let usage = self.usage(replicas);
@@ -168,9 +168,10 @@ impl Census {
 
     /// Counts the changed replicas round-robin until the time budget is used up.
     fn count(&mut self, database: &Database, replicas: &[CountedReplica], usage: &Usage) {
-        let began = Instant::now();
-        let paid_at = self.paid_at.unwrap_or(began).max(began);
-        let until = began + SAVED_MAX.saturating_sub((paid_at - began) / TIME_SHARE).min(CALL_MAX);
+        let started = Instant::now();
+        let paid_at = self.paid_at.unwrap_or(started).max(started);
+        let until =
+            started + BUDGET_MAX.saturating_sub((paid_at - started) / TIME_SHARE).min(CALL_MAX);
         self.counts.retain(|_, counted| index_of(replicas, &counted.replica).is_some());
         let next = replicas.partition_point(|it| Some(it.partition) <= self.last);
         let resumed = self.counting.as_ref().and_then(|(it, _)| index_of(replicas, it));
@@ -190,8 +191,8 @@ impl Census {
             });
             self.last = Some(replica.partition);
             match count.run(database, until) {
-                Stop::OutOfTime => self.counting = Some((replica, count)),
-                Stop::Finished => {
+                StopReason::OutOfTime => self.counting = Some((replica, count)),
+                StopReason::Finished => {
                     let (tally, tables, shared) = (count.tally, usage.tables[index], usage.shared);
                     self.counts
                         .insert(replica.partition, Counted { replica, tally, tables, shared });
@@ -203,10 +204,10 @@ impl Census {
                     blend(sampled, usage.space[index]);
                 }
                 // Corruption is reported by reads and scrubs.
-                Stop::Failed => {}
+                StopReason::Failed => {}
             }
         }
-        self.paid_at = Some(paid_at + began.elapsed() * TIME_SHARE);
+        self.paid_at = Some(paid_at + started.elapsed() * TIME_SHARE);
     }
 
     /// Returns a tally and the space it corresponds to. Uses the count in progress if it covers more space than the completed ones.
@@ -264,20 +265,21 @@ impl Census {
         let weights: u64 = uncounted.map(|(_, tables)| weight(*tables)).sum();
         let estimate = |(replica, &tables): (&CountedReplica, &u64)| {
             let version = replica.version.get();
-            let Some(then) = self.counts.get(&replica.partition) else {
+            let Some(counted) = self.counts.get(&replica.partition) else {
                 let blobs = scale(now.blobs.saturating_sub(found), weight(tables), weights);
                 let memory = scale(flushed(now.memory), version, now.writes);
                 let seen = partial.filter(|(partition, _)| *partition == replica.partition);
                 return (tables + blobs + memory).max(seen.map_or(0, |(_, tally)| tally.stored));
             };
-            let writes = version.abs_diff(then.replica.version.get());
+            let writes = version.abs_diff(counted.replica.version.get());
             if writes == 0 {
-                return then.tally.stored;
+                return counted.tally.stored;
             }
-            let all_writes = now.writes.saturating_sub(then.shared.writes).max(writes);
+            let all_writes = now.writes.saturating_sub(counted.shared.writes).max(writes);
             let share = |it: Shared| scale(it.blobs + flushed(it.memory), writes, all_writes);
-            let growth = (tables + share(now)).saturating_sub(then.tables + share(then.shared));
-            then.tally.stored + growth
+            let growth =
+                (tables + share(now)).saturating_sub(counted.tables + share(counted.shared));
+            counted.tally.stored + growth
         };
         let live: Vec<u64> = replicas.iter().zip(&usage.tables).map(estimate).collect();
         // An unusual sample or a deletion must not make the live data larger than all data.

@@ -15,14 +15,14 @@ use super::keys::Family;
 
 impl Database {
     /// Records the table file named in the RocksDB error message of a failed read.
-    pub fn note_damage(&self, words: &str) {
-        let Some(file) = file_in(words) else { return };
+    pub fn record_damage(&self, message: &str) {
+        let Some(file) = file_in(message) else { return };
         let mut damaged = self.inner.damaged.lock().unwrap_or_else(PoisonError::into_inner);
         if damaged.is_empty() {
-            self.compact_by_itself(false);
+            self.set_auto_compactions(false);
         }
         if damaged.insert(file_name(file).to_owned()) {
-            remember(self.path(), file);
+            append_to_list(self.path(), file);
         }
     }
 
@@ -44,7 +44,7 @@ impl Database {
             Ok(live) => {
                 damaged.retain(|file| live.iter().any(|it| it.name.ends_with(file.as_str())));
                 if damaged.is_empty() {
-                    self.compact_by_itself(true);
+                    self.set_auto_compactions(true);
                     if let Err(error) = fs::remove_file(self.path().join(LIST)) {
                         tracing::warn!(%error, "cannot remove the list of damaged files");
                     }
@@ -55,7 +55,7 @@ impl Database {
         damaged.iter().cloned().collect()
     }
 
-    fn compact_by_itself(&self, on: bool) {
+    fn set_auto_compactions(&self, on: bool) {
         let off = if on { "false" } else { "true" };
         let options = [("disable_auto_compactions", off)];
         for family in Family::ALL {
@@ -70,22 +70,22 @@ impl Database {
 const LIST: &str = "DAMAGED";
 
 /// Reads the list of damaged files from a data directory.
-pub(super) fn known(directory: &Path) -> BTreeSet<String> {
+pub(super) fn load_list(directory: &Path) -> BTreeSet<String> {
     let list = fs::read_to_string(directory.join(LIST)).unwrap_or_default();
     list.lines().map(str::to_owned).collect()
 }
 
 /// Persists a damaged file for the next start, if `message` is a RocksDB corruption error that names a table file.
-pub(super) fn remember_for_next_start(words: &str) {
-    let file = file_in(words).filter(|_| words.contains("Corruption"));
+pub(super) fn persist_for_next_start(message: &str) {
+    let file = file_in(message).filter(|_| message.contains("Corruption"));
     if let Some((file, directory)) =
         file.and_then(|file| Some((file, Path::new(file).ancestors().nth(2)?)))
     {
-        remember(directory, file);
+        append_to_list(directory, file);
     }
 }
 
-fn remember(directory: &Path, file: &str) {
+fn append_to_list(directory: &Path, file: &str) {
     let append = || -> io::Result<()> {
         let mut list = File::options().create(true).append(true).open(directory.join(LIST))?;
         writeln!(list, "{}", file_name(file))?;
@@ -101,11 +101,11 @@ fn file_name(path: &str) -> &str {
 }
 
 /// Extracts the table file from a message like `block checksum mismatch: ... in /data/db/000008.sst offset 390220`.
-fn file_in(words: &str) -> Option<&str> {
-    let end = words.find(".sst")? + ".sst".len();
-    let after = |word: &str| Some(words[..end].rfind(word)? + word.len());
+fn file_in(message: &str) -> Option<&str> {
+    let end = message.find(".sst")? + ".sst".len();
+    let after = |word: &str| Some(message[..end].rfind(word)? + word.len());
     let start = after(" in ").max(after(" from "))?;
-    Some(&words[start..end])
+    Some(&message[start..end])
 }
 
 #[cfg(test)]
@@ -113,12 +113,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_is_found_in_what_rocksdb_says() {
-        let words = "Corruption: block checksum mismatch: stored = 1, computed = 2, type = 4  in \
+    fn the_file_name_is_parsed_from_rocksdb_error_messages() {
+        let message = "Corruption: block checksum mismatch: stored = 1, computed = 2, type = 4  in \
                      /data/db/000008.sst offset 390220 size 15604, block_type = Data";
-        assert_eq!(file_in(words), Some("/data/db/000008.sst"));
-        let words = "Corruption: truncated block read from /my data/db/000012.sst offset 7";
-        assert_eq!(file_in(words), Some("/my data/db/000012.sst"));
+        assert_eq!(file_in(message), Some("/data/db/000008.sst"));
+        let message = "Corruption: truncated block read from /my data/db/000012.sst offset 7";
+        assert_eq!(file_in(message), Some("/my data/db/000012.sst"));
         assert_eq!(file_in("IO error: Input/output error"), None);
     }
 }

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use kvcore::Generation;
-use kvcore::partition::system::Due;
+use kvcore::partition::system::Expiration;
 use kvcore::partition::{Need, PartitionDigest, PartitionDigestBuilder, PartitionState, Record};
 use placement::{PartitionBits, PartitionId};
 use rocksdb::{ErrorKind, ReadOptions};
@@ -19,7 +19,7 @@ const PACE_BYTES: usize = 256 << 10;
 
 /// The result of a read that does not touch the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CacheAnswer {
+pub enum CacheLookup {
     /// The key's stored record, or `None` if the key is absent.
     Hit(Option<Bytes>),
     /// The read needs the disk: retry with [`Database::get`], off the async threads.
@@ -41,10 +41,10 @@ impl Database {
         partition: PartitionId,
         generation: Generation,
         key: &[u8],
-    ) -> Result<CacheAnswer, StorageError> {
+    ) -> Result<CacheLookup, StorageError> {
         let found =
             self.lookup(partition, generation, key, Tier::Memory, Bytes::copy_from_slice)?;
-        Ok(found.map_or(CacheAnswer::NotInMemory, CacheAnswer::Hit))
+        Ok(found.map_or(CacheLookup::NotInMemory, CacheLookup::Hit))
     }
 
     /// Reads a key's stored record. May block on disk I/O.
@@ -65,7 +65,7 @@ impl Database {
         key: &[u8],
         need: Need,
     ) -> Result<Option<Bytes>, StorageError> {
-        Ok(self.lookup(partition, generation, key, Tier::Disk, |row| need.of(row))?.flatten())
+        Ok(self.lookup(partition, generation, key, Tier::Disk, |row| need.extract(row))?.flatten())
     }
 
     /// Returns the size of a key's stored record, or 0 if the key is absent. Returns `None` if the read needs the disk and `may_wait` is false.
@@ -88,7 +88,7 @@ impl Database {
         generation: Generation,
         key: &[u8],
         tier: Tier,
-        take: impl FnOnce(&[u8]) -> T,
+        extract: impl FnOnce(&[u8]) -> T,
     ) -> Result<Option<Option<T>>, StorageError> {
         let key = keys::data(partition, generation, key);
         let options = match tier {
@@ -96,7 +96,7 @@ impl Database {
             Tier::Disk => &self.inner.read,
         };
         match self.inner.db.get_pinned_cf_opt(self.family(Family::Data), key, options) {
-            Ok(row) => Ok(Some(row.map(|row| take(&row)))),
+            Ok(row) => Ok(Some(row.map(|row| extract(&row)))),
             Err(error) if tier == Tier::Memory && error.kind() == ErrorKind::Incomplete => Ok(None),
             Err(error) => Err(StorageError::engine("reading a record")(error)),
         }
@@ -111,7 +111,7 @@ impl Database {
         rows_max: usize,
     ) -> Result<(Vec<Bytes>, u64), StorageError> {
         let generation = generation.system();
-        let (from, to) = Due::range(from_ms, u64::MAX);
+        let (from, to) = Expiration::range(from_ms, u64::MAX);
         let range = KeyRange {
             from: keys::data(partition, generation, &from),
             to: keys::data(partition, generation, &to),
@@ -124,7 +124,7 @@ impl Database {
         let (mut due, mut next_ms) = (Vec::new(), u64::MAX);
         while let Some(key) = iterator.key() {
             let row = Bytes::copy_from_slice(&key[DATA_PREFIX_BYTES..]);
-            let Some(at_ms) = Due::parse(&row).map(|due| due.at_ms) else { break };
+            let Some(at_ms) = Expiration::parse(&row).map(|due| due.at_ms) else { break };
             if at_ms > through_ms || due.len() == rows_max {
                 next_ms = at_ms;
                 break;
@@ -143,14 +143,14 @@ impl ReadPoint {
         &self,
         partition: PartitionId,
         generation: Generation,
-        mut see: impl FnMut(&[u8], Record) -> ControlFlow<()>,
+        mut visit: impl FnMut(&[u8], Record) -> ControlFlow<()>,
     ) -> Result<bool, StorageError> {
         let mut iterator = self.scan(Family::Data, keys::data_range(partition, generation));
         while let Some((key, record)) = iterator.item() {
             let record = Record::decode(Bytes::copy_from_slice(record)).map_err(|error| {
                 StorageError::contradiction(Family::Data, key, error.to_string())
             })?;
-            if see(&key[DATA_PREFIX_BYTES..], record).is_break() {
+            if visit(&key[DATA_PREFIX_BYTES..], record).is_break() {
                 return Ok(false);
             }
             iterator.next();

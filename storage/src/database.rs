@@ -14,17 +14,17 @@ use super::boot;
 use super::census::Census;
 use super::compaction::{self, WriteRate};
 use super::damage;
-use super::error::{Damage, OpenError, StorageError, is_in_the_data};
+use super::disk_full;
+use super::error::{Damage, OpenError, StorageError, is_data_error};
 use super::fatal::store_failed;
 use super::identity::{self, Directory, Identity};
 use super::keys::Family;
 use super::manifest;
-use super::no_room;
 use super::options::{self, StorageSettings};
 use super::outdated;
 use super::read_point::{ReadPoint, Readers};
 use super::snapshot::{self, Ingestions};
-use super::sweep::Deleted;
+use super::sweep::DeletedRange;
 use super::synced;
 use super::trash::Trash;
 use super::wal;
@@ -53,7 +53,7 @@ pub(super) struct Inner {
     pub(super) marking: Mutex<()>,
     syncing: Mutex<()>,
     /// Deleted ranges whose space has not been reclaimed yet.
-    pub(super) to_reclaim: Mutex<Vec<Deleted>>,
+    pub(super) to_reclaim: Mutex<Vec<DeletedRange>>,
     pub(super) compactions: compaction::Shared,
     pub(super) write_rate: WriteRate,
     pub(super) blobs: Blobs,
@@ -79,7 +79,7 @@ impl Database {
         settings: StorageSettings,
     ) -> Result<(Self, Boot, Identity), OpenError> {
         if Directory::holds_store(path) {
-            no_room::open(path, || Self::open_now(path, settings.clone()))
+            disk_full::open(path, || Self::open_now(path, settings.clone()))
         } else {
             Self::open_now(path, settings)
         }
@@ -90,7 +90,7 @@ impl Database {
         settings: StorageSettings,
     ) -> Result<(Self, Boot, Identity), OpenError> {
         let directory = Directory::claim(path)?;
-        let bad_value = |error| OpenError::of_value(path, error);
+        let bad_value = |error| OpenError::from_storage_error(path, error);
 
         if !directory.fresh {
             if !Directory::holds_store(path) {
@@ -101,7 +101,7 @@ impl Database {
             }
             prepare_logs(&directory)?;
         }
-        let known_damage = damage::known(path);
+        let known_damage = damage::load_list(path);
         let write_rate = WriteRate::new(settings.compaction_bytes_per_second);
         let trash = Trash::new();
         let db = open_engine(&directory, &settings, &write_rate, &trash, known_damage.is_empty())?;
@@ -109,7 +109,7 @@ impl Database {
             Some(identity) => identity,
             None if directory.fresh => {
                 let identity = identity::create(&db).map_err(bad_value)?;
-                directory.finish()?;
+                directory.finish_init()?;
                 identity
             }
             None => return Err(OpenError::Unfinished { path: path.to_owned() }),
@@ -153,7 +153,7 @@ impl Database {
             // The core will be given the accepted view instead, so check that it decodes.
             database.accepted_view().map_err(bad_value)?;
         }
-        boot::collect_copies(&database, &mut boot).map_err(|source| OpenError::Io {
+        boot::collect_partial_snapshots(&database, &mut boot).map_err(|source| OpenError::Io {
             what: "removing unused snapshots in data directory",
             path: path.to_owned(),
             source,
@@ -180,7 +180,7 @@ impl Database {
     /// # Errors
     /// [`StorageError::Engine`]: it is unknown which writes are durable, so the node must stop.
     pub fn sync(&self) -> Result<(), StorageError> {
-        no_room::write(self, || {
+        disk_full::write(self, || {
             let synced = self.inner.db.flush_wal(true);
             synced.map_err(StorageError::engine("syncing the write-ahead log"))
         })
@@ -188,7 +188,7 @@ impl Database {
 
     /// Like [`Database::sync`], but a failure exits the process before another thread can retry. A retry could report success for lost pages.
     pub(super) fn sync_or_exit(&self) {
-        let _alone = self.inner.syncing.lock();
+        let _guard = self.inner.syncing.lock();
         if let Err(error) = self.sync() {
             store_failed(&error);
         }
@@ -196,11 +196,11 @@ impl Database {
 
     /// Waits until this is the last handle, then closes the store. Gives up after `timeout`, since the owner of another handle may outlive the node. Returns whether the store was closed.
     #[must_use]
-    pub fn close(self, patience: Duration) -> bool {
+    pub fn close(self, timeout: Duration) -> bool {
         const PAUSE: Duration = Duration::from_millis(2);
-        let give_up = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         while Arc::strong_count(&self.inner) > 1 {
-            if Instant::now() >= give_up {
+            if Instant::now() >= deadline {
                 return false;
             }
             std::thread::sleep(PAUSE);
@@ -226,7 +226,7 @@ impl Database {
 /// Prepares the manifest and the WAL for replay.
 fn prepare_logs(directory: &Directory) -> Result<(), OpenError> {
     let (path, store) = (&directory.path, directory.store());
-    let refusal = |error, damage: fn(wal::WalDamage) -> Damage| match error {
+    let rejection = |error, damage: fn(wal::WalDamage) -> Damage| match error {
         wal::WalError::Damage(source) => {
             OpenError::Damaged { path: path.clone(), source: damage(source) }
         }
@@ -234,10 +234,10 @@ fn prepare_logs(directory: &Directory) -> Result<(), OpenError> {
             OpenError::Io { what: "reading the logs of data directory", path: path.clone(), source }
         }
     };
-    manifest::prepare(&store, synced::mark(path, synced::MANIFEST))
-        .map_err(|error| refusal(error, Damage::Manifest))?;
-    wal::prepare(&store, synced::mark(path, synced::WAL))
-        .map_err(|error| refusal(error, Damage::Wal))
+    manifest::prepare(&store, synced::read_mark(path, synced::MANIFEST))
+        .map_err(|error| rejection(error, Damage::Manifest))?;
+    wal::prepare(&store, synced::read_mark(path, synced::WAL))
+        .map_err(|error| rejection(error, Damage::Wal))
 }
 
 /// Opens RocksDB. `auto_compactions` enables automatic compactions.
@@ -246,47 +246,53 @@ fn open_engine(
     settings: &StorageSettings,
     write_rate: &WriteRate,
     trash: &Trash,
-    compacts: bool,
+    auto_compactions: bool,
 ) -> Result<DB, OpenError> {
     let (path, store) = (&directory.path, directory.store());
     let io = |source| OpenError::Io { what: "opening data directory", path: path.clone(), source };
     let level = directory.level();
-    let open = |write_rate: &WriteRate, trash: &Trash, compacts| {
+    let open = |write_rate: &WriteRate, trash: &Trash, auto_compactions| {
         let mut options = options::database(settings, directory.fresh)?;
-        trash.govern(&mut options);
-        write_rate.govern(&mut options);
-        DB::open_cf_descriptors(&options, &store, options::families(settings, compacts, level)?)
+        trash.install(&mut options);
+        write_rate.install(&mut options);
+        DB::open_cf_descriptors(
+            &options,
+            &store,
+            options::families(settings, auto_compactions, level)?,
+        )
     };
     let inspect = || {
         let (options, families) =
             (options::database(settings, false)?, options::families(settings, false, level)?);
         DB::open_cf_descriptors_read_only(&options, &store, families, false)
     };
-    let refusal = |source| match is_in_the_data(&source) {
+    let rejection = |source| match is_data_error(&source) {
         true => OpenError::Damaged { path: path.clone(), source: Damage::Engine(source) },
         false => OpenError::Unavailable { path: path.clone(), source },
     };
-    let was_copying = !snapshot::list(path).map_err(io)?.is_empty();
-    if let Some(synced) = synced::mark(path, synced::MANIFEST).filter(|_| was_copying) {
-        manifest::take_back_ingestion(&store, synced, inspect).map_err(io)?;
+    let had_incoming_snapshot = !snapshot::list(path).map_err(io)?.is_empty();
+    if let Some(synced) =
+        synced::read_mark(path, synced::MANIFEST).filter(|_| had_incoming_snapshot)
+    {
+        manifest::roll_back_ingestion(&store, synced, inspect).map_err(io)?;
     }
     // RocksDB detects a missing WAL file only if the next file refers to it, and the file created at startup does not.
-    if let Some(synced) = synced::mark(path, synced::WAL).filter(|it| it.offset > 0)
+    if let Some(synced) = synced::read_mark(path, synced::WAL).filter(|it| it.offset > 0)
         && let file = wal::path(&store, synced.log)
         && !file.try_exists().map_err(io)?
     {
         let needed =
             inspect().and_then(|db| db.property_int_value("rocksdb.min-log-number-to-keep"));
-        if needed.map_err(refusal)?.is_some_and(|oldest| oldest <= synced.log) {
+        if needed.map_err(rejection)?.is_some_and(|oldest| oldest <= synced.log) {
             let source = Damage::Wal(wal::WalDamage { file, offset: 0 });
             return Err(OpenError::Damaged { path: path.clone(), source });
         }
     }
     if settings.compaction_bytes_per_second > 0 && !directory.fresh {
         // Opening flushes the contents of the WAL, which would take minutes under the rate limit.
-        drop(open(&WriteRate::new(0), &Trash::new(), false).map_err(refusal)?);
+        drop(open(&WriteRate::new(0), &Trash::new(), false).map_err(rejection)?);
     }
-    open(write_rate, trash, compacts).map_err(refusal)
+    open(write_rate, trash, auto_compactions).map_err(rejection)
 }
 
 impl std::fmt::Debug for Database {

@@ -80,12 +80,12 @@ impl StorageError {
     }
 
     /// Returns whether RocksDB rejected the call because an earlier WAL write by another thread had failed.
-    pub(super) fn is_of_an_earlier_one(&self) -> bool {
+    pub(super) fn is_from_earlier_wal_error(&self) -> bool {
         chain(self).contains("Writer has previous error")
     }
 
     /// Whether RocksDB could not sync its manifest.
-    pub(super) fn is_of_a_manifest_sync(&self) -> bool {
+    pub(super) fn is_manifest_sync_error(&self) -> bool {
         chain(self).split_once("sync: ").is_some_and(|(_, file)| file.contains("/MANIFEST-"))
     }
 
@@ -118,7 +118,7 @@ fn is_out_of_space(error: &dyn std::error::Error) -> bool {
 }
 
 /// Returns whether RocksDB failed because of the stored data: corruption or a missing file. Other OS errors imply nothing about the data.
-pub(super) fn is_in_the_data(error: &rocksdb::Error) -> bool {
+pub(super) fn is_data_error(error: &rocksdb::Error) -> bool {
     error.kind() != ErrorKind::IOError || error.as_ref().contains("No such file")
 }
 
@@ -222,7 +222,7 @@ impl OpenError {
     }
 
     /// Classifies a storage error that occurred while opening the directory at `path`.
-    pub(super) fn of_value(path: &Path, error: StorageError) -> Self {
+    pub(super) fn from_storage_error(path: &Path, error: StorageError) -> Self {
         let path = path.to_owned();
         match error {
             StorageError::Value {
@@ -231,7 +231,7 @@ impl OpenError {
             StorageError::Value {
                 source: ValueError::Decode(DecodeError::Level(source)), ..
             } => Self::NewerLevel { path, source },
-            StorageError::Engine { source, .. } if !is_in_the_data(&source) => {
+            StorageError::Engine { source, .. } if !is_data_error(&source) => {
                 Self::Unavailable { path, source }
             }
             error => Self::Damaged { path, source: Damage::Value(error) },

@@ -24,7 +24,7 @@ impl ReadPoint {
             from: keys::data(partition, generation, &from),
             to: keys::data(partition, generation, &to),
         };
-        let mut iterator = self.browse(range, None);
+        let mut iterator = self.caching_iterator(range, None);
         iterator.seek_to_first();
         let mut events = Vec::new();
         while events.len() < events_max

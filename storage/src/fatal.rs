@@ -7,14 +7,14 @@ use std::process::Command;
 use std::sync::{Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
-use super::damage::remember_for_next_start;
+use super::damage::persist_for_next_start;
 use super::error::chain;
 
 /// Exit code of a node whose store failed while it ran (`EX_IOERR` of BSD's sysexits).
 pub const EXIT_STORE_FAILED: i32 = 74;
 
 /// How long the exit waits for writes to standard error.
-const LAST_WORDS_TIMEOUT: Duration = Duration::from_secs(1);
+const STDERR_TIMEOUT: Duration = Duration::from_secs(1);
 
 static FLUSH: Mutex<Option<Box<dyn FnOnce() + Send>>> = Mutex::new(None);
 
@@ -24,7 +24,7 @@ pub fn flush_before_exit(flush: impl FnOnce() + Send + 'static) {
 }
 
 /// Flushes the log, then prints `line`, if any. Times out after a second, because standard error may be blocked.
-pub fn last_words(line: Option<String>) {
+pub fn flush_log_and_print(line: Option<String>) {
     let write = move || {
         let mut flush = FLUSH.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(flush) = flush.take() {
@@ -42,39 +42,39 @@ pub fn last_words(line: Option<String>) {
         let _ = done.send(());
     });
     match writer {
-        Ok(_) => written.recv_timeout(LAST_WORDS_TIMEOUT).unwrap_or_default(),
+        Ok(_) => written.recv_timeout(STDERR_TIMEOUT).unwrap_or_default(),
         Err(_) => write(),
     }
 }
 
 /// Re-executes the binary in this process, with the same arguments. Used when a full disk has free space again, because the store rejects writes until it is reopened.
-pub(super) fn start_anew() -> ! {
+pub(super) fn restart_process() -> ! {
     let mut arguments = std::env::args_os();
-    let mut program = Command::new("/proc/self/exe");
+    let mut command = Command::new("/proc/self/exe");
     if let Some(name) = arguments.next() {
-        program.arg0(name);
+        command.arg0(name);
     }
-    last_words(Some("the disk has free space again: restarting".to_owned()));
+    flush_log_and_print(Some("the disk has free space again: restarting".to_owned()));
     // `exec` returns only on failure.
-    store_failed(&program.args(arguments).exec())
+    store_failed(&command.args(arguments).exec())
 }
 
 /// Exits the process after a store failure, since the state on disk is unknown.
 pub fn store_failed(error: &dyn Error) -> ! {
-    let words = chain(error);
-    remember_for_next_start(&words);
-    let advice = match words.contains("Corruption") {
+    let message = chain(error);
+    persist_for_next_start(&message);
+    let advice = match message.contains("Corruption") {
         true => {
             ". If this happens again, start the node with a new, empty data directory and \
              replace the old node with `kvctl replace`"
         }
-        false if words.contains("Input/output error") => {
+        false if message.contains("Input/output error") => {
             ". Start the node again once the disk works, or replace it with `kvctl replace`"
         }
         false => "",
     };
-    last_words(Some(format!(
-        "the store failed, stopping because the state of the disk is unknown: {words}{advice}"
+    flush_log_and_print(Some(format!(
+        "the store failed, stopping because the state of the disk is unknown: {message}{advice}"
     )));
     exit(EXIT_STORE_FAILED)
 }

@@ -43,7 +43,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    fn draw() -> Self {
+    fn generate() -> Self {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         // The version and variant bits are those of a random UUID (RFC 9562, version 4).
         let uuid = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
@@ -136,7 +136,7 @@ impl Database {
 
 /// Generates an identity and stores it durably.
 pub(super) fn create(db: &rocksdb::DB) -> Result<Identity, StorageError> {
-    let identity = Identity::draw();
+    let identity = Identity::generate();
     let meta = db.cf_handle(Family::Meta.name()).expect("opened with every column family");
     db.put_cf_opt(meta, keys::IDENTITY, codec::encode(&identity), &options::write_durably())
         .map_err(StorageError::engine("storing the identity"))?;
@@ -173,11 +173,11 @@ impl Directory {
             Ok(mark) => {
                 // The previous process may have exited between renaming the marker file and syncing the rename.
                 sync_directory(path).map_err(io("syncing data directory"))?;
-                (false, level_of(path, &mark)?)
+                (false, parse_level(path, &mark)?)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                refuse_foreign_files(path)?;
-                begin(path).map_err(io("marking data directory"))?;
+                reject_foreign_files(path)?;
+                begin_init(path).map_err(io("marking data directory"))?;
                 (true, Level::INITIAL)
             }
             Err(source) => return Err(io("reading the marker file of data directory")(source)),
@@ -188,9 +188,9 @@ impl Directory {
     }
 
     /// Writes the `FORMAT` file of a fresh directory, once the store and the identity exist.
-    pub(super) fn finish(&self) -> Result<(), OpenError> {
+    pub(super) fn finish_init(&self) -> Result<(), OpenError> {
         let marked =
-            sync_directory(&self.path).and_then(|()| write_mark(&self.path, Level::INITIAL));
+            sync_directory(&self.path).and_then(|()| write_format_file(&self.path, Level::INITIAL));
         marked.map_err(|source| OpenError::Io {
             what: "marking data directory",
             path: self.path.clone(),
@@ -202,7 +202,7 @@ impl Directory {
     pub(super) fn raise_level(&self, to: Level) -> io::Result<()> {
         let mut level = self.level.lock().unwrap_or_else(PoisonError::into_inner);
         if *level < to {
-            write_mark(&self.path, to)?;
+            write_format_file(&self.path, to)?;
             *level = to;
         }
         Ok(())
@@ -240,7 +240,7 @@ pub fn lock_directory(path: &Path) -> Result<File, OpenError> {
 }
 
 /// Parses the feature level from the contents of a `FORMAT` file.
-pub(super) fn level_of(path: &Path, mark: &[u8]) -> Result<Level, OpenError> {
+pub(super) fn parse_level(path: &Path, mark: &[u8]) -> Result<Level, OpenError> {
     let format = std::str::from_utf8(mark)
         .ok()
         .and_then(|text| text.strip_prefix(FORMAT_TEXT))
@@ -250,14 +250,14 @@ pub(super) fn level_of(path: &Path, mark: &[u8]) -> Result<Level, OpenError> {
         .map_err(|source| OpenError::NewerLevel { path: path.to_owned(), source })
 }
 
-fn refuse_foreign_files(path: &Path) -> Result<(), OpenError> {
+fn reject_foreign_files(path: &Path) -> Result<(), OpenError> {
     let io = |source| OpenError::Io { what: "listing data directory", path: path.into(), source };
-    let was_begun = path.join(FORMAT_FILE_UNFINISHED).exists();
+    let was_started = path.join(FORMAT_FILE_UNFINISHED).exists();
     for entry in fs::read_dir(path).map_err(io)? {
         let name = entry.map_err(io)?.file_name();
-        let is_ours =
-            name == LOCK_FILE || name == FORMAT_FILE_UNFINISHED || was_begun && name == STORE;
-        if !is_ours && name != LOST_AND_FOUND {
+        let is_expected =
+            name == LOCK_FILE || name == FORMAT_FILE_UNFINISHED || was_started && name == STORE;
+        if !is_expected && name != LOST_AND_FOUND {
             let found = name.to_string_lossy().into_owned();
             return Err(OpenError::Foreign { path: path.to_owned(), found });
         }
@@ -266,7 +266,7 @@ fn refuse_foreign_files(path: &Path) -> Result<(), OpenError> {
 }
 
 /// Records that initialization is in progress, and removes the leftovers of an earlier attempt.
-fn begin(path: &Path) -> io::Result<()> {
+fn begin_init(path: &Path) -> io::Result<()> {
     if path.join(STORE).exists() {
         fs::remove_dir_all(path.join(STORE))?;
     }
@@ -278,7 +278,7 @@ fn begin(path: &Path) -> io::Result<()> {
     sync_directory(path)
 }
 
-fn write_mark(path: &Path, level: Level) -> io::Result<()> {
+fn write_format_file(path: &Path, level: Level) -> io::Result<()> {
     let unfinished = path.join(FORMAT_FILE_UNFINISHED);
     let mut file = File::create(&unfinished)?;
     writeln!(file, "{FORMAT_TEXT}{level}")?;
@@ -292,7 +292,7 @@ fn create_durably(path: &Path) -> io::Result<()> {
     let is_missing = |it: &&Path| !it.as_os_str().is_empty() && !it.exists();
     let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
     fs::create_dir_all(path)?;
-    missing.iter().try_for_each(|made| sync_directory(&made.join("..")))
+    missing.iter().try_for_each(|created| sync_directory(&created.join("..")))
 }
 
 /// Makes the creation, renaming and removal of files in a directory durable.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rocksdb::DB;
 
-use super::error::is_in_the_data;
+use super::error::is_data_error;
 use super::identity::sync_directory;
 use super::keys::Family;
 use super::wal::{self, Flaw, Position, WalDamage, WalError};
@@ -58,7 +58,7 @@ fn next_log(record: &[u8]) -> Option<u64> {
 /// Rolls back an ingestion whose manifest sync failed. In that case RocksDB deletes the table files, but leaves their record in the manifest. `inspect` must open the store read-only, because a read-write open would make the record permanent.
 ///
 /// Records after the synced mark are dropped, newest first, while a table file is missing. No replica in use depends on them, and without a flush or compaction record the store is intact only if it still has that operation's input. If the store never becomes intact, the manifest is restored.
-pub(super) fn take_back_ingestion(
+pub(super) fn roll_back_ingestion(
     store: &Path,
     synced: Position,
     inspect: impl Fn() -> Result<DB, rocksdb::Error>,
@@ -69,50 +69,50 @@ pub(super) fn take_back_ingestion(
     let (bytes, file) = (fs::read(&path)?, File::options().write(true).open(&path)?);
     let mut unmarked = wal::offsets(&bytes);
     unmarked.retain(|offset| *offset as u64 >= synced.offset);
-    if unmarked.is_empty() || judge(store, inspect())? != Found::TableMissing {
+    if unmarked.is_empty() || classify(store, inspect())? != Inspection::TableMissing {
         return Ok(());
     }
-    let (mut kept, mut found) = (bytes.len(), Ok(Found::TableMissing));
-    while let (Ok(Found::TableMissing), Some(offset)) = (&found, unmarked.pop()) {
+    let (mut kept, mut inspection) = (bytes.len(), Ok(Inspection::TableMissing));
+    while let (Ok(Inspection::TableMissing), Some(offset)) = (&inspection, unmarked.pop()) {
         kept = offset;
         file.set_len(kept as u64)?;
-        found = judge(store, inspect());
+        inspection = classify(store, inspect());
     }
-    match found {
-        Ok(Found::Whole) => {
+    match inspection {
+        Ok(Inspection::Intact) => {
             tracing::warn!("the disk failed while a copy was put in place; it will be taken again");
         }
-        Ok(Found::TableMissing | Found::OtherDamage) | Err(_) => {
+        Ok(Inspection::TableMissing | Inspection::OtherDamage) | Err(_) => {
             file.write_all_at(&bytes[kept..], kept as u64)?;
         }
     }
-    file.sync_all().and(found.map(drop))
+    file.sync_all().and(inspection.map(drop))
 }
 
 /// The result of inspecting the store.
 #[derive(PartialEq, Eq)]
-enum Found {
-    Whole,
+enum Inspection {
+    Intact,
     TableMissing,
     OtherDamage,
 }
 
-fn judge(store: &Path, opened: Result<DB, rocksdb::Error>) -> io::Result<Found> {
+fn classify(store: &Path, opened: Result<DB, rocksdb::Error>) -> io::Result<Inspection> {
     let tables = match opened.and_then(|db| db.live_files()) {
         Ok(tables) => tables,
         Err(error) if error.as_ref().contains(".sst: No such file") => {
-            return Ok(Found::TableMissing);
+            return Ok(Inspection::TableMissing);
         }
-        Err(error) if is_in_the_data(&error) => return Ok(Found::OtherDamage),
+        Err(error) if is_data_error(&error) => return Ok(Inspection::OtherDamage),
         Err(error) => return Err(io::Error::other(error)),
     };
     // RocksDB itself checks only the first sixteen files.
     for table in tables {
         if !store.join(table.name.trim_start_matches('/')).try_exists()? {
-            return Ok(Found::TableMissing);
+            return Ok(Inspection::TableMissing);
         }
     }
-    Ok(Found::Whole)
+    Ok(Inspection::Intact)
 }
 
 /// Syncs the manifest and returns its end position, or `None` if that equals the synced mark.

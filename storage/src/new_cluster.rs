@@ -20,7 +20,7 @@ impl Database {
         &self,
         boot: &Boot,
         cluster: ClusterId,
-        forget: impl Fn(&mut Registration),
+        reset: impl Fn(&mut Registration),
     ) -> Result<(), StorageError> {
         let (meta, log) = (self.family(Family::Meta), self.family(Family::Log));
         let mut batch = rocksdb::WriteBatch::default();
@@ -34,7 +34,7 @@ impl Database {
         ] {
             let Some(state) = state else { continue };
             let mut state = ClusterState { cluster, ..ClusterState::clone(state) };
-            state.nodes.values_mut().for_each(|node| forget(&mut node.registration));
+            state.nodes.values_mut().for_each(|node| reset(&mut node.registration));
             batch.put_cf(meta, key, codec::encode(&state));
         }
         // The state written above already includes these changes.
@@ -52,7 +52,7 @@ impl Database {
                     .map_err(|error| StorageError::value(Family::Log, key, error))?;
                 for command in &mut commands {
                     if let ClusterCommand::Register(registration) = command {
-                        forget(registration);
+                        reset(registration);
                     }
                 }
                 entry.data = codec::encode(&commands).into();

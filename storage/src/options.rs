@@ -129,11 +129,11 @@ pub(super) fn database(
 /// Builds the column family descriptors. `level` is the feature level of the data directory. Fails if RocksDB does not recognize an option that is set by name.
 pub(super) fn families(
     settings: &StorageSettings,
-    compacts: bool,
+    auto_compactions: bool,
     level: Level,
 ) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
     let cache = Cache::new_lru_cache(settings.block_cache_bytes);
-    let memtables = MemtableShare::draw(settings.memtable_bytes);
+    let memtables = MemtableShare::random(settings.memtable_bytes);
     Family::ALL
         .into_iter()
         .map(|family| {
@@ -142,7 +142,7 @@ pub(super) fn families(
                 Family::Log => log(&cache, memtables),
                 Family::Meta => meta(&cache, memtables),
             };
-            options.set_disable_auto_compactions(!compacts);
+            options.set_disable_auto_compactions(!auto_compactions);
             Ok(ColumnFamilyDescriptor::new(family.name(), options))
         })
         .collect()
@@ -159,7 +159,7 @@ impl MemtableShare {
     /// Smaller memtables make too many files, larger ones take long to search and to flush.
     const ALL_BYTES: std::ops::RangeInclusive<usize> = (16 << 20)..=(1 << 30);
 
-    fn draw(memtable_bytes: usize) -> Self {
+    fn random(memtable_bytes: usize) -> Self {
         let all = memtable_bytes.clamp(*Self::ALL_BYTES.start(), *Self::ALL_BYTES.end());
         Self { bytes: all / 100 * rand::rng().random_range(Self::PERCENT) }
     }

@@ -70,7 +70,7 @@ impl ReadPoint {
         if range.from >= range.to {
             return Ok(Page::default());
         }
-        let mut iterator = self.browse(range, Some(request.deadline));
+        let mut iterator = self.caching_iterator(range, Some(request.deadline));
         match request.reverse {
             false => iterator.seek_to_first(),
             true => iterator.seek_to_last(),

@@ -47,12 +47,13 @@ impl Database {
         if is_stalled {
             return Pressure::STALLED;
         }
-        let most = |name| Family::ALL.into_iter().map(|it| self.property(it, name)).max();
+        let max_over_families =
+            |name| Family::ALL.into_iter().map(|it| self.property(it, name)).max();
         // Five eighths of the memory can be in use without any flush being behind. Writes are rejected at twice that.
         let configured = self.settings().memtable_bytes as u64;
         let memory = (configured / 2 * 3).clamp(BACKLOG_BYTES.0, BACKLOG_BYTES.1).max(configured);
         let waiting = self.unflushed_bytes().saturating_sub(memory / 8 * 5);
-        let immutable = most("rocksdb.num-immutable-mem-table").unwrap_or(0);
+        let immutable = max_over_families("rocksdb.num-immutable-mem-table").unwrap_or(0);
         let memtables = Pressure::of(Limit::Memtables, waiting, memory / 8 * 5).max(Pressure::of(
             Limit::Memtables,
             immutable,
@@ -62,7 +63,7 @@ impl Database {
             // Compactions are off, so waiting for them would not help.
             return memtables;
         }
-        let level0 = most("rocksdb.num-files-at-level0").unwrap_or(0);
+        let level0 = max_over_families("rocksdb.num-files-at-level0").unwrap_or(0);
         let level0 = Pressure::of(Limit::Level0, level0, LEVEL0_SLOWDOWN as u64 / 2);
         memtables.max(level0).max(self.compaction_debt()).max(self.garbage_pressure())
     }

@@ -14,7 +14,7 @@ use placement::PartitionId;
 use rocksdb::{DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot};
 
 use super::codec;
-use super::data::CacheAnswer;
+use super::data::CacheLookup;
 use super::database::Database;
 use super::error::StorageError;
 use super::keys::{self, Family, KeyRange, MetaKey};
@@ -54,7 +54,7 @@ pub struct ReadPoint {
     // Declared before the handle, so that it is released while the store is still open.
     snapshot: Snapshot<'static>,
     database: Database,
-    taken: Mark,
+    mark: Mark,
 }
 
 impl std::fmt::Debug for ReadPoint {
@@ -65,21 +65,21 @@ impl std::fmt::Debug for ReadPoint {
 
 impl Drop for ReadPoint {
     fn drop(&mut self) {
-        self.database.inner.readers.lock().1.remove(&self.taken);
+        self.database.inner.readers.lock().1.remove(&self.mark);
     }
 }
 
 impl ReadPoint {
     #[expect(unsafe_code, reason = "an owned snapshot needs the lifetime of its store erased")]
     pub(super) fn new(database: &Database) -> Self {
-        let taken = database.inner.readers.open();
+        let mark = database.inner.readers.open();
         let snapshot: Snapshot<'_> = database.inner.db.snapshot();
         // SAFETY: the snapshot borrows `Inner::db`, which stays at its address behind the `Arc` that
         // `database` holds. The handle is in the same struct, is never replaced, and is dropped after
         // the snapshot because it is declared after it. The snapshot is private and everything read
         // through it borrows `self`, so that no `'static` borrow leaves this module.
         let snapshot = unsafe { std::mem::transmute::<Snapshot<'_>, Snapshot<'static>>(snapshot) };
-        Self { snapshot, database: database.clone(), taken }
+        Self { snapshot, database: database.clone(), mark }
     }
 
     /// Reads the record and progress of a group's replica; `None` if this node has no replica.
@@ -111,7 +111,7 @@ impl ReadPoint {
     fn get_meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         self.snapshot
             .get_cf(self.database.family(Family::Meta), key)
-            .map_err(|error| self.failed("reading a replica's state", error))
+            .map_err(|error| self.read_error("reading a replica's state", error))
     }
 
     /// Scans a range without filling the block cache.
@@ -123,15 +123,19 @@ impl ReadPoint {
     }
 
     /// Like `scan`, for about one chunk of data. RocksDB's readahead grows only as the scan advances.
-    pub(super) fn scan_briefly(&self, range: KeyRange) -> DBRawIterator<'_> {
+    pub(super) fn scan_short(&self, range: KeyRange) -> DBRawIterator<'_> {
         let data = self.database.family(Family::Data);
-        let mut iterator = self.snapshot.raw_iterator_cf_opt(data, look_options(range));
+        let mut iterator = self.snapshot.raw_iterator_cf_opt(data, peek_options(range));
         iterator.seek_to_first();
         iterator
     }
 
     /// Returns an iterator over a range that fills the block cache. The caller seeks to either end. The bounds keep it from scanning the tombstones of other partitions. It fails if it needs the disk after `deadline`.
-    pub(super) fn browse(&self, range: KeyRange, deadline: Option<Instant>) -> DBRawIterator<'_> {
+    pub(super) fn caching_iterator(
+        &self,
+        range: KeyRange,
+        deadline: Option<Instant>,
+    ) -> DBRawIterator<'_> {
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(range.from);
         options.set_iterate_upper_bound(range.to);
@@ -150,7 +154,7 @@ impl ReadPoint {
     ) -> Result<Option<Bytes>, StorageError> {
         let key = keys::data(partition, generation, key);
         let record = self.snapshot.get_pinned_cf(self.database.family(Family::Data), key);
-        let record = record.map_err(|error| self.failed("reading a record", error))?;
+        let record = record.map_err(|error| self.read_error("reading a record", error))?;
         Ok(record.map(|record| Bytes::copy_from_slice(&record)))
     }
 
@@ -161,15 +165,15 @@ impl ReadPoint {
         key: &[u8],
         need: Need,
         may_wait: bool,
-    ) -> Result<CacheAnswer, StorageError> {
+    ) -> Result<CacheLookup, StorageError> {
         let (key, mut options) = (keys::data(partition, generation, key), ReadOptions::default());
         options.set_read_tier(if may_wait { ReadTier::All } else { ReadTier::BlockCache });
         match self.snapshot.get_pinned_cf_opt(self.database.family(Family::Data), key, options) {
-            Ok(row) => Ok(CacheAnswer::Hit(row.map(|row| need.of(&row)))),
+            Ok(row) => Ok(CacheLookup::Hit(row.map(|row| need.extract(&row)))),
             Err(error) if !may_wait && error.kind() == ErrorKind::Incomplete => {
-                Ok(CacheAnswer::NotInMemory)
+                Ok(CacheLookup::NotInMemory)
             }
-            Err(error) => Err(self.failed("reading a record", error)),
+            Err(error) => Err(self.read_error("reading a record", error)),
         }
     }
 
@@ -179,12 +183,12 @@ impl ReadPoint {
         iterator: &DBRawIterator<'_>,
         what: &'static str,
     ) -> Result<(), StorageError> {
-        iterator.status().map_err(|error| self.failed(what, error))
+        iterator.status().map_err(|error| self.read_error(what, error))
     }
 
     /// Wraps a read error, and records any corruption while the read point is still held. Once it is released, RocksDB may compact the files that it pinned, and a compaction that hits corruption blocks all writes.
-    fn failed(&self, what: &'static str, error: rocksdb::Error) -> StorageError {
-        self.database.note_damage(error.as_ref());
+    fn read_error(&self, what: &'static str, error: rocksdb::Error) -> StorageError {
+        self.database.record_damage(error.as_ref());
         StorageError::engine(what)(error)
     }
 }
@@ -228,7 +232,7 @@ pub(super) fn scan_options(range: KeyRange) -> ReadOptions {
 }
 
 /// Options for reading only the start of a range.
-pub(super) fn look_options(range: KeyRange) -> ReadOptions {
+pub(super) fn peek_options(range: KeyRange) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(range.from);
     options.set_iterate_upper_bound(range.to);

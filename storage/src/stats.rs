@@ -9,7 +9,7 @@ use super::keys::{self, Family, KeyRange};
 use super::wal;
 
 /// Per-family gauges, as (RocksDB property, metric name).
-const OF_A_FAMILY: [(&str, &str); 4] = [
+const FAMILY_GAUGES: [(&str, &str); 4] = [
     ("rocksdb.cur-size-all-mem-tables", "ringkv_store_memtable_bytes"),
     ("rocksdb.num-files-at-level0", "ringkv_store_level0_files"),
     ("rocksdb.estimate-pending-compaction-bytes", "ringkv_store_pending_compaction_bytes"),
@@ -17,7 +17,7 @@ const OF_A_FAMILY: [(&str, &str); 4] = [
 ];
 
 /// Store-wide gauges, as (RocksDB property, metric name).
-const OF_THE_STORE: [(&str, &str); 3] = [
+const STORE_GAUGES: [(&str, &str); 3] = [
     ("rocksdb.block-cache-usage", "ringkv_store_block_cache_bytes"),
     ("rocksdb.is-write-stopped", "ringkv_store_writes_stopped"),
     ("rocksdb.actual-delayed-write-rate", "ringkv_store_delayed_write_bytes_per_second"),
@@ -109,7 +109,7 @@ impl Database {
     pub fn publish_stats(&self) {
         for family in Family::ALL {
             let handle = self.family(family);
-            for (property, gauge) in OF_A_FAMILY {
+            for (property, gauge) in FAMILY_GAUGES {
                 if let Ok(Some(value)) = self.inner.db.property_int_value_cf(handle, property) {
                     metrics::gauge!(gauge, "family" => family.name()).set(value as f64);
                 }
@@ -123,7 +123,7 @@ impl Database {
         metrics::gauge!("ringkv_store_blob_bytes").set(blobs.total as f64);
         metrics::gauge!("ringkv_store_blob_garbage_bytes").set(blobs.garbage as f64);
         let data = self.family(Family::Data);
-        for (property, gauge) in OF_THE_STORE {
+        for (property, gauge) in STORE_GAUGES {
             if let Ok(Some(value)) = self.inner.db.property_int_value_cf(data, property) {
                 metrics::gauge!(gauge).set(value as f64);
             }
@@ -135,17 +135,17 @@ impl Database {
 
     /// Returns the published properties that RocksDB does not support.
     #[cfg(test)]
-    pub(super) fn unanswered_properties(&self) -> Vec<&'static str> {
+    pub(super) fn unsupported_properties(&self) -> Vec<&'static str> {
         let data = self.family(Family::Data);
-        let answered = |property: &str| {
+        let is_supported = |property: &str| {
             matches!(self.inner.db.property_int_value_cf(data, property), Ok(Some(_)))
         };
-        OF_A_FAMILY
+        FAMILY_GAUGES
             .into_iter()
-            .chain(OF_THE_STORE)
+            .chain(STORE_GAUGES)
             .map(|(property, _)| property)
             .chain([BACKGROUND_ERRORS])
-            .filter(|property| !answered(property))
+            .filter(|property| !is_supported(property))
             .collect()
     }
 }

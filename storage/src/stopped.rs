@@ -66,7 +66,7 @@ pub struct StoppedCluster {
 impl StoppedStore {
     /// Returns whether `path` is a data directory, and whether it still has a manifest, without which nothing can be read.
     #[must_use]
-    pub fn look_at(path: &Path) -> (bool, bool) {
+    pub fn probe(path: &Path) -> (bool, bool) {
         let has_manifest = newest_manifest(&path.join(STORE)).is_some();
         (has_manifest || path.join(FORMAT_FILE).exists(), has_manifest)
     }
@@ -84,7 +84,7 @@ impl StoppedStore {
         let damaged = |source| OpenError::Damaged { path: path.to_owned(), source };
         let mut losses = Vec::new();
         let format = fs::read(path.join(FORMAT_FILE)).unwrap_or_default();
-        let level = match identity::level_of(path, &format) {
+        let level = match identity::parse_level(path, &format) {
             Err(OpenError::Foreign { .. }) => {
                 losses.push(format!("{FORMAT_FILE} is missing or damaged"));
                 Level::INITIAL
@@ -100,7 +100,7 @@ impl StoppedStore {
         }
         // Below feature level 6, the synced marks may not exist.
         for name in [synced::WAL, synced::MANIFEST] {
-            if level >= Level::SYNC_MARKS && synced::mark(path, name).is_none() {
+            if level >= Level::SYNC_MARKS && synced::read_mark(path, name).is_none() {
                 losses.push(format!(
                     "{name} is missing or damaged, so a truncated log would go unnoticed"
                 ));
@@ -125,14 +125,14 @@ impl StoppedStore {
                 losses.push(format!("db/CURRENT is missing or damaged, so {newest} is used"));
                 fs::write(current, format!("{newest}\n")).map_err(io)?;
             }
-            manifest::prepare(shadow.path(), synced::mark(path, synced::MANIFEST)).map_err(
+            manifest::prepare(shadow.path(), synced::read_mark(path, synced::MANIFEST)).map_err(
                 |error| match error {
                     WalError::Damage(damage) => damaged(Damage::Manifest(damage)),
                     WalError::Io(error) => io(error),
                 },
             )?;
-            let cut =
-                wal::cut_at_damage(shadow.path(), synced::mark(path, synced::WAL)).map_err(io)?;
+            let cut = wal::truncate_at_damage(shadow.path(), synced::read_mark(path, synced::WAL))
+                .map_err(io)?;
             losses.extend(cut.map(|it| {
                 format!("its write-ahead log {:06}.log is damaged from byte {}", it.log, it.offset)
             }));
@@ -144,7 +144,7 @@ impl StoppedStore {
             Err(error) => {
                 losses.push(with_original_paths(error.as_ref(), path));
                 shadow = prepare(&mut Vec::new())?;
-                wal::cut_at_gap(shadow.path()).map_err(io)?;
+                wal::truncate_at_gap(shadow.path()).map_err(io)?;
                 // RocksDB does not open a store without a WAL file. This empty one is too old to be replayed.
                 File::create(wal::path(shadow.path(), 0)).map_err(io)?;
                 open_engine(shadow.path(), Strictness::UpToDamage)
@@ -161,7 +161,7 @@ impl StoppedStore {
             replicas,
             losses,
         };
-        store.read_meta().map_err(|error| OpenError::of_value(path, error))?;
+        store.read_meta().map_err(|error| OpenError::from_storage_error(path, error))?;
         Ok(store)
     }
 
@@ -217,11 +217,11 @@ impl StoppedStore {
         &self,
         partition: PartitionId,
         generation: Generation,
-        mut see: impl FnMut(&[u8], &[u8]) -> ControlFlow<B>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<B>,
     ) -> Result<ControlFlow<B>, StorageError> {
         let mut rows = self.scan(Family::Data, keys::data_range(partition, generation));
         while let Some((key, row)) = rows.item() {
-            if let ControlFlow::Break(reason) = see(&key[DATA_PREFIX_BYTES..], row) {
+            if let ControlFlow::Break(reason) = visit(&key[DATA_PREFIX_BYTES..], row) {
                 return Ok(ControlFlow::Break(reason));
             }
             rows.next();
@@ -239,7 +239,7 @@ impl StoppedStore {
         &self,
         partition: PartitionId,
         generation: Generation,
-        mut see: impl FnMut(&[u8]) -> Result<(), E>,
+        mut visit: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<bool, E> {
         let KeyRange { from, to } = keys::data_range(partition, generation);
         // SAFETY: the store, its column family and `to` outlive the iterator, and so do the options. A key is used only
@@ -254,12 +254,13 @@ impl StoppedStore {
                 self.family(Family::Data).inner(),
             );
             ffi::rocksdb_iter_seek(rows, from.as_ptr().cast(), from.len());
-            let mut seen = Ok(());
-            while seen.is_ok() && ffi::rocksdb_iter_valid(rows) != 0 {
+            let mut result = Ok(());
+            while result.is_ok() && ffi::rocksdb_iter_valid(rows) != 0 {
                 let mut length = 0;
                 let key = ffi::rocksdb_iter_key(rows, &raw mut length);
-                seen =
-                    see(&std::slice::from_raw_parts(key.cast::<u8>(), length)[DATA_PREFIX_BYTES..]);
+                result = visit(
+                    &std::slice::from_raw_parts(key.cast::<u8>(), length)[DATA_PREFIX_BYTES..],
+                );
                 ffi::rocksdb_iter_next(rows);
             }
             let mut error = std::ptr::null_mut();
@@ -268,7 +269,7 @@ impl StoppedStore {
             ffi::rocksdb_free(error.cast());
             ffi::rocksdb_iter_destroy(rows);
             ffi::rocksdb_readoptions_destroy(options);
-            seen.map(|()| is_complete)
+            result.map(|()| is_complete)
         }
     }
 
@@ -281,7 +282,7 @@ impl StoppedStore {
             match keys::parse_meta(key) {
                 Some(MetaKey::View | MetaKey::Cluster | MetaKey::AcceptedView) => {
                     views.push(
-                        cluster_of(value)
+                        decode_cluster(value)
                             .map_err(|error| StorageError::value(Family::Meta, key, error))?,
                     );
                 }
@@ -317,7 +318,7 @@ impl StoppedStore {
 }
 
 /// Decodes a stored cluster state. If it uses another hash, only its leading fields are decoded; such clusters had no recoveries.
-fn cluster_of(bytes: &[u8]) -> Result<StoppedCluster, DecodeError> {
+fn decode_cluster(bytes: &[u8]) -> Result<StoppedCluster, DecodeError> {
     match kvcore::codec::decode::<ClusterState>(bytes) {
         Ok(ClusterState { cluster: id, revision, ring, recoveries, .. }) => Ok(StoppedCluster {
             id,
@@ -327,7 +328,7 @@ fn cluster_of(bytes: &[u8]) -> Result<StoppedCluster, DecodeError> {
             revision,
         }),
         Err(DecodeError::Ring(_)) => {
-            let (id, revision, ring): (_, _, Bytes) = kvcore::codec::decode_start(bytes)?;
+            let (id, revision, ring): (_, _, Bytes) = kvcore::codec::decode_prefix(bytes)?;
             let bits = RingSnapshot::partition_bits_of(&ring).map_err(DecodeError::Ring)?;
             Ok(StoppedCluster {
                 id,

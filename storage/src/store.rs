@@ -10,9 +10,9 @@ use rocksdb::ColumnFamily;
 use super::codec as stored;
 use super::data::Tier;
 use super::database::Database;
+use super::disk_full;
 use super::error::{StorageError, chain};
 use super::keys::{self, Family};
-use super::no_room;
 use super::warm::{WarmRead, WarmRows};
 
 /// Up to this many entries are deleted individually, because a range deletion slightly slows every later log read until it has been compacted to the bottommost level.
@@ -51,7 +51,7 @@ impl<'a> Families<'a> {
 impl StoreHandle {
     /// Exits the process after an error in the core's turn. A store that has lost acknowledged writes is marked so that it cannot be opened again.
     pub fn fail(&self, error: &StoreError) -> ! {
-        if error.what == StoreError::FORGOTTEN
+        if error.what == StoreError::LOST_ENTRIES
             && let Err(error) = super::outdated::mark(self.database.path())
         {
             tracing::error!(%error, "cannot mark the data directory as outdated");
@@ -125,12 +125,12 @@ impl StoreHandle {
             }
             WriteOp::PutRecord { partition, generation, key, record } => {
                 keys::data_into(&mut self.key, *partition, *generation, key);
-                self.warm.void(&self.key);
+                self.warm.invalidate(&self.key);
                 batch.put_cf(data, &self.key, record);
             }
             WriteOp::DeleteRecord { partition, generation, key } => {
                 keys::data_into(&mut self.key, *partition, *generation, key);
-                self.warm.void(&self.key);
+                self.warm.invalidate(&self.key);
                 batch.delete_cf(data, &self.key);
             }
             WriteOp::Cluster { state } => {
@@ -164,7 +164,10 @@ impl Store for StoreHandle {
         if let Some(row) = self.warm.get(partition, generation, key, need) {
             return Ok(row);
         }
-        match self.database.lookup(partition, generation, key, Tier::Memory, |row| need.of(row)) {
+        match self
+            .database
+            .lookup(partition, generation, key, Tier::Memory, |row| need.extract(row))
+        {
             Ok(Some(row)) => Ok(row),
             Ok(None) => Err(ReadError::NotInMemory),
             Err(error) => Err(ReadError::Unreadable(Unreadable { reason: chain(&error) })),
@@ -182,7 +185,7 @@ impl Store for StoreHandle {
         let level = level.max();
         let database = self.database.clone();
         let mut attempts = 0;
-        let written = no_room::write(&database, || {
+        let written = disk_full::write(&database, || {
             attempts += 1;
             if let Some(level) = level {
                 self.database.raise_level(level)?;
@@ -196,7 +199,7 @@ impl Store for StoreHandle {
             let inner = &self.database.inner;
             inner.db.write_opt(raw, &inner.write).map_err(StorageError::engine("writing a batch"))
         });
-        database.note_written(&batch);
+        database.record_written(&batch);
         if attempts > 1 && written.is_ok() {
             // A full disk leaves a WAL file that looks torn. Advance the synced mark past it before any write in the next file is acknowledged.
             database.sync_and_mark();

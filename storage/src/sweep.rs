@@ -9,7 +9,7 @@ use placement::PartitionId;
 use super::database::Database;
 use super::error::StorageError;
 use super::keys::{self, Family, KeyRange};
-use super::read_point::{Mark, look_options};
+use super::read_point::{Mark, peek_options};
 use super::snapshot;
 
 /// Leftovers of a deleted range up to this size are not worth their own compaction. The compactor's survey finds them once they add up, as well as the ranges that were still pending at a restart.
@@ -17,54 +17,56 @@ const LEFTOVER_BYTES_MAX: u64 = 1 << 20;
 /// Deleted ranges are compacted together if at most this much lies between them: the size of one table file.
 const GAP_BYTES_MAX: u64 = 32 << 20;
 /// How long a node that has left the cluster waits for its files to be deleted.
-const TRASH_PATIENCE: Duration = Duration::from_secs(60);
+const TRASH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A deleted range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Deleted {
+pub(super) struct DeletedRange {
     family: Family,
     range: KeyRange,
     /// Whether the range's files still exist, because a read point was open when it was deleted.
     has_files: bool,
     /// The readers' mark at the time of deletion.
-    at: Mark,
+    mark: Mark,
 }
 
 /// Deleted ranges that are compacted together.
 #[derive(Debug, PartialEq, Eq)]
-struct Joined {
+struct JoinedRanges {
     family: Family,
     /// Covers all the ranges, including the live data between them.
     span: KeyRange,
-    ranges: Vec<Deleted>,
+    ranges: Vec<DeletedRange>,
 }
 
 impl Database {
     /// Queues the log of a destroyed replica for the next [`Database::reclaim_deleted`].
     pub fn reclaim_log(&self, group: GroupId) {
         let (family, range) = (Family::Log, keys::log_of(group));
-        self.reclaim_later(Deleted {
+        self.reclaim_later(DeletedRange {
             family,
             range,
             has_files: false,
-            at: self.inner.readers.mark(),
+            mark: self.inner.readers.mark(),
         });
     }
 
     /// Reclaims the space of deleted ranges, and blocks while their leftovers are compacted. Checks `should_continue` between compactions; ranges that are skipped wait for the next call. [`Database::pace_reclaiming`] sets the rate.
-    pub fn reclaim_deleted(&self, mut go_on: impl FnMut() -> bool) {
+    pub fn reclaim_deleted(&self, mut should_continue: impl FnMut() -> bool) {
         // A range stays on disk while an older read point can see it. Newer read points never delay it.
-        let is_unseen = |deleted: &mut Deleted| !self.inner.readers.any_before(deleted.at);
-        let mut taken: Vec<Deleted> = self.to_reclaim().extract_if(.., is_unseen).collect();
-        for deleted in taken.iter_mut().filter(|deleted| deleted.has_files) {
+        let is_unpinned = |deleted: &mut DeletedRange| !self.inner.readers.any_before(deleted.mark);
+        let mut reclaimable: Vec<DeletedRange> =
+            self.to_reclaim().extract_if(.., is_unpinned).collect();
+        for deleted in reclaimable.iter_mut().filter(|deleted| deleted.has_files) {
             self.drop_files(deleted);
         }
         // A small table file may hold the only references to many blobs.
         let leftover_max = if self.has_blobs() { 0 } else { LEFTOVER_BYTES_MAX };
-        taken.retain(|deleted| self.table_bytes(deleted.family, &deleted.range) > leftover_max);
-        let is_sound = self.damaged_files().is_empty();
-        for joined in self.joined(taken) {
-            if is_sound && go_on() {
+        reclaimable
+            .retain(|deleted| self.table_bytes(deleted.family, &deleted.range) > leftover_max);
+        let is_undamaged = self.damaged_files().is_empty();
+        for joined in self.joined(reclaimable) {
+            if is_undamaged && should_continue() {
                 // Whole log files must not be dropped: a later replica of the group may have written to the range.
                 self.compact(joined.family, &joined.span, None);
             } else {
@@ -75,7 +77,7 @@ impl Database {
     }
 
     /// Reclaims all possible space, including the WAL. Called by a node that has left the cluster, since nothing reclaims space after it stops.
-    pub fn give_all_space_back(&self) {
+    pub fn reclaim_all_space(&self) {
         self.reclaim_deleted(|| true);
         for family in Family::ALL {
             let handle = self.family(family);
@@ -85,23 +87,23 @@ impl Database {
             // The little that remains is in level 0 files.
             self.inner.db.compact_range_cf(handle, None::<&[u8]>, None::<&[u8]>);
         }
-        self.inner.trash.empty(&self.inner.directory.store(), TRASH_PATIENCE);
+        self.inner.trash.empty(&self.inner.directory.store(), TRASH_TIMEOUT);
     }
 
-    pub(super) fn is_read(&self) -> bool {
+    pub(super) fn has_readers(&self) -> bool {
         self.inner.readers.any_before(self.inner.readers.mark())
     }
 
     /// Deletes the files of a generation that still had readers when it was deleted. The files are dropped without being read: a corrupt file, which may be why the replica was destroyed, would fail the compaction, and RocksDB would then reject all writes. The number of a swept generation is not reused until the node restarts.
-    fn drop_files(&self, deleted: &mut Deleted) {
+    fn drop_files(&self, deleted: &mut DeletedRange) {
         match self.delete_data_unless(&deleted.range, false) {
-            Ok(files_went) => deleted.has_files = !files_went,
+            Ok(files_dropped) => deleted.has_files = !files_dropped,
             Err(error) => tracing::warn!(%error, "cannot remove the files of deleted data"),
         }
     }
 
     /// Groups the ranges to compact, so that no table file is rewritten twice.
-    fn joined(&self, deleted: Vec<Deleted>) -> Vec<Joined> {
+    fn joined(&self, deleted: Vec<DeletedRange>) -> Vec<JoinedRanges> {
         let of_family = |family| {
             let ranges = deleted.iter().filter(|deleted| deleted.family == family);
             join(ranges.cloned().collect(), |gap| self.table_bytes(family, gap))
@@ -109,7 +111,7 @@ impl Database {
         Family::ALL.into_iter().flat_map(of_family).collect()
     }
 
-    fn to_reclaim(&self) -> MutexGuard<'_, Vec<Deleted>> {
+    fn to_reclaim(&self) -> MutexGuard<'_, Vec<DeletedRange>> {
         self.inner.to_reclaim.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -129,7 +131,7 @@ impl Database {
         generation: Generation,
     ) -> Result<(), StorageError> {
         {
-            let _held = self.incoming_lock();
+            let _guard = self.incoming_lock();
             let directory = snapshot::directory_of(self.path(), partition, generation);
             // Anything that cannot be deleted now is deleted at the next start.
             if let Err(error) = snapshot::discard(&directory) {
@@ -141,20 +143,20 @@ impl Database {
             // Most generations replace one that never held a record.
             if self.has_records(&range) {
                 let has_files = !self.delete_data(&range)?;
-                let at = self.inner.readers.mark();
-                self.reclaim_later(Deleted { family: Family::Data, range, has_files, at });
+                let mark = self.inner.readers.mark();
+                self.reclaim_later(DeletedRange { family: Family::Data, range, has_files, mark });
             }
         }
         Ok(())
     }
 
-    fn reclaim_later(&self, deleted: Deleted) {
+    fn reclaim_later(&self, deleted: DeletedRange) {
         self.to_reclaim().push(deleted);
     }
 
     /// Returns whether the range has a record, or corruption where its first record would be.
     pub(super) fn has_records(&self, range: &KeyRange) -> bool {
-        let options = look_options(range.clone());
+        let options = peek_options(range.clone());
         let mut iterator = self.inner.db.raw_iterator_cf_opt(self.family(Family::Data), options);
         iterator.seek_to_first();
         iterator.valid() || iterator.status().is_err()
@@ -163,18 +165,18 @@ impl Database {
     /// Deletes a generation's data cheaply: whole files are dropped immediately, and a range deletion covers the rest. Returns false if an open read point prevented dropping the files.
     pub(super) fn delete_data(&self, range: &KeyRange) -> Result<bool, StorageError> {
         // A read point taken after this check sees that the generation is not current.
-        self.delete_data_unless(range, self.is_read())
+        self.delete_data_unless(range, self.has_readers())
     }
 
     /// Like `delete_data`. Dropping files ignores read points, so the files stay if the range `is_pinned` by one.
-    fn delete_data_unless(&self, range: &KeyRange, is_seen: bool) -> Result<bool, StorageError> {
+    fn delete_data_unless(&self, range: &KeyRange, is_pinned: bool) -> Result<bool, StorageError> {
         let KeyRange { from, to } = range;
         let data = self.family(Family::Data);
         // The order matters: a dropped file may hold tombstones for records in a lower level, so the range deletion must be newer than the removal of files.
         //
         // Only a compaction records which blobs became garbage, so with blobs, files are dropped only if one may be damaged.
         let has_blobs = self.has_blobs();
-        if !is_seen && (!has_blobs || self.has_damage()) {
+        if !is_pinned && (!has_blobs || self.has_damage()) {
             if has_blobs {
                 self.rewrite_blobs_later();
             }
@@ -189,15 +191,15 @@ impl Database {
             .db
             .write_opt(batch, &self.inner.write)
             .map_err(StorageError::engine("deleting a generation"))?;
-        self.note_range_deleted();
-        Ok(!is_seen)
+        self.record_range_deleted();
+        Ok(!is_pinned)
     }
 }
 
 /// Merges nearby ranges of one family. Compacted separately, each would start with a flush and rewrite the files that they share.
-fn join(mut ranges: Vec<Deleted>, bytes_in: impl Fn(&KeyRange) -> u64) -> Vec<Joined> {
+fn join(mut ranges: Vec<DeletedRange>, bytes_in: impl Fn(&KeyRange) -> u64) -> Vec<JoinedRanges> {
     ranges.sort_by(|one, other| one.range.from.cmp(&other.range.from));
-    let mut joined: Vec<Joined> = Vec::new();
+    let mut joined: Vec<JoinedRanges> = Vec::new();
     for deleted in ranges {
         let KeyRange { from, to } = &deleted.range;
         let is_near = |before: &KeyRange| {
@@ -208,7 +210,7 @@ fn join(mut ranges: Vec<Deleted>, bytes_in: impl Fn(&KeyRange) -> u64) -> Vec<Jo
                 before.span.to = std::mem::take(&mut before.span.to).max(to.clone());
                 before.ranges.push(deleted);
             }
-            _ => joined.push(Joined {
+            _ => joined.push(JoinedRanges {
                 family: deleted.family,
                 span: deleted.range.clone(),
                 ranges: vec![deleted],
@@ -222,13 +224,13 @@ fn join(mut ranges: Vec<Deleted>, bytes_in: impl Fn(&KeyRange) -> u64) -> Vec<Jo
 mod tests {
     use super::*;
 
-    fn deleted(from: u8, to: u8) -> Deleted {
+    fn deleted(from: u8, to: u8) -> DeletedRange {
         let range = KeyRange { from: vec![from], to: vec![to] };
-        Deleted { family: Family::Data, range, has_files: false, at: Mark::default() }
+        DeletedRange { family: Family::Data, range, has_files: false, mark: Mark::default() }
     }
 
-    fn spans(joined: &[Joined]) -> Vec<(u8, u8, usize)> {
-        let span = |it: &Joined| (it.span.from[0], it.span.to[0], it.ranges.len());
+    fn spans(joined: &[JoinedRanges]) -> Vec<(u8, u8, usize)> {
+        let span = |it: &JoinedRanges| (it.span.from[0], it.span.to[0], it.ranges.len());
         joined.iter().map(span).collect()
     }
 
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_touch_or_repeat_are_one_and_others_stay() {
+    fn adjacent_or_duplicate_ranges_are_merged_and_others_stay_separate() {
         let ranges = vec![deleted(1, 2), deleted(2, 3), deleted(2, 3), deleted(4, 5)];
         assert_eq!(spans(&join(ranges, |_| u64::MAX)), [(1, 3, 3), (4, 5, 1)]);
         assert_eq!(join(Vec::new(), |_| 0), []);

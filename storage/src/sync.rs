@@ -13,7 +13,7 @@ use kvcore::{ShardId, Shards, SyncId};
 use super::database::Database;
 use super::error::StorageError;
 use super::fatal::store_failed;
-use super::synced::Marker;
+use super::synced::MarkThread;
 
 /// The maximum time that a sync waits for other shards' requests.
 const GATHER_MAX: Duration = Duration::from_millis(2);
@@ -22,7 +22,7 @@ const GATHER_MAX: Duration = Duration::from_millis(2);
 pub struct SyncThread {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
-    marker: Option<Marker>,
+    marker: Option<MarkThread>,
     shards: Shards,
 }
 
@@ -63,7 +63,7 @@ impl SyncThread {
         shards: Shards,
         report: impl Fn(SyncId) + Send + 'static,
     ) -> std::io::Result<Self> {
-        let marker = Marker::spawn(database.clone())?;
+        let marker = MarkThread::spawn(database.clone())?;
         let sync = move || {
             database.sync_or_exit();
             Ok(())
@@ -161,26 +161,26 @@ fn run(
     mut sync: impl FnMut() -> Result<(), StorageError>,
     report: impl Fn(SyncId),
 ) {
-    while let Some(taken) = take(shared) {
-        let began = Instant::now();
+    while let Some(requests) = next_requests(shared) {
+        let started = Instant::now();
         if let Err(error) = sync() {
             store_failed(&error);
         }
-        metrics::histogram!("ringkv_disk_sync_seconds").record(began.elapsed().as_secs_f64());
+        metrics::histogram!("ringkv_disk_sync_seconds").record(started.elapsed().as_secs_f64());
         metrics::counter!("ringkv_disk_syncs_total").increment(1);
         let mut state = shared.lock();
         state.running = None;
-        state.longest = state.longest.max(taken.since.elapsed());
+        state.longest = state.longest.max(requests.since.elapsed());
         if shards != Shards::ONE {
-            state.expected = taken.highest.iter().map(|sync| 1 << shards.of_sync(*sync)).sum();
+            state.expected = requests.highest.iter().map(|sync| 1 << shards.of_sync(*sync)).sum();
         }
         drop(state);
-        taken.highest.into_iter().for_each(&report);
+        requests.highest.into_iter().for_each(&report);
     }
 }
 
 /// Waits for the next batch of requests. Returns `None` when the thread should stop.
-fn take(shared: &Shared) -> Option<Waiting> {
+fn next_requests(shared: &Shared) -> Option<Waiting> {
     let is_gathering = |state: &mut State| state.expected != 0 && !state.stopping;
     let gathered = shared.wake.wait_timeout_while(shared.lock(), GATHER_MAX, is_gathering);
     let (mut state, _) = gathered.unwrap_or_else(|poisoned| poisoned.into_inner());

@@ -14,9 +14,9 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::database::Database;
+use super::disk_full::Outage;
 use super::keys::Family;
 use super::manifest;
-use super::no_room::Outage;
 use super::wal::{self, Position};
 
 /// The file names of the marks.
@@ -26,7 +26,7 @@ pub(super) const MANIFEST: &str = "SYNCED-MANIFEST";
 const MARK_EVERY: Duration = Duration::from_secs(1);
 
 /// Reads a mark from a data directory; `None` if it is missing or corrupt.
-pub(super) fn mark(directory: &Path, name: &str) -> Option<Position> {
+pub(super) fn read_mark(directory: &Path, name: &str) -> Option<Position> {
     let bytes = fs::read(directory.join(name)).ok()?;
     let (&[log, offset, _], []) = bytes.as_chunks::<8>() else { return None };
     let position = Position { log: u64::from_le_bytes(log), offset: u64::from_le_bytes(offset) };
@@ -36,7 +36,7 @@ pub(super) fn mark(directory: &Path, name: &str) -> Option<Position> {
 impl Database {
     /// Syncs the manifest, and advances its mark to the end.
     pub(super) fn mark_manifest(&self, _incoming: &MutexGuard<'_, ()>) {
-        let end = manifest::sync(&self.inner.directory.store(), mark(self.path(), MANIFEST));
+        let end = manifest::sync(&self.inner.directory.store(), read_mark(self.path(), MANIFEST));
         let marked =
             end.and_then(|end| end.map_or(Ok(()), |end| write(self.path(), MANIFEST, end)));
         if let Err(error) = marked {
@@ -50,8 +50,8 @@ impl Database {
         if let Ok(incoming) = self.inner.incoming.try_lock() {
             self.mark_manifest(&incoming);
         }
-        let _alone = self.inner.marking.lock();
-        let (store, marked) = (self.inner.directory.store(), mark(self.path(), WAL));
+        let _guard = self.inner.marking.lock();
+        let (store, marked) = (self.inner.directory.store(), read_mark(self.path(), WAL));
         if let Some(Position { log, offset }) = marked
             && fs::metadata(wal::path(&store, log)).is_ok_and(|file| file.len() < offset)
         {
@@ -74,12 +74,12 @@ impl Database {
 }
 
 /// The thread that advances the marks, and checks that the store accepts writes. It stops when this handle is dropped.
-pub(super) struct Marker {
+pub(super) struct MarkThread {
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Marker {
+impl MarkThread {
     pub fn spawn(database: Database) -> io::Result<Self> {
         let (stop, stopped) = bounded(0);
         let thread = std::thread::Builder::new().name("sync-mark".to_owned()).spawn(move || {
@@ -93,7 +93,7 @@ impl Marker {
     }
 }
 
-impl Drop for Marker {
+impl Drop for MarkThread {
     fn drop(&mut self) {
         self.stop.take();
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
@@ -125,17 +125,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_mark_is_none() {
+    fn a_corrupt_mark_reads_as_none() {
         let directory = tempfile::tempdir().unwrap();
         let (position, file) = (Position { log: 7, offset: 258 }, directory.path().join(WAL));
         write(directory.path(), WAL, position).unwrap();
-        assert_eq!(mark(directory.path(), WAL), Some(position));
+        assert_eq!(read_mark(directory.path(), WAL), Some(position));
         let mut bytes = fs::read(&file).unwrap();
         assert_eq!(bytes[..16], [7, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]);
         bytes[9] ^= 1;
         for damaged in [&bytes[..], &[0; 24], &[]] {
             fs::write(&file, damaged).unwrap();
-            assert_eq!(mark(directory.path(), WAL), None);
+            assert_eq!(read_mark(directory.path(), WAL), None);
         }
     }
 }

@@ -50,7 +50,7 @@ impl Trash {
     }
 
     /// Installs the deletion queue in `options`.
-    pub fn govern(&self, options: &mut Options) {
+    pub fn install(&self, options: &mut Options) {
         // SAFETY: both pointers are valid, and the options hold their own reference to the manager.
         unsafe { ffi::rocksdb_options_set_sst_file_manager(options.as_raw_ptr(), self.0) }
     }

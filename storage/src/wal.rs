@@ -68,7 +68,7 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
     if let Some(synced) = synced {
         require_marked(store, synced)?;
         if let Some(tear) = find_tear(store, synced)? {
-            cut(store, tear)?;
+            truncate_at(store, tear)?;
         }
     }
     for (_, file) in logs(store)? {
@@ -82,7 +82,7 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
 }
 
 /// Like [`prepare`], but truncates the WAL at the first damage and returns that position. Use it only on a copy of a store.
-pub(super) fn cut_at_damage(
+pub(super) fn truncate_at_damage(
     store: &Path,
     mut synced: Option<Position>,
 ) -> io::Result<Option<Position>> {
@@ -98,21 +98,21 @@ pub(super) fn cut_at_damage(
         if first.replace(at).is_some_and(|before| before <= at) {
             return Err(io::Error::other(WalDamage { file, offset }));
         }
-        cut(store, at)?;
+        truncate_at(store, at)?;
     }
 }
 
 /// Truncates the WAL at its first gap: a record that is not intact, or writes that are missing according to the next file. Without paranoid checks, RocksDB would skip the gap and replay what follows. Use it only on a copy of a store.
-pub(super) fn cut_at_gap(store: &Path) -> io::Result<()> {
+pub(super) fn truncate_at_gap(store: &Path) -> io::Result<()> {
     let mut previous: Option<Position> = None;
     for (log, path) in logs(store)? {
         if let (Some(end), Some(expected)) = (previous, predecessor(&path)?)
             && end < expected
         {
-            return cut(store, end);
+            return truncate_at(store, end);
         }
         if let Some((offset, _)) = first_flaw(File::open(&path)?, 0)? {
-            return cut(store, Position { log, offset });
+            return truncate_at(store, Position { log, offset });
         }
         previous = Some(Position { log, offset: fs::metadata(&path)?.len() });
     }
@@ -213,10 +213,10 @@ fn find_tear(store: &Path, synced: Position) -> io::Result<Option<Position>> {
         let from = if log == synced.log { synced.offset } else { 0 };
         let is_short = written.iter().any(|end| end.log == log && end.offset > length);
         let offset = match first_flaw(File::open(path)?, from)? {
-            Some((_, Flaw::Garbled)) => return Ok(None),
+            Some((_, Flaw::Corrupt)) => return Ok(None),
             Some((offset, Flaw::Zeroed)) => offset,
-            Some((_, Flaw::CutOff)) | None if is_short => length,
-            Some((_, Flaw::CutOff)) | None => continue,
+            Some((_, Flaw::Truncated)) | None if is_short => length,
+            Some((_, Flaw::Truncated)) | None => continue,
         };
         return Ok(Some(Position { log, offset }));
     }
@@ -228,9 +228,9 @@ pub(super) enum Flaw {
     /// The record's part of some sector was never written.
     Zeroed,
     /// The file ends within the record.
-    CutOff,
+    Truncated,
     /// Any other damage.
-    Garbled,
+    Corrupt,
 }
 
 /// Finds the first record that is not intact, starting at the block that contains offset `from`.
@@ -251,8 +251,8 @@ pub(super) fn first_flaw(mut file: File, from: u64) -> io::Result<Option<(u64, F
                 |sector: usize| &block[sector.max(at)..(sector + SECTOR_BYTES).min(block.len())];
             let flaw = match sectors.any(|sector| part(sector).iter().all(|byte| *byte == 0)) {
                 true => Flaw::Zeroed,
-                false if end > block.len() && end <= BLOCK_BYTES => Flaw::CutOff,
-                false => Flaw::Garbled,
+                false if end > block.len() && end <= BLOCK_BYTES => Flaw::Truncated,
+                false => Flaw::Corrupt,
             };
             return Ok(Some((block_at + at as u64, flaw)));
         }
@@ -274,7 +274,7 @@ fn predecessor(path: &Path) -> io::Result<Option<Position>> {
 }
 
 /// Drops everything from `tear` on. The newest file is deleted first, so that another power failure leaves no new gap.
-fn cut(store: &Path, tear: Position) -> io::Result<()> {
+fn truncate_at(store: &Path, tear: Position) -> io::Result<()> {
     for (log, path) in logs(store)?.into_iter().rev() {
         if log > tear.log {
             fs::remove_file(path)?;
@@ -295,9 +295,9 @@ fn cut(store: &Path, tear: Position) -> io::Result<()> {
 }
 
 /// The result of following the record lengths in one block.
-enum Walk {
+enum BlockScan {
     /// The records extend to the end of the block.
-    Whole,
+    Complete,
     /// The chain of records breaks at this offset in the block.
     Broken(usize),
     /// The record at this offset cannot result from a crash.
@@ -321,10 +321,10 @@ fn damage_in(mut file: impl Read) -> io::Result<Option<u64>> {
                 return Ok(broken_at);
             }
         } else {
-            match walk(&block) {
-                Walk::Whole => {}
-                Walk::Impossible(at) => return Ok(Some(block_at + at as u64)),
-                Walk::Broken(at) => {
+            match scan_block(&block) {
+                BlockScan::Complete => {}
+                BlockScan::Impossible(at) => return Ok(Some(block_at + at as u64)),
+                BlockScan::Broken(at) => {
                     broken_at = Some(block_at + at as u64);
                     if (at + 1..block.len()).any(|next| is_intact(&block[next..])) {
                         return Ok(broken_at);
@@ -336,19 +336,19 @@ fn damage_in(mut file: impl Read) -> io::Result<Option<u64>> {
     }
 }
 
-fn walk(block: &[u8]) -> Walk {
+fn scan_block(block: &[u8]) -> BlockScan {
     let mut at = 0;
     loop {
         let rest = &block[at..];
         let Some((length, kind)) = header(rest) else {
             // Shorter than a header: the padding of a full block, or a truncated header.
-            return Walk::Whole;
+            return BlockScan::Complete;
         };
         if TYPES_RECYCLED.contains(&kind) {
-            return Walk::Impossible(at);
+            return BlockScan::Impossible(at);
         }
         if kind == 0 && length == 0 || HEADER_BYTES + length > rest.len() {
-            return Walk::Broken(at);
+            return BlockScan::Broken(at);
         }
         at += HEADER_BYTES + length;
     }

@@ -71,7 +71,7 @@ impl WarmRows {
     }
 
     /// Drops the slot of a stored key that is being written.
-    pub fn void(&mut self, key: &[u8]) {
+    pub fn invalidate(&mut self, key: &[u8]) {
         if !self.slots.is_empty() {
             self.slots.remove(key);
         }

@@ -92,7 +92,7 @@ fn expected(scenario: &Scenario, point: &SweepPoint) -> Option<f64> {
     let count = u32::try_from(nodes.len()).ok()?;
     let tokens = point.vnodes.checked_mul(nodes[0].weight.get())?;
     let partitions = scenario.rules.partition_bits.count();
-    (is_equal && is_random).then(|| theory::share_variation_cut(count, tokens, partitions))
+    (is_equal && is_random).then(|| theory::share_variation_partitioned(count, tokens, partitions))
 }
 
 fn vnodes_cell(point: &SweepPoint) -> Cell {
@@ -133,8 +133,8 @@ fn sweep_sheet(scenario: &Scenario, points: &[(SweepPoint, f64)]) -> Sheet {
             Cell::Number(point.primaries_worst, 3),
             Cell::Number(point.primaries[0].variation, 4),
             expected,
-            Cell::Number(point.copies[0].max_over_mean, 3),
-            Cell::Number(point.copies[0].variation, 4),
+            Cell::Number(point.replicas[0].max_over_mean, 3),
+            Cell::Number(point.replicas[0].variation, 4),
             Cell::Bytes(point.snapshot_bytes as u64),
             Cell::Bytes(point.memory_bytes as u64),
             Cell::Number(*nanoseconds, 1),
@@ -147,7 +147,7 @@ fn measures_sheet(points: &[(SweepPoint, f64)]) -> Sheet {
     let columns = ["policy", "vnodes", "owners", "measure", "max/mean", "min/mean", "cv"];
     let mut sheet = Sheet::new("measures", &columns);
     for (point, _) in points {
-        for (owners, spreads) in [("primaries", point.primaries), ("copies", point.copies)] {
+        for (owners, spreads) in [("primaries", point.primaries), ("copies", point.replicas)] {
             for (measure, spread) in Measure::ALL.into_iter().zip(spreads) {
                 let Spread { max_over_mean, min_over_mean, variation } = spread;
                 sheet.row([
@@ -182,7 +182,7 @@ fn nodes_sheet(ring: &Ring, scenario: &Scenario) -> Sheet {
     let sums = loads_of(ring, &scenario.loads);
     let total = scenario.loads.total();
     for (index, node) in ring.nodes().iter().enumerate() {
-        let shares = [sums.primaries[index], sums.copies[index]].map(|load| {
+        let shares = [sums.primaries[index], sums.replicas[index]].map(|load| {
             Measure::ALL.map(|measure| {
                 let all = total.get(measure).max(1) as f64;
                 Cell::Percent(load.get(measure) as f64 / all, 3)
@@ -210,16 +210,16 @@ fn pairs(points: &[(SweepPoint, f64)], value: fn(&SweepPoint) -> f64) -> Vec<(u3
 }
 
 fn findings(options: &Options, scenario: &Scenario, points: &[(SweepPoint, f64)]) -> Vec<String> {
-    let part = options.gain * 100.0;
+    let percent = options.gain * 100.0;
     let mut notes = Vec::new();
     let primaries: fn(&SweepPoint) -> f64 = |point| point.primaries[0].max_over_mean;
-    let copies: fn(&SweepPoint) -> f64 = |point| point.copies[0].max_over_mean;
-    for (what, value) in [("primaries", primaries), ("replicas", copies)] {
+    let replicas: fn(&SweepPoint) -> f64 = |point| point.replicas[0].max_over_mean;
+    for (what, value) in [("primaries", primaries), ("replicas", replicas)] {
         let found = sweep::diminishing_from(&pairs(points, value), options.gain);
         notes.push(match found {
             Some(vnodes) => format!(
                 "{what}: beyond {vnodes} vnodes, doubling reduces the overload by less than \
-                 {part} %"
+                 {percent} %"
             ),
             None => format!(
                 "{what}: the last doubling, to {} vnodes, still improves balance; raise \
@@ -249,11 +249,11 @@ fn findings(options: &Options, scenario: &Scenario, points: &[(SweepPoint, f64)]
             "the balanced policy reaches {:.3} (primaries) and {:.3} (replicas) with a ring \
              snapshot of {}; random tokens at {} vnodes reach {:.3} and {:.3} with {}",
             balanced.primaries[0].max_over_mean,
-            balanced.copies[0].max_over_mean,
+            balanced.replicas[0].max_over_mean,
             in_bytes(balanced.snapshot_bytes as u64),
             last.vnodes,
             last.primaries[0].max_over_mean,
-            last.copies[0].max_over_mean,
+            last.replicas[0].max_over_mean,
             in_bytes(last.snapshot_bytes as u64),
         ));
     }
@@ -269,7 +269,7 @@ fn charts(scenario: &Scenario, points: &[(SweepPoint, f64)]) -> Vec<String> {
     let balanced = points.last().map(|(point, _)| point.primaries[0].max_over_mean);
     let overload = [
         line("primaries", false, &|point| Some(point.primaries[0].max_over_mean)),
-        line("replicas", false, &|point| Some(point.copies[0].max_over_mean)),
+        line("replicas", false, &|point| Some(point.replicas[0].max_over_mean)),
         line("worst ring", true, &|point| Some(point.primaries_worst)),
         line("balanced policy", true, &|_| balanced),
     ];
@@ -278,12 +278,12 @@ fn charts(scenario: &Scenario, points: &[(SweepPoint, f64)]) -> Vec<String> {
         line("expected", true, &|point| expected(scenario, point)),
     ];
     let name = "vnodes per unit of weight";
-    let doubling = [Axis::Doubling; 2];
-    let even = [Axis::Doubling, Axis::Even];
+    let log_log = [Axis::Log2; 2];
+    let log_linear = [Axis::Log2, Axis::Linear];
     let title = "Keys on the busiest node, relative to the mean";
     vec![
-        chart::lines(title, name, &overload, doubling, |y| format!("{y:.0}")),
-        chart::lines("Coefficient of variation of primaries", name, &variation, even, |y| {
+        chart::lines(title, name, &overload, log_log, |y| format!("{y:.0}")),
+        chart::lines("Coefficient of variation of primaries", name, &variation, log_linear, |y| {
             format!("{y:.2}")
         }),
     ]

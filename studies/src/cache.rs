@@ -60,12 +60,12 @@ pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error>
     };
     let spec = FleetSpec::equal(options.servers, 1, options.seed);
     let servers = spec.topology().map_err(invalid)?.nodes().to_vec();
-    let newcomer = spec.node(options.servers, 0, 1).map_err(invalid)?;
+    let new_node = spec.node(options.servers, 0, 1).map_err(invalid)?;
     let mut plans = Vec::new();
     for event in ["goes", "comes"] {
         for strategy in [Strategy::Modulo, ring] {
             let placer = Placer::new(strategy, &servers, &rules).map_err(invalid)?;
-            let after = change(event, &placer, &servers, &newcomer, &rules)?;
+            let after = change(event, &placer, &servers, &new_node, &rules)?;
             plans.push((strategy.name(), event, placer, after));
         }
     }
@@ -94,12 +94,12 @@ fn change(
     event: &str,
     placer: &Placer,
     servers: &[NodeSpec],
-    newcomer: &NodeSpec,
+    new_node: &NodeSpec,
     rules: &RingRules,
 ) -> Result<Placer, Error> {
     let mut nodes = servers.to_vec();
     if event == "comes" {
-        nodes.push(newcomer.clone());
+        nodes.push(new_node.clone());
         return placer.grown(&nodes, rules).map_err(invalid);
     }
     let index = nodes.len() / 2;
@@ -120,9 +120,9 @@ fn run(
     let mut windows = Vec::with_capacity(options.windows as usize);
     for window in 0..options.windows {
         if window == options.windows / 2 {
-            fleet.change(after);
+            fleet.set_placer(after);
         }
-        windows.push(fleet.ask_all(requests.by_ref().take(per_window as usize)));
+        windows.push(fleet.access_all(requests.by_ref().take(per_window as usize)));
         progress(per_window);
     }
     windows
@@ -160,7 +160,7 @@ impl Run {
     }
 
     /// Returns the factor by which the backend's load grows in the first window after the change.
-    fn load_behind(&self, half: usize) -> f64 {
+    fn backend_load_factor(&self, half: usize) -> f64 {
         (1.0 - self.ratio(half)) / (1.0 - self.ratio(half - 1)).max(1e-9)
     }
 
@@ -191,7 +191,7 @@ fn summary(runs: &[Run], half: usize) -> Sheet {
             Cell::Percent(run.ratio(half), 2),
             Cell::Percent(run.ratio(run.windows.len() - 1), 2),
             Cell::Count(run.extra_misses(half) as u64),
-            Cell::Number(run.load_behind(half), 2),
+            Cell::Number(run.backend_load_factor(half), 2),
         ]);
     }
     sheet
@@ -205,7 +205,7 @@ fn note(run: &Run, half: usize) -> String {
         label(run.event),
         run.ratio(half - 1) * 100.0,
         run.ratio(half) * 100.0,
-        run.load_behind(half),
+        run.backend_load_factor(half),
     )
 }
 
@@ -223,7 +223,7 @@ fn charts(runs: &[Run]) -> Vec<String> {
                 is_dashed: false,
             })
             .collect();
-        chart::lines(title, "time, in windows", &series, [Axis::Even; 2], |y| {
+        chart::lines(title, "time, in windows", &series, [Axis::Linear; 2], |y| {
             format!("{:.0} %", y * 100.0)
         })
     };

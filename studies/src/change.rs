@@ -49,13 +49,13 @@ pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error>
     let change = change_of(options, &scenario)?;
     let before = scenario.first_ring()?;
     let transition = Transition::new(before, &scenario.rules, &change).map_err(invalid)?;
-    let keys = scenario.replay.keys_about(&scenario.loads);
+    let keys = scenario.replay.key_count(&scenario.loads);
     let proof = Sampled::new(Proof::new(&transition), options.proof_keys, keys);
     let proof = scenario.replay.run("checked", &proof, observer)?.tally;
     let outcome = Outcome {
         movement: transition.movement(&scenario.loads),
         before: transition.stage_before(&scenario.loads),
-        before_repair: transition.stage_at_once(&scenario.loads),
+        before_repair: transition.stage_before_repair(&scenario.loads),
         after: transition.stage_after(&scenario.loads),
         transition: &transition,
     };
@@ -105,14 +105,14 @@ fn change_of(options: &Options, scenario: &Scenario) -> Result<Change, Error> {
         Event::Join { zone, weight } => {
             let zone = zone.or_else(|| scenario.lightest_zone());
             let zone = zone.ok_or_else(|| Error("no node is eligible to own data".to_owned()))?;
-            Ok(Change::Join(NodeSpec { zone, ..newcomer(options, scenario, weight)? }))
+            Ok(Change::Join(NodeSpec { zone, ..new_node(options, scenario, weight)? }))
         }
         Event::Named(change) => Ok(change),
     }
 }
 
 /// Generates a joining node whose name is not taken.
-fn newcomer(options: &Options, scenario: &Scenario, weight: u32) -> Result<NodeSpec, Error> {
+fn new_node(options: &Options, scenario: &Scenario, weight: u32) -> Result<NodeSpec, Error> {
     let spec = options.setup.fleet.spec(options.setup.workload.seed);
     let members = scenario.nodes.nodes();
     let mut index = u32::try_from(members.len()).unwrap_or(u32::MAX);
@@ -145,10 +145,10 @@ impl Outcome<'_> {
         let mut sheet = Sheet::new("movement", &columns);
         let diff = &self.transition.diff;
         let total = self.movement.total.keys.max(1) as f64;
-        let mut row = |what: &str, moved: Load, partitions: u64, least: u64, expected: Cell| {
-            let of_least = match least {
+        let mut row = |what: &str, moved: Load, partitions: u64, minimum: u64, expected: Cell| {
+            let vs_minimum = match minimum {
                 0 => Cell::Missing,
-                least => Cell::Number(partitions as f64 / least as f64, 3),
+                minimum => Cell::Number(partitions as f64 / minimum as f64, 3),
             };
             sheet.row([
                 Cell::text(what),
@@ -157,15 +157,15 @@ impl Outcome<'_> {
                 Cell::Bytes(moved.bytes),
                 Cell::Percent(moved.keys as f64 / total, 3),
                 expected,
-                Cell::Percent(least as f64 / self.partitions(), 3),
-                of_least,
+                Cell::Percent(minimum as f64 / self.partitions(), 3),
+                vs_minimum,
             ]);
         };
-        let expected = Cell::Percent(self.transition.copies_expected(), 3);
+        let expected = Cell::Percent(self.transition.expected_moves_per_key(), 3);
         let movement = &self.movement;
-        row("copies", movement.copies, diff.copies_moved, diff.copies_moved_min, expected);
-        let least = diff.primaries_moved_min;
-        row("primaries", movement.primaries, diff.primaries_moved, least, Cell::Missing);
+        row("copies", movement.replicas, diff.copies_moved, diff.copies_moved_min, expected);
+        let minimum = diff.primaries_moved_min;
+        row("primaries", movement.primaries, diff.primaries_moved, minimum, Cell::Missing);
         sheet
     }
 
@@ -193,9 +193,9 @@ impl Outcome<'_> {
         for (name, stage, ring) in self.stages() {
             let keys = spread(ring, &stage.primaries, Measure::Keys);
             let requests = spread(ring, &stage.primaries, Measure::Requests);
-            let bytes = spread(ring, &stage.copies, Measure::Bytes);
+            let bytes = spread(ring, &stage.replicas, Measure::Bytes);
             let zones = stage.zone_cover.iter().position(|count| *count > 0).unwrap_or(0);
-            let owners = members(ring).filter(|node| stage.copies.contains_key(&node.id));
+            let owners = members(ring).filter(|node| stage.replicas.contains_key(&node.id));
             sheet.row([
                 Cell::text(name),
                 Cell::Count(owners.count() as u64),
@@ -277,8 +277,8 @@ impl Outcome<'_> {
                 Cell::Count(keys(&self.before)),
                 Cell::Count(keys(&self.before_repair)),
                 Cell::Count(keys(&self.after)),
-                Cell::Bytes(bytes(&self.before.copies)),
-                Cell::Bytes(bytes(&self.after.copies)),
+                Cell::Bytes(bytes(&self.before.replicas)),
+                Cell::Bytes(bytes(&self.after.replicas)),
                 Cell::Bytes(bytes(&self.movement.sources)),
                 Cell::Bytes(bytes(&self.movement.targets)),
             ]);
@@ -295,7 +295,7 @@ impl Outcome<'_> {
                  replicas",
                 diff.partitions.len(),
                 self.partitions(),
-                in_bytes(self.movement.copies.bytes),
+                in_bytes(self.movement.replicas.bytes),
                 diff.copies_moved_min,
             ),
             if proof.holds() {
@@ -332,7 +332,7 @@ impl Outcome<'_> {
                 "{count} replicas cannot be rebuilt: their partitions have no surviving owner"
             ));
         }
-        let (covered, covered_after) = (least_zones(&self.before), least_zones(&self.after));
+        let (covered, covered_after) = (min_zones(&self.before), min_zones(&self.after));
         if covered_after < covered {
             notes.push(format!(
                 "afterwards, some partitions span only {covered_after} zones instead of {covered}"
@@ -343,7 +343,7 @@ impl Outcome<'_> {
 
     fn charts(&self) -> Vec<String> {
         let Transition { before, after, dead, .. } = self.transition;
-        let (then, name) = if dead.is_empty() {
+        let (later, name) = if dead.is_empty() {
             (&self.after, "after")
         } else {
             (&self.before_repair, "before repair")
@@ -352,12 +352,14 @@ impl Outcome<'_> {
             before.nodes().iter().chain(after.nodes()).map(|node| (node.id, node)).collect();
         let total: u64 = self.before.primaries.values().map(|load| load.millirequests).sum();
         let mean = total.max(1) as f64 / before.nodes().len() as f64;
-        let part = |stage: &Stage, id: &NodeId| {
+        let relative_load = |stage: &Stage, id: &NodeId| {
             stage.primaries.get(id).map_or(0.0, |load| load.millirequests as f64 / mean)
         };
         let mut columns: Vec<(String, [f64; 2])> = nodes
             .iter()
-            .map(|(id, node)| (node.name.to_string(), [part(&self.before, id), part(then, id)]))
+            .map(|(id, node)| {
+                (node.name.to_string(), [relative_load(&self.before, id), relative_load(later, id)])
+            })
             .collect();
         columns.sort_by_cached_key(|(name, _)| by_number(name));
         let title = "Requests per primary, relative to the previous mean";
@@ -402,7 +404,7 @@ fn spread(ring: &Ring, loads: &BTreeMap<NodeId, Load>, measure: Measure) -> Spre
     Spread::of_weighted(pairs)
 }
 
-fn least_zones(stage: &Stage) -> usize {
+fn min_zones(stage: &Stage) -> usize {
     stage.zone_cover.iter().position(|count| *count > 0).unwrap_or(0)
 }
 

@@ -12,7 +12,7 @@ const WIDTH: f64 = 560.0;
 /// Left margin, for the labels of the y axis.
 const LEFT: f64 = 54.0;
 /// Number of colors in the style sheet.
-const COLOURS: usize = 8;
+const COLORS: usize = 8;
 
 /// A line of a line chart.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub struct Bar {
     /// The minimum and maximum of the measurements that `value` summarizes.
     pub range: Option<(f64, f64)>,
     /// Index of the color in the style sheet.
-    pub colour: usize,
+    pub color: usize,
 }
 
 /// Formats a value for display.
@@ -81,33 +81,33 @@ fn ticks(from: f64, to: f64) -> Vec<f64> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Axis {
     /// A linear scale.
-    Even,
+    Linear,
     /// A linear scale that starts at zero.
     FromZero,
     /// A base-2 logarithmic scale; values below one count as one.
-    Doubling,
+    Log2,
     /// A base-10 logarithmic scale; values below one count as one.
-    Tenfold,
+    Log10,
 }
 
 impl Axis {
-    fn along(self, value: f64) -> f64 {
+    fn scale(self, value: f64) -> f64 {
         match self {
-            Self::Even | Self::FromZero => value,
-            Self::Doubling => value.max(1.0).log2(),
-            Self::Tenfold => value.max(1.0).log10(),
+            Self::Linear | Self::FromZero => value,
+            Self::Log2 => value.max(1.0).log2(),
+            Self::Log10 => value.max(1.0).log10(),
         }
     }
 
     /// Returns tick values that cover a range.
     fn marks(self, (low, high): (f64, f64)) -> Vec<f64> {
         match self {
-            Self::Even => ticks(low, high),
+            Self::Linear => ticks(low, high),
             Self::FromZero => ticks(0.0, high),
-            Self::Doubling | Self::Tenfold => {
-                let (from, to) = (self.along(low).floor(), self.along(high).ceil());
+            Self::Log2 | Self::Log10 => {
+                let (from, to) = (self.scale(low).floor(), self.scale(high).ceil());
                 let count = (to - from).max(1.0) as u32;
-                let base: f64 = if self == Self::Doubling { 2.0 } else { 10.0 };
+                let base: f64 = if self == Self::Log2 { 2.0 } else { 10.0 };
                 (0..=count).map(|step| base.powf(from + f64::from(step))).collect()
             }
         }
@@ -126,12 +126,12 @@ impl Frame {
     const BOTTOM: f64 = Self::HEIGHT - 42.0;
     const RIGHT: f64 = WIDTH - 14.0;
 
-    fn place(&self, (x, y): (f64, f64)) -> (f64, f64) {
-        let part = |(axis, from, to): (Axis, f64, f64), value: f64| {
-            (axis.along(value) - axis.along(from)) / (axis.along(to) - axis.along(from)).max(1e-12)
+    fn project(&self, (x, y): (f64, f64)) -> (f64, f64) {
+        let fraction = |(axis, from, to): (Axis, f64, f64), value: f64| {
+            (axis.scale(value) - axis.scale(from)) / (axis.scale(to) - axis.scale(from)).max(1e-12)
         };
-        let across = LEFT + part(self.x, x) * (Self::RIGHT - LEFT);
-        (across, Self::BOTTOM - part(self.y, y) * (Self::BOTTOM - Self::TOP))
+        let horizontal = LEFT + fraction(self.x, x) * (Self::RIGHT - LEFT);
+        (horizontal, Self::BOTTOM - fraction(self.y, y) * (Self::BOTTOM - Self::TOP))
     }
 }
 
@@ -166,15 +166,15 @@ pub fn plot(chart: &Plot) -> String {
             (low.min(value), high.max(value))
         })
     };
-    let (across, up) = (range(|point| point.0), range(|point| point.1));
+    let (horizontal, vertical) = (range(|point| point.0), range(|point| point.1));
     if points().next().is_none() {
         return svg + "</svg>\n";
     }
-    let marks = axes[1].marks(up);
+    let marks = axes[1].marks(vertical);
     let (low, high) = (marks[0], marks[marks.len() - 1]);
-    let frame = Frame { x: (axes[0], across.0, across.1), y: (axes[1], low, high) };
+    let frame = Frame { x: (axes[0], horizontal.0, horizontal.1), y: (axes[1], low, high) };
     if let Some((from, to, name)) = chart.span {
-        let (left, right) = (frame.place((from, low)).0, frame.place((to, low)).0);
+        let (left, right) = (frame.project((from, low)).0, frame.project((to, low)).0);
         let (width, height) = ((right - left).max(1.0), Frame::BOTTOM - Frame::TOP);
         let _ = writeln!(
             svg,
@@ -184,21 +184,21 @@ pub fn plot(chart: &Plot) -> String {
         text(&mut svg, left + 4.0, Frame::TOP + 14.0, "start", name);
     }
     for mark in marks {
-        let (_, y) = frame.place((across.0, mark));
+        let (_, y) = frame.project((horizontal.0, mark));
         rule(&mut svg, "grid", (LEFT, y), (Frame::RIGHT, y));
         text(&mut svg, LEFT - 8.0, y + 4.0, "end", &show(mark));
     }
-    let inside = |x: &f64| (across.0..=across.1).contains(x);
-    for x in axes[0].marks(across).into_iter().filter(inside) {
-        let at = frame.place((x, low)).0;
+    let inside = |x: &f64| (horizontal.0..=horizontal.1).contains(x);
+    for x in axes[0].marks(horizontal).into_iter().filter(inside) {
+        let at = frame.project((x, low)).0;
         text(&mut svg, at, Frame::BOTTOM + 17.0, "middle", &(chart.show_x)(x));
     }
     let middle = (LEFT + Frame::RIGHT) / 2.0;
     text(&mut svg, middle, Frame::HEIGHT - 6.0, "middle", chart.x_name);
     let mut legend = LEFT;
     for (number, series) in series.iter().enumerate() {
-        line(&mut svg, &frame, series, number % COLOURS, chart);
-        let class = class_of(series, number % COLOURS);
+        line(&mut svg, &frame, series, number % COLORS, chart);
+        let class = class_of(series, number % COLORS);
         rule(&mut svg, &class, (legend, 34.0), (legend + 22.0, 34.0));
         text(&mut svg, legend + 28.0, 38.0, "start", &series.name);
         legend += 54.0 + series.name.len() as f64 * 7.2;
@@ -206,26 +206,26 @@ pub fn plot(chart: &Plot) -> String {
     svg + "</svg>\n"
 }
 
-fn class_of(series: &Series, colour: usize) -> String {
-    format!("line s{colour}{}", if series.is_dashed { " dashed" } else { "" })
+fn class_of(series: &Series, color: usize) -> String {
+    format!("line s{color}{}", if series.is_dashed { " dashed" } else { "" })
 }
 
-fn line(svg: &mut String, frame: &Frame, series: &Series, colour: usize, chart: &Plot) {
+fn line(svg: &mut String, frame: &Frame, series: &Series, color: usize, chart: &Plot) {
     let point = |point: &(f64, f64)| {
-        let (x, y) = frame.place(*point);
+        let (x, y) = frame.project(*point);
         format!("{x:.1},{y:.1}")
     };
     let path: Vec<String> = series.points.iter().map(point).collect();
-    let class = class_of(series, colour);
+    let class = class_of(series, color);
     let _ = writeln!(svg, "<polyline class=\"{class}\" points=\"{}\"/>", path.join(" "));
     // Draw dots only on short series, because many dots would hide the line.
     for point in series.points.iter().filter(|_| series.points.len() <= 16) {
-        let (x, y) = frame.place(*point);
-        let (across, up) = ((chart.show_x)(point.0), (chart.show)(point.1));
-        let value = escape(&format!("{}, {across}: {up}", series.name));
+        let (x, y) = frame.project(*point);
+        let (horizontal, vertical) = ((chart.show_x)(point.0), (chart.show)(point.1));
+        let value = escape(&format!("{}, {horizontal}: {vertical}", series.name));
         let _ = writeln!(
             svg,
-            "<circle class=\"dot f{colour}\" cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3\">\
+            "<circle class=\"dot f{color}\" cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3\">\
              <title>{value}</title></circle>"
         );
     }
@@ -250,8 +250,8 @@ pub fn bars(title: &str, bars: &[Bar], show: Show) -> String {
             }
         };
         let length = (right - left) * value / most;
-        let place = |value: f64| left + (right - left) * value / most;
-        let (expected, range) = (bar.expected.map(place), bar.range);
+        let position = |value: f64| left + (right - left) * value / most;
+        let (expected, range) = (bar.expected.map(position), bar.range);
         let mut title = format!("{}: {}", bar.label, show(value));
         if let Some(expected) = bar.expected {
             let _ = write!(title, ", expected {}", show(expected));
@@ -264,10 +264,10 @@ pub fn bars(title: &str, bars: &[Bar], show: Show) -> String {
             svg,
             "<rect class=\"f{}\" x=\"{left}\" y=\"{y:.1}\" width=\"{:.1}\" height=\"18\" rx=\"2\">\
              <title>{title}</title></rect>",
-            bar.colour % COLOURS,
+            bar.color % COLORS,
             length.max(1.0)
         );
-        let reach = range.map(|(low, high)| (place(low), place(high)));
+        let reach = range.map(|(low, high)| (position(low), position(high)));
         if let Some((low, high)) = reach {
             rule(&mut svg, "range", (low, y + 9.0), (high, y + 9.0));
         }
@@ -288,28 +288,28 @@ pub fn columns(title: &str, names: [&str; 2], nodes: &[(String, [f64; 2])]) -> S
     let mut svg = open(title, height);
     let marks = ticks(0.0, nodes.iter().flat_map(|(_, values)| *values).fold(1.0, f64::max));
     let y_to = marks[marks.len() - 1];
-    let place = |value: f64| bottom - value / y_to * (bottom - top);
+    let position = |value: f64| bottom - value / y_to * (bottom - top);
     for mark in marks {
-        rule(&mut svg, "grid", (LEFT, place(mark)), (right, place(mark)));
-        text(&mut svg, LEFT - 8.0, place(mark) + 4.0, "end", &format!("{mark:.1}"));
+        rule(&mut svg, "grid", (LEFT, position(mark)), (right, position(mark)));
+        text(&mut svg, LEFT - 8.0, position(mark) + 4.0, "end", &format!("{mark:.1}"));
     }
     let step = (right - LEFT) / nodes.len().max(1) as f64;
     for (number, (name, [first, second])) in nodes.iter().enumerate() {
         let x = LEFT + step * number as f64;
-        let said = format!("{name}, {}: {first:.3}, {}: {second:.3}", names[0], names[1]);
+        let tooltip = format!("{name}, {}: {first:.3}, {}: {second:.3}", names[0], names[1]);
         let _ = writeln!(
             svg,
             "<rect class=\"f1\" x=\"{:.2}\" y=\"{:.1}\" width=\"{:.2}\" height=\"{:.1}\">\
              <title>{}</title></rect>",
             x + step * 0.08,
-            place(*second),
+            position(*second),
             step * 0.84,
-            bottom - place(*second),
-            escape(&said)
+            bottom - position(*second),
+            escape(&tooltip)
         );
-        rule(&mut svg, "line s0", (x, place(*first)), (x + step, place(*first)));
+        rule(&mut svg, "line s0", (x, position(*first)), (x + step, position(*first)));
     }
-    rule(&mut svg, "expected", (LEFT, place(1.0)), (right, place(1.0)));
+    rule(&mut svg, "expected", (LEFT, position(1.0)), (right, position(1.0)));
     rule(&mut svg, "line s0", (LEFT, 33.0), (LEFT + 14.0, 33.0));
     text(&mut svg, LEFT + 20.0, 38.0, "start", names[0]);
     let _ = writeln!(
@@ -336,24 +336,31 @@ pub fn rings(title: &str, circles: &[Circle], owners: &[String]) -> String {
     let (radius, height) = (104.0, 330.0);
     let mut svg = open(title, height);
     for (number, circle) in circles.iter().enumerate() {
-        let centre = (WIDTH / circles.len() as f64 * (number as f64 + 0.5), 152.0);
+        let center = (WIDTH / circles.len() as f64 * (number as f64 + 0.5), 152.0);
         for (partition, (owner, is_changed)) in circle.arcs.iter().enumerate() {
-            let part = |place: usize| place as f64 / circle.arcs.len() as f64;
-            let (from, to) = (part(partition), part(partition + 1));
+            let fraction = |position: usize| position as f64 / circle.arcs.len() as f64;
+            let (from, to) = (fraction(partition), fraction(partition + 1));
             let name = owners.get(*owner).map_or("", String::as_str);
-            let said = escape(&format!("partition {partition}: {name}"));
-            let class = format!("f{}", owner % COLOURS);
-            arc(&mut svg, &class, centre, (radius - 42.0, radius), (from, to), &said);
+            let tooltip = escape(&format!("partition {partition}: {name}"));
+            let class = format!("f{}", owner % COLORS);
+            arc(&mut svg, &class, center, (radius - 42.0, radius), (from, to), &tooltip);
             if *is_changed {
-                arc(&mut svg, "changed", centre, (radius + 3.0, radius + 9.0), (from, to), &said);
+                arc(
+                    &mut svg,
+                    "changed",
+                    center,
+                    (radius + 3.0, radius + 9.0),
+                    (from, to),
+                    &tooltip,
+                );
             }
         }
-        text(&mut svg, centre.0, centre.1 + 4.0, "middle", &circle.name);
+        text(&mut svg, center.0, center.1 + 4.0, "middle", &circle.name);
     }
     let step = (WIDTH / owners.len().max(1) as f64).min(90.0);
     for (owner, name) in owners.iter().enumerate() {
         let x = step * owner as f64;
-        let class = owner % COLOURS;
+        let class = owner % COLORS;
         let _ = writeln!(
             svg,
             "<rect class=\"f{class}\" x=\"{x:.1}\" y=\"300\" width=\"14\" height=\"12\"/>"
@@ -366,14 +373,14 @@ pub fn rings(title: &str, circles: &[Circle], owners: &[String]) -> String {
 fn arc(
     svg: &mut String,
     class: &str,
-    centre: (f64, f64),
+    center: (f64, f64),
     (inner, outer): (f64, f64),
     (from, to): (f64, f64),
-    said: &str,
+    tooltip: &str,
 ) {
     let at = |radius: f64, turn: f64| {
         let (sin, cos) = ((turn - 0.25) * TAU).sin_cos();
-        format!("{:.2} {:.2}", centre.0 + radius * cos, centre.1 + radius * sin)
+        format!("{:.2} {:.2}", center.0 + radius * cos, center.1 + radius * sin)
     };
     // An arc of a full turn would end where it starts and not be drawn.
     let to = to.min(from + 0.9999);
@@ -381,7 +388,7 @@ fn arc(
     let _ = writeln!(
         svg,
         "<path class=\"arc {class}\" d=\"M{} A{outer} {outer} 0 {is_large} 1 {} L{} A{inner} {inner} 0 \
-         {is_large} 0 {} Z\"><title>{said}</title></path>",
+         {is_large} 0 {} Z\"><title>{tooltip}</title></path>",
         at(outer, from),
         at(outer, to),
         at(inner, to),
@@ -407,13 +414,13 @@ mod tests {
     }
 
     #[test]
-    fn charts_of_nothing_and_of_hostile_names_are_whole_documents() {
+    fn empty_charts_and_hostile_names_give_well_formed_svg() {
         let name = "<script>&\"".to_owned();
         let series = |points| Series { name: name.clone(), points, is_dashed: false };
         let charts = [
-            lines("t", "x", &[], [Axis::Even; 2], |y| y.to_string()),
-            lines("t", "x", &[series(Vec::new())], [Axis::Doubling; 2], |y| y.to_string()),
-            lines("t", "x", &[series(vec![(1.0, 2.0)])], [Axis::Doubling; 2], |y| y.to_string()),
+            lines("t", "x", &[], [Axis::Linear; 2], |y| y.to_string()),
+            lines("t", "x", &[series(Vec::new())], [Axis::Log2; 2], |y| y.to_string()),
+            lines("t", "x", &[series(vec![(1.0, 2.0)])], [Axis::Log2; 2], |y| y.to_string()),
             bars(
                 "t",
                 &[Bar {
@@ -421,7 +428,7 @@ mod tests {
                     value: Err("no"),
                     expected: None,
                     range: None,
-                    colour: 0,
+                    color: 0,
                 }],
                 |x| x.to_string(),
             ),

@@ -130,14 +130,14 @@ fn charts(rows: &[Row], owners: usize) -> Vec<String> {
             value: Ok(value(&row.busiest)),
             expected: Some(row.share * floor),
             range: None,
-            colour: 0,
+            color: 0,
         };
         hot().map(bar).collect()
     };
-    let percent: chart::Show = |part| format!("{:.1} %", part * 100.0);
-    let part = 1.0 / owners.max(1) as f64;
+    let percent: chart::Show = |fraction| format!("{:.1} %", fraction * 100.0);
+    let fraction = 1.0 / owners.max(1) as f64;
     let at_primaries = bars(|busiest| busiest.at_primaries, 1.0);
-    let at_all_owners = bars(|busiest| busiest.at_all_owners, part);
+    let at_all_owners = bars(|busiest| busiest.at_all_owners, fraction);
     vec![
         chart::bars(
             "Busiest node's share of requests (tick: the hot key alone)",

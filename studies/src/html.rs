@@ -7,7 +7,7 @@ use super::study::{Cell, Sheet, Study, label};
 const STYLE: &str = include_str!("report.css");
 
 /// A sheet with more rows than this is collapsed until it is clicked.
-const ROWS_SHOWN: usize = 16;
+const EXPANDED_ROWS_MAX: usize = 16;
 
 /// Renders the HTML report.
 pub fn report(title: &str, lead: &str, studies: &[Study]) -> String {
@@ -76,7 +76,7 @@ fn table(sheet: &Sheet) -> String {
          <tbody>\n{rows}</tbody></table></div>\n",
         escape(sheet.name)
     );
-    if sheet.rows.len() <= ROWS_SHOWN {
+    if sheet.rows.len() <= EXPANDED_ROWS_MAX {
         return table;
     }
     let count = sheet.rows.len();

@@ -38,7 +38,7 @@ struct Lines {
     /// Bytes of the file that earlier batches have reported.
     reported: u64,
     /// Whether any key has been read.
-    found: bool,
+    has_keys: bool,
 }
 
 impl KeyFile {
@@ -55,7 +55,7 @@ impl KeyFile {
                 .unwrap_or_else(|| Layout::without_header(&text, &COLUMNS));
         let positions = COLUMNS.map(|name| position(&layout.columns, name).expect("it was found"));
         let (separator, has_header) = (layout.separator, layout.header_line > 0);
-        let lines = Lines { rows: Rows::new(text, layout), read, reported: 0, found: false };
+        let lines = Lines { rows: Rows::new(text, layout), read, reported: 0, has_keys: false };
         Ok(Self {
             path: path.to_owned(),
             bytes,
@@ -72,20 +72,20 @@ impl KeyFile {
     }
 
     /// Calls `visit` for each sample of the next batch. Returns the batch's length in bytes, or `None` at the end of the file.
-    pub fn visit_batch(&self, mut take: impl FnMut(&Sample)) -> Result<Option<u64>, Error> {
+    pub fn visit_batch(&self, mut visit: impl FnMut(&Sample)) -> Result<Option<u64>, Error> {
         let failed = |error: kvinput::Error| self.error(&error.to_string());
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         let rows = std::iter::from_fn(|| lines.rows.read().transpose()).take(BATCH_LINES);
         let rows: Vec<Row> = rows.collect::<Result<_, _>>().map_err(failed)?;
-        lines.found |= !rows.is_empty();
-        if !lines.found {
+        lines.has_keys |= !rows.is_empty();
+        if !lines.has_keys {
             return Err(self.error("the file contains no keys"));
         }
         let read = lines.read.get();
         let bytes = read - std::mem::replace(&mut lines.reported, read);
         drop(lines);
         for row in &rows {
-            take(&self.parse(row).map_err(|reason| failed(kvinput::Error::at(row.line, reason)))?);
+            visit(&self.parse(row).map_err(|reason| failed(kvinput::Error::at(row.line, reason)))?);
         }
         Ok((!rows.is_empty()).then_some(bytes))
     }
@@ -99,8 +99,8 @@ impl KeyFile {
         if row.line == 1 && !bytes.iter().chain(qps).any(u8::is_ascii_digit) {
             return Err("expected a header with the columns key, bytes and qps".to_owned());
         }
-        let size = size_of(bytes, self.separator).map_err(|it| invalid("bytes", bytes, it))?;
-        let rate = number_of(qps).map_err(|reason| invalid("qps", qps, reason))?;
+        let size = parse_size(bytes, self.separator).map_err(|it| invalid("bytes", bytes, it))?;
+        let rate = parse_number(qps).map_err(|reason| invalid("qps", qps, reason))?;
         let load = Load { keys: 1, bytes: size, millirequests: (rate * 1000.0).round() as u64 };
         Ok(Sample { hash: key_hash(key), load })
     }
@@ -111,7 +111,7 @@ impl KeyFile {
 }
 
 /// Parses a number with a decimal point or a decimal comma.
-fn number_of(field: &[u8]) -> Result<f64, &'static str> {
+fn parse_number(field: &[u8]) -> Result<f64, &'static str> {
     let text = String::from_utf8_lossy(field);
     if is_grouped(text.trim(), &[',']) {
         return Err("the comma is ambiguous: use a decimal point and no thousands separator");
@@ -121,7 +121,7 @@ fn number_of(field: &[u8]) -> Result<f64, &'static str> {
 }
 
 /// Parses a size. Sizes are integers, so a separator between groups of three digits marks thousands.
-fn size_of(field: &[u8], separator: u8) -> Result<u64, &'static str> {
+fn parse_size(field: &[u8], separator: u8) -> Result<u64, &'static str> {
     const MARKS: [char; 5] = [',', '\'', ' ', '\u{a0}', '\u{202f}'];
     let text = String::from_utf8_lossy(field);
     let text = text.trim();
@@ -130,7 +130,7 @@ fn size_of(field: &[u8], separator: u8) -> Result<u64, &'static str> {
     }
     let text = if is_grouped(text, &MARKS) { text.replace(MARKS, "") } else { text.to_owned() };
     let with_unit = || value::size(&text).ok().filter(|bytes| *bytes as f64 <= NUMBER_MAX);
-    let size = number_of(text.as_bytes()).ok().map(|number| number as u64).or_else(with_unit);
+    let size = parse_number(text.as_bytes()).ok().map(|number| number as u64).or_else(with_unit);
     size.ok_or("expected a size from 0 to 10^12 bytes")
 }
 
@@ -147,7 +147,7 @@ pub fn read_sizes(path: &Path) -> Result<Vec<u64>, Error> {
     let is_header = |row: &Row| row.line == 1 && row.fields[0].iter().all(u8::is_ascii_alphabetic);
     let rows = rows.filter(|row| !row.as_ref().is_ok_and(is_header));
     let parse = |Row { line, fields }| {
-        size_of(&fields[0], b'\t').map_err(|reason| {
+        parse_size(&fields[0], b'\t').map_err(|reason| {
             kvinput::Error::at(line, format!("invalid size {}: {reason}", quoted(&fields[0])))
         })
     };
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_bytes_and_the_heading_may_be_left_out() {
+    fn keys_are_bytes_and_the_header_is_optional() {
         let with = read(b"key,bytes,qps\na,10,0.5\n\"x,\ny\",3,2\n\xff\x01,0,0\n").expect("valid");
         let without = read(b"a,10,0.5\n\"x,\ny\",3,2\n\xff\x01,0,0\n").expect("valid");
         assert_eq!(with, without);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_line() {
+    fn errors_name_the_problem_and_its_line() {
         for (text, reason) in [
             (&b"a,1,1\nb,2\n"[..], "line 2: expected the fields key,bytes,qps, but found 2"),
             (b"a,1,1\nb,-1,1\n", "line 2: invalid bytes"),

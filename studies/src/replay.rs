@@ -28,10 +28,10 @@ pub struct Replay {
 
 impl Replay {
     /// Returns the number of keys without another pass: the number of generated keys, or the count in `loads` from an earlier pass over the file.
-    pub fn keys_about(&self, found: &PartitionLoads) -> u64 {
+    pub fn key_count(&self, loads: &PartitionLoads) -> u64 {
         match &self.source {
             Source::Synthetic(synthetic) => synthetic.count(),
-            Source::File(_) => found.total().keys,
+            Source::File(_) => loads.total().keys,
         }
     }
 
@@ -98,15 +98,15 @@ impl Replay {
 pub struct Sampled<T> {
     /// The tally that receives the selected keys.
     pub tally: T,
-    below: u64,
+    threshold: u64,
 }
 
 impl<T> Sampled<T> {
     /// Creates a sampler that forwards about `wanted` out of `keys` keys.
     pub fn new(tally: T, wanted: u64, keys: u64) -> Self {
-        let part = wanted as f64 / keys.max(1) as f64;
+        let fraction = wanted as f64 / keys.max(1) as f64;
         // The cast saturates, so a fraction of one or more selects every key.
-        Self { tally, below: (part * u64::MAX as f64) as u64 }
+        Self { tally, threshold: (fraction * u64::MAX as f64) as u64 }
     }
 }
 
@@ -114,7 +114,7 @@ impl<T: Tally> Tally for Sampled<T> {
     fn add(&mut self, sample: &Sample) {
         // The upper bits of the hash select the partition, so mix them with the lower bits first.
         let drawn = (sample.hash ^ (sample.hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        if sample.load.keys > 0 && drawn <= self.below {
+        if sample.load.keys > 0 && drawn <= self.threshold {
             self.tally.add(sample);
         }
     }
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_threads_does_not_show_in_the_result() {
+    fn the_result_does_not_depend_on_the_number_of_threads() {
         let sizes = Sizes::LogNormal(300.0, 1.5);
         let synthetic = Synthetic::new(3, 300_000, Keys::Zipf(0.99), sizes).expect("valid");
         let bits = PartitionBits::new(6).expect("few");

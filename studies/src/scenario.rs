@@ -100,7 +100,7 @@ impl Fleet {
     }
 
     /// Returns the settings to record in the study's output.
-    fn record(&self) -> Value {
+    fn to_settings(&self) -> Value {
         let Self { nodes, zones, weights, partitions, replication_factor } = self;
         json!({
             "nodes": nodes, "zones": zones, "weights": weights,
@@ -131,7 +131,7 @@ impl Workload {
     }
 
     /// Returns the settings to record in the study's output.
-    pub(crate) fn record(&self) -> Value {
+    pub(crate) fn to_settings(&self) -> Value {
         match &self.input {
             Some(path) => json!({ "input": path.display().to_string(), "seed": self.seed }),
             None => json!({
@@ -178,8 +178,8 @@ impl Scenario {
         let Setup { fleet, workload, cluster } = setup;
         let replay = workload.replay()?;
         let Policy { tokens: kind, vnodes } = policy;
-        if let Some(found) = cluster.clone() {
-            let snapshot = found.ring.snapshot();
+        if let Some(live) = cluster.clone() {
+            let snapshot = live.ring.snapshot();
             let rules = RingRules {
                 partition_bits: snapshot.partition_bits(),
                 replication_factor: snapshot.replication_factor(),
@@ -189,17 +189,17 @@ impl Scenario {
             return Ok(Self {
                 nodes: snapshot.topology().clone(),
                 rules,
-                loads: found.loads,
+                loads: live.loads,
                 replay,
-                settings: json!({ "cluster": { "epoch": found.ring.epoch() } }),
-                notes: found.notes,
-                ring: Some(found.ring),
+                settings: json!({ "cluster": { "epoch": live.ring.epoch() } }),
+                notes: live.notes,
+                ring: Some(live.ring),
             });
         }
         let rules = fleet.rules(kind, vnodes)?;
         let nodes = fleet.spec(workload.seed).topology().map_err(invalid)?;
         let loads = replay.run("replayed", &PartitionLoads::new(rules.partition_bits), observer)?;
-        let settings = json!({ "fleet": fleet.record(), "workload": workload.record() });
+        let settings = json!({ "fleet": fleet.to_settings(), "workload": workload.to_settings() });
         Ok(Self { nodes, ring: None, rules, loads, replay, settings, notes: Vec::new() })
     }
 

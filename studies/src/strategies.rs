@@ -69,7 +69,7 @@ pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error>
     };
     let bench = Bench {
         removed: removed_index(options)?,
-        newcomer: FleetSpec::equal(1, 1, options.workload.seed)
+        new_node: FleetSpec::equal(1, 1, options.workload.seed)
             .node(options.nodes, 0, 1)
             .map_err(invalid)?,
         nodes,
@@ -89,7 +89,7 @@ pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error>
         settings: json!({
             "nodes": options.nodes, "removed": bench.removed + 1, "weights": options.weights,
             "partitions": options.partitions, "vnodes": options.vnodes, "replication_factor": 1,
-            "data_bytes": options.data, "workload": options.workload.record(),
+            "data_bytes": options.data, "workload": options.workload.to_settings(),
         }),
         sheets: vec![
             overview(&outcomes),
@@ -124,7 +124,7 @@ fn list(spec: &FleetSpec) -> Result<Vec<NodeSpec>, Error> {
 /// The inputs shared by the measurements of all strategies.
 struct Bench<'a> {
     nodes: Vec<NodeSpec>,
-    newcomer: NodeSpec,
+    new_node: NodeSpec,
     /// The index of the node that is removed.
     removed: u32,
     weighted: Vec<NodeSpec>,
@@ -139,15 +139,15 @@ impl Bench<'_> {
         let rules = &self.rules;
         let placer = Placer::new(strategy, &self.nodes, rules).map_err(invalid)?;
         let mut grown = self.nodes.clone();
-        grown.push(self.newcomer.clone());
+        grown.push(self.new_node.clone());
         let grown = placer.grown(&grown, rules).map_err(invalid)?;
-        let comparison = Comparison::new(&placer, &grown, self.newcomer.id);
+        let comparison = Comparison::new(&placer, &grown, self.new_node.id);
         let comparison = self.replay.run("placed", &comparison, self.observer)?;
-        let left = match strategy.refuses_removal() {
+        let left = match strategy.removal_unsupported() {
             Some(_) => None,
             None => Some(self.remove(&placer)?),
         };
-        let shares = match strategy.refuses_weights() {
+        let shares = match strategy.weights_unsupported() {
             Some(_) => None,
             None => Some(self.weigh(strategy)?),
         };
@@ -158,15 +158,15 @@ impl Bench<'_> {
             left,
             shares,
             memory_bytes: placer.memory_bytes(),
-            nanoseconds: latency::nanoseconds(&self.hashes, |hash| placer.place(hash)),
+            nanoseconds: latency::nanoseconds(&self.hashes, |hash| placer.owner_index(hash)),
         })
     }
 
     fn remove(&self, placer: &Placer) -> Result<Moved, Error> {
         let mut left = self.nodes.clone();
-        let gone = left.remove(self.removed as usize);
+        let removed_node = left.remove(self.removed as usize);
         let shrunk = placer.shrunk(&left, self.removed, &self.rules).map_err(invalid)?;
-        let comparison = Comparison::new(placer, &shrunk, gone.id);
+        let comparison = Comparison::new(placer, &shrunk, removed_node.id);
         Ok(moved(&self.replay.run("placed", &comparison, self.observer)?))
     }
 
@@ -180,10 +180,10 @@ impl Bench<'_> {
 
 fn moved(comparison: &Comparison<'_>) -> Moved {
     let total: u64 = comparison.loads.iter().map(|load| load.keys).sum();
-    let part = |keys: u64| keys as f64 / total.max(1) as f64;
+    let fraction = |keys: u64| keys as f64 / total.max(1) as f64;
     Moved {
-        all: part(comparison.moved.keys),
-        between_others: part(comparison.moved_between_others.keys),
+        all: fraction(comparison.moved.keys),
+        between_others: fraction(comparison.moved_between_others.keys),
     }
 }
 
@@ -221,23 +221,23 @@ fn overview(outcomes: &[Outcome]) -> Sheet {
 fn movement(options: &Options, outcomes: &[Outcome]) -> Sheet {
     let columns = ["strategy", "change", "moved", "expected", "between others", "moved data"];
     let mut sheet = Sheet::new("movement", &columns);
-    let data = |part: f64| match options.data {
-        Some(bytes) => Cell::Bytes((bytes as f64 * part) as u64),
+    let data = |fraction: f64| match options.data {
+        Some(bytes) => Cell::Bytes((bytes as f64 * fraction) as u64),
         None => Cell::Missing,
     };
     for outcome in outcomes {
         let name = outcome.strategy.name();
         let (on_join, on_removal) = expected(outcome.strategy, options.nodes);
         let mut row = |change: &str, moved: Option<Moved>, expected: f64| {
-            let part = |value: fn(Moved) -> f64| {
+            let fraction = |value: fn(Moved) -> f64| {
                 moved.map_or(Cell::Missing, |moved| Cell::Percent(value(moved), 3))
             };
             sheet.row([
                 Cell::text(name),
                 Cell::text(change),
-                part(|moved| moved.all),
+                fraction(|moved| moved.all),
                 Cell::Percent(expected, 3),
-                part(|moved| moved.between_others),
+                fraction(|moved| moved.between_others),
                 moved.map_or(Cell::Missing, |moved| data(moved.all)),
             ]);
         };
@@ -254,21 +254,21 @@ fn weights_sheet(weights: &[u32], outcomes: &[Outcome]) -> Sheet {
     let names: Vec<&str> = columns.iter().map(String::as_str).collect();
     let mut sheet = Sheet::new("weights", &names);
     let total: f64 = weights.iter().map(|weight| f64::from(*weight)).sum();
-    let asked: Vec<f64> = weights.iter().map(|weight| f64::from(*weight) / total).collect();
+    let target: Vec<f64> = weights.iter().map(|weight| f64::from(*weight) / total).collect();
     let row = |name: &str, shares: Option<&Vec<f64>>| {
         let mut cells = vec![Cell::text(name)];
         match shares {
             Some(shares) => {
                 cells.extend(shares.iter().map(|share| Cell::Percent(*share, 2)));
-                let off =
-                    shares.iter().zip(&asked).map(|(share, asked)| (share / asked - 1.0).abs());
-                cells.push(Cell::Percent(off.fold(0.0, f64::max), 2));
+                let errors =
+                    shares.iter().zip(&target).map(|(share, target)| (share / target - 1.0).abs());
+                cells.push(Cell::Percent(errors.fold(0.0, f64::max), 2));
             }
             None => cells.resize(weights.len() + 2, Cell::Missing),
         }
         cells
     };
-    sheet.row(row("(asked for)", Some(&asked)));
+    sheet.row(row("(asked for)", Some(&target)));
     for outcome in outcomes {
         sheet.row(row(outcome.strategy.name(), outcome.shares.as_ref()));
     }
@@ -278,14 +278,15 @@ fn weights_sheet(weights: &[u32], outcomes: &[Outcome]) -> Sheet {
 fn findings(options: &Options, outcomes: &[Outcome]) -> Vec<String> {
     let mut notes = Vec::new();
     for outcome in outcomes {
-        let limitations = [outcome.strategy.refuses_removal(), outcome.strategy.refuses_weights()];
+        let limitations =
+            [outcome.strategy.removal_unsupported(), outcome.strategy.weights_unsupported()];
         notes.extend(
             limitations.into_iter().flatten().map(|reason| format!("unsupported: {reason}")),
         );
     }
     let (nodes, partitions) = (options.nodes, options.partitions);
     let share = 1.0 / f64::from(nodes + 1);
-    let variation = theory::share_variation_cut(nodes + 1, options.vnodes, partitions);
+    let variation = theory::share_variation_partitioned(nodes + 1, options.vnodes, partitions);
     notes.push(format!(
         "an added node takes 1/{} = {:.3} % of the keys on average; with {} random vnodes and \
          {partitions} partitions, the standard deviation between rings is {:.3} %",
@@ -304,14 +305,14 @@ fn findings(options: &Options, outcomes: &[Outcome]) -> Vec<String> {
 }
 
 fn charts(options: &Options, outcomes: &[Outcome]) -> Vec<String> {
-    let percent: chart::Show = |part| format!("{:.2} %", part * 100.0);
+    let percent: chart::Show = |fraction| format!("{:.2} %", fraction * 100.0);
     let bars = |value: fn(&Outcome) -> Result<f64, &'static str>, expect: fn((f64, f64)) -> f64| {
         let bar = |outcome: &Outcome| Bar {
             label: outcome.strategy.name().to_owned(),
             value: value(outcome),
             expected: Some(expect(expected(outcome.strategy, options.nodes))),
             range: None,
-            colour: 0,
+            color: 0,
         };
         outcomes.iter().map(bar).collect::<Vec<Bar>>()
     };
@@ -319,7 +320,7 @@ fn charts(options: &Options, outcomes: &[Outcome]) -> Vec<String> {
     let left = bars(
         |outcome| match outcome.left {
             Some(moved) => Ok(moved.all),
-            None => Err(outcome.strategy.refuses_removal().unwrap_or("not measured")),
+            None => Err(outcome.strategy.removal_unsupported().unwrap_or("not measured")),
         },
         |(_, on_removal)| on_removal,
     );

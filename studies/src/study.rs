@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_read_units_and_programs_read_numbers() {
+    fn cells_display_with_units_and_serialize_as_raw_numbers() {
         let table = [
             (Cell::Percent(0.991_735_5, 2), "99.17 %", json!(0.991_735_5)),
             (Cell::Number(1.0, 3), "1.000", json!(1.0)),
@@ -212,8 +212,8 @@ mod tests {
             (Cell::Bytes(u64::MAX), "16384.0 PiB", json!(u64::MAX)),
             (Cell::Missing, "-", Value::Null),
         ];
-        for (cell, people, programs) in table {
-            assert_eq!((cell.display().as_str(), cell.to_json()), (people, programs));
+        for (cell, displayed, raw) in table {
+            assert_eq!((cell.display().as_str(), cell.to_json()), (displayed, raw));
         }
     }
 }

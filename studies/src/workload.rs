@@ -101,7 +101,7 @@ impl Synthetic {
     }
 
     /// Calls `visit` for every sample of a chunk. Returns the number of samples.
-    pub fn visit(&self, chunk: u64, mut take: impl FnMut(&Sample)) -> u64 {
+    pub fn visit(&self, chunk: u64, mut visit: impl FnMut(&Sample)) -> u64 {
         let key_chunks = self.count.div_ceil(CHUNK);
         let start = chunk % key_chunks.max(1) * CHUNK;
         let length = CHUNK.min(self.count - start);
@@ -111,7 +111,7 @@ impl Synthetic {
                 for _ in 0..length {
                     let hash = self.hash(rank(zipf, &mut random));
                     let load = Load { millirequests: ONE_REQUEST, ..Load::default() };
-                    take(&Sample { hash, load });
+                    visit(&Sample { hash, load });
                 }
             }
             Some(_) | None => {
@@ -119,7 +119,7 @@ impl Synthetic {
                 for number in start..start + length {
                     let bytes = self.size(&mut random);
                     let load = Load { keys: 1, bytes, millirequests };
-                    take(&Sample { hash: self.hash(number), load });
+                    visit(&Sample { hash: self.hash(number), load });
                 }
             }
         }
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_comes_once_and_every_request_too() {
+    fn every_key_and_every_request_is_generated_once() {
         for keys in [Keys::Uniform, Keys::Sequential, Keys::Zipf(0.99)] {
             let sum = sum(&synthetic(keys, Sizes::Constant(100)));
             let want = Load { keys: 200_000, bytes: 20_000_000, millirequests: 200_000_000 };
@@ -227,12 +227,12 @@ mod tests {
     }
 
     #[test]
-    fn the_first_key_has_the_share_that_the_law_gives_it() {
+    fn the_first_key_has_its_zipf_share_of_requests() {
         let zipf = synthetic(Keys::Zipf(1.0), Sizes::Constant(1));
         let first = zipf.hash(0);
-        let asked = zipf.requests().take(100_000).filter(|hash| *hash == first).count();
+        let requests = zipf.requests().take(100_000).filter(|hash| *hash == first).count();
         // 1 / H(200000) = 0.0782; three standard deviations of 100,000 draws are 0.0026.
-        assert!((7_560..8_080).contains(&asked), "{asked}");
+        assert!((7_560..8_080).contains(&requests), "{requests}");
     }
 
     #[test]

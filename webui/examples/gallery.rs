@@ -10,42 +10,42 @@ use placement::{
 };
 use webui::{
     Alarm, Cluster, Condition, Data, Health, HotKey, HotKeys, Load, Located, Move, Node, Outcome,
-    Partition, Plan, Preview, Question, Served, Stage, Staged, Step, Traffic, Wait,
+    Partition, Plan, Preview, RequestStats, Selection, Stage, Staged, Step, Traffic, Wait,
 };
 
 fn main() -> std::io::Result<()> {
-    let folder = PathBuf::from(std::env::args().nth(1).unwrap_or_else(|| "gallery".to_owned()));
-    std::fs::create_dir_all(&folder)?;
+    let dir = PathBuf::from(std::env::args().nth(1).unwrap_or_else(|| "gallery".to_owned()));
+    std::fs::create_dir_all(&dir)?;
     for asset in [webui::STYLE, webui::SCRIPT] {
-        std::fs::write(folder.join(asset.name), asset.text)?;
+        std::fs::write(dir.join(asset.name), asset.text)?;
     }
-    for (name, cluster, question) in pages() {
-        let page = webui::Page::of(&cluster, &question).document();
+    for (name, cluster, selection) in pages() {
+        let page = webui::Page::of(&cluster, &selection).document();
         println!("{name}: {} KiB", page.len() / 1024);
-        std::fs::write(folder.join(format!("{name}.html")), page)?;
+        std::fs::write(dir.join(format!("{name}.html")), page)?;
     }
     let hint = "`kvctl init --endpoints http://127.0.0.1:7400`";
     let page = webui::Page::message("There is no cluster yet", hint).document();
-    std::fs::write(folder.join("uninitialised.html"), page)
+    std::fs::write(dir.join("uninitialised.html"), page)
 }
 
-fn pages() -> Vec<(&'static str, Cluster, Question)> {
-    let nothing = Question::default;
+fn pages() -> Vec<(&'static str, Cluster, Selection)> {
+    let no_selection = Selection::default;
     let key = "user7/cart".to_owned();
     let hash = key_hash(key.as_bytes());
     let located = Located { key, hash, partition: (hash >> 56) as u32 };
-    let asked = Question { node: Some("n4".to_owned()), key: Some(located) };
+    let selected = Selection { node: Some("n4".to_owned()), key: Some(located) };
     vec![
-        ("idle", idle(3, 8), nothing()),
-        ("six", idle(6, 8), asked),
-        ("one", one(), nothing()),
-        ("staged", staged(), nothing()),
-        ("joining", joining(6, 8, false), nothing()),
-        ("joined", joining(6, 8, true), nothing()),
-        ("dead", dead(idle(6, 8), &["n4"]), nothing()),
-        ("stopped", stopped(), nothing()),
-        ("large", joining(120, 12, false), nothing()),
-        ("large-dead", dead(idle(120, 12), &["n17"]), nothing()),
+        ("idle", idle(3, 8), no_selection()),
+        ("six", idle(6, 8), selected),
+        ("one", one(), no_selection()),
+        ("staged", staged(), no_selection()),
+        ("joining", joining(6, 8, false), no_selection()),
+        ("joined", joining(6, 8, true), no_selection()),
+        ("dead", dead(idle(6, 8), &["n4"]), no_selection()),
+        ("stopped", stopped(), no_selection()),
+        ("large", joining(120, 12, false), no_selection()),
+        ("large-dead", dead(idle(120, 12), &["n17"]), no_selection()),
     ]
 }
 
@@ -75,12 +75,12 @@ fn snapshot(nodes: u32, bits: u8) -> RingSnapshot {
 }
 
 fn partitions(ring: &Ring, nodes: &[Node]) -> Vec<Partition> {
-    let place = |id: NodeId| {
+    let index = |id: NodeId| {
         let spec = ring.snapshot().topology().get(id).expect("it owns something");
         nodes.iter().position(|node| node.name == spec.name.as_str()).expect("it is there")
     };
     let partition = |partition| {
-        let owners: Vec<usize> = ring.owner_ids(partition).map(place).collect();
+        let owners: Vec<usize> = ring.owner_ids(partition).map(index).collect();
         Partition { leader: owners.first().copied(), owners }
     };
     ring.partition_bits().partitions().map(partition).collect()
@@ -123,17 +123,17 @@ fn cluster(ring: &Ring, count: u32) -> Cluster {
         hot_keys: hot_keys(),
         ..Cluster::default()
     };
-    count_copies(&mut cluster);
+    count_replicas(&mut cluster);
     cluster
 }
 
-fn count_copies(cluster: &mut Cluster) {
-    for (place, node) in cluster.nodes.iter_mut().enumerate() {
-        let has = |it: &&Partition| it.owners.contains(&place);
-        node.copies = cluster.partitions.iter().filter(has).count() as u32;
-        let leads = |it: &&Partition| it.leader == Some(place);
+fn count_replicas(cluster: &mut Cluster) {
+    for (index, node) in cluster.nodes.iter_mut().enumerate() {
+        let has = |it: &&Partition| it.owners.contains(&index);
+        node.replicas = cluster.partitions.iter().filter(has).count() as u32;
+        let leads = |it: &&Partition| it.leader == Some(index);
         node.leaders = cluster.partitions.iter().filter(leads).count() as u32;
-        if node.copies == 0 {
+        if node.replicas == 0 {
             node.state = "spare".to_owned();
         }
     }
@@ -163,7 +163,7 @@ fn dead(mut cluster: Cluster, names: &[&str]) -> Cluster {
         partition.leader = live.first().copied().filter(|_| live.len() > 1);
     }
     let name = names[0];
-    count_copies(&mut cluster);
+    count_replicas(&mut cluster);
     cluster.condition = Condition::Degraded;
     cluster.available.push_str(&format!("; {name} (z1) is down"));
     cluster.at_risk =
@@ -226,10 +226,10 @@ fn staged() -> Cluster {
         changes: vec!["join n7 in zone z1".to_owned()],
         outcome: Outcome::Plan(Preview {
             loads: loads(&plan),
-            copies: plan.diff.copies_moved,
-            copies_min: plan.diff.copies_moved_min,
+            replicas: plan.diff.copies_moved,
+            replicas_min: plan.diff.copies_moved_min,
             bytes: 812 << 20,
-            takes_ms: Some(95_000),
+            duration_ms: Some(95_000),
             protection_before: protection.to_owned(),
             protection_after: protection.to_owned(),
             warnings: vec![
@@ -251,10 +251,10 @@ fn joining(count: u32, bits: u8, is_published: bool) -> Cluster {
         Some(spec.name.to_string())
     };
     let all = plan.diff.partitions.len();
-    let moves = plan.diff.partitions.iter().enumerate().map(|(place, diff)| {
+    let moves = plan.diff.partitions.iter().enumerate().map(|(index, diff)| {
         // Shuffled, since moves do not run in partition order in a real cluster.
-        let turn = place * 7 % all;
-        let stage = match turn * 100 / all {
+        let order = index * 7 % all;
+        let stage = match order * 100 / all {
             _ if is_published => Stage::Moved,
             0..48 => Stage::Verified,
             48..52 => Stage::CatchingUp,
@@ -264,7 +264,7 @@ fn joining(count: u32, bits: u8, is_published: bool) -> Cluster {
         let total = 12_700_000;
         let done = match stage {
             Stage::Waiting => 0,
-            Stage::Copying => total / 100 * (turn as u64 * 13 % 100),
+            Stage::Copying => total / 100 * (order as u64 * 13 % 100),
             _ => total,
         };
         Move {
@@ -336,8 +336,11 @@ fn joining(count: u32, bits: u8, is_published: bool) -> Cluster {
 fn traffic() -> Traffic {
     let step = |number: usize| {
         let wave = |speed: f64, depth: f64| 1.0 + depth * (number as f64 * speed).sin();
-        let served =
-            |per_second, p99| Served { per_second, median_ms: Some(p99 / 6.0), p99_ms: Some(p99) };
+        let served = |per_second, p99| RequestStats {
+            per_second,
+            median_ms: Some(p99 / 6.0),
+            p99_ms: Some(p99),
+        };
         Step {
             reads: served(12_400.0 * wave(0.13, 0.2) * wave(1.7, 0.04), 1.2 * wave(0.9, 0.3)),
             writes: served(3100.0 * wave(0.11, 0.3) * wave(2.1, 0.05), 4.3 * wave(0.7, 0.25)),
@@ -345,7 +348,7 @@ fn traffic() -> Traffic {
         }
     };
     let steps = (0..90).map(|number| (number > 12).then(|| step(number))).collect();
-    Traffic { step_seconds: 10, steps, silent: Vec::new() }
+    Traffic { step_seconds: 10, steps, unresponsive: Vec::new() }
 }
 
 fn hot_keys() -> HotKeys {

@@ -20,10 +20,10 @@ impl Asset {
     const fn new(name: &'static str, text: &'static str) -> Self {
         const BASIS: u64 = 0xcbf2_9ce4_8422_2325;
         const PRIME: u64 = 0x0100_0000_01b3;
-        let (bytes, mut version, mut place) = (text.as_bytes(), BASIS, 0);
-        while place < bytes.len() {
-            version = (version ^ bytes[place] as u64).wrapping_mul(PRIME);
-            place += 1;
+        let (bytes, mut version, mut index) = (text.as_bytes(), BASIS, 0);
+        while index < bytes.len() {
+            version = (version ^ bytes[index] as u64).wrapping_mul(PRIME);
+            index += 1;
         }
         Self { name, text, version }
     }

@@ -2,33 +2,33 @@
 
 use maud::{Markup, html};
 
-use crate::model::{Cluster, HotKey, Located, Question};
+use crate::model::{Cluster, HotKey, Located, Selection};
 use crate::page::heading;
 use crate::words::{LINKED_MAX, key, link, rate};
 
 /// Renders the key lookup form and its result.
-pub fn form(cluster: &Cluster, question: &Question) -> Markup {
-    let asked = question.key.as_ref();
+pub fn form(cluster: &Cluster, selection: &Selection) -> Markup {
+    let selected = selection.key.as_ref();
     html! {
         form.locate method="get" action="" role="search" {
             label for="key" { "Locate a key" }
             div {
                 input #key name="key" type="text" autocomplete="off" autocapitalize="off"
                     spellcheck="false" required placeholder="user7/cart"
-                    value=[asked.map(|it| &it.key)];
-                @if let Some(node) = &question.node {
+                    value=[selected.map(|it| &it.key)];
+                @if let Some(node) = &selection.node {
                     input type="hidden" name="node" value=(node);
                 }
                 button { "Find" }
             }
         }
         div #located aria-live="polite" {
-            @if let Some(located) = asked { (place(cluster, located)) }
+            @if let Some(located) = selected { (location(cluster, located)) }
         }
     }
 }
 
-fn place(cluster: &Cluster, located: &Located) -> Markup {
+fn location(cluster: &Cluster, located: &Located) -> Markup {
     let partition = cluster.partitions.get(located.partition as usize);
     let owners = partition.map_or(&[][..], |partition| &partition.owners);
     let leader = partition.and_then(|partition| partition.leader);
@@ -46,12 +46,12 @@ fn place(cluster: &Cluster, located: &Located) -> Markup {
             }
         }
         @if leader.is_none() { p.trouble { "The partition has no leader." } }
-        code.command { "kvctl ring locate " (quoted(&key(located.key.as_bytes()).replace(r"\\", r"\"))) }
+        code.command { "kvctl ring locate " (shell_quote(&key(located.key.as_bytes()).replace(r"\\", r"\"))) }
     }
 }
 
 /// Quotes a word for the shell. The key may come from an untrusted link.
-fn quoted(word: &str) -> String {
+fn shell_quote(word: &str) -> String {
     match word.chars().all(|it| it.is_alphanumeric() || "/-_.:".contains(it)) {
         true => word.to_owned(),
         false => format!("'{}'", word.replace('\'', r"'\''")),
@@ -59,7 +59,7 @@ fn quoted(word: &str) -> String {
 }
 
 /// Renders the hot keys panel.
-pub fn hot(cluster: &Cluster, question: &Question) -> Markup {
+pub fn hot(cluster: &Cluster, selection: &Selection) -> Markup {
     let keys = &cluster.hot_keys;
     html! {
         section.panel #hot aria-labelledby="hot-title" {
@@ -67,26 +67,26 @@ pub fn hot(cluster: &Cluster, question: &Question) -> Markup {
             @if keys.reads.is_empty() && keys.writes.is_empty() {
                 p.facts { "No key was hot in the last minute." }
             } @else {
-                (ranking("Most read", &keys.reads, question))
-                (ranking("Most written", &keys.writes, question))
+                (ranking("Most read", &keys.reads, selection))
+                (ranking("Most written", &keys.writes, selection))
             }
         }
     }
 }
 
-fn name(hot: &HotKey, question: &Question) -> Markup {
+fn name(hot: &HotKey, selection: &Selection) -> Markup {
     let Some(bytes) = &hot.key else {
         return html! { span.facts title="Your token may not read this key" { "(hidden)" } };
     };
     match std::str::from_utf8(bytes) {
         Ok(text) if text.len() <= LINKED_MAX => {
-            html! { a href=(link(question.node.as_deref(), Some(text))) { (key(bytes)) } }
+            html! { a href=(link(selection.node.as_deref(), Some(text))) { (key(bytes)) } }
         }
         Ok(_) | Err(_) => html! { (key(bytes)) },
     }
 }
 
-fn ranking(title: &str, keys: &[HotKey], question: &Question) -> Markup {
+fn ranking(title: &str, keys: &[HotKey], selection: &Selection) -> Markup {
     let most = keys.iter().map(|it| it.per_second).fold(f64::MIN_POSITIVE, f64::max);
     html! {
         @if !keys.is_empty() {
@@ -96,7 +96,7 @@ fn ranking(title: &str, keys: &[HotKey], question: &Question) -> Markup {
                     @for hot in keys {
                         tr {
                             td {
-                                (name(hot, question))
+                                (name(hot, selection))
                                 @let width = format!("{:.1}%", hot.per_second * 100.0 / most);
                                 svg.bar width="100%" height="4" aria-hidden="true" {
                                     rect.follows width=(width) height="4" {}

@@ -25,7 +25,7 @@ mod page;
 pub use assets::{Asset, SCRIPT, STYLE};
 pub use model::{
     Alarm, Cluster, Condition, Data, Health, HotKey, HotKeys, Load, Located, Move, Node, Outcome,
-    Partition, Plan, Preview, Question, Served, Stage, Staged, Step, Traffic, Wait,
+    Partition, Plan, Preview, RequestStats, Selection, Stage, Staged, Step, Traffic, Wait,
 };
 pub use page::Page;
 

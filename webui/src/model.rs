@@ -70,7 +70,7 @@ pub struct Node {
     /// Membership state, such as `active` or `spare`.
     pub state: String,
     /// Number of replicas that the ring assigns to the node.
-    pub copies: u32,
+    pub replicas: u32,
     /// Number of partitions that the node leads.
     pub leaders: u32,
     /// Bytes of data on disk, or `None` if the node did not report.
@@ -131,7 +131,7 @@ pub enum Outcome {
     #[default]
     Unknown,
     /// The changes violate a rule.
-    Refused(Alarm),
+    Rejected(Alarm),
     Plan(Preview),
 }
 
@@ -140,13 +140,13 @@ pub enum Outcome {
 pub struct Preview {
     pub loads: Vec<Load>,
     /// Number of replicas to transfer.
-    pub copies: u64,
+    pub replicas: u64,
     /// Minimum number of transfers that could achieve the same result.
-    pub copies_min: u64,
+    pub replicas_min: u64,
     /// Total size of the transfers.
     pub bytes: u64,
     /// Estimated duration, or `None` while transfers are paused.
-    pub takes_ms: Option<u64>,
+    pub duration_ms: Option<u64>,
     /// The failures that the current ring tolerates.
     pub protection_before: String,
     /// The failures that the new ring tolerates.
@@ -238,22 +238,22 @@ pub struct Traffic {
     /// The steps, newest last. A step that no node reported is `None`.
     pub steps: Vec<Option<Step>>,
     /// Nodes that did not report their traffic.
-    pub silent: Vec<String>,
+    pub unresponsive: Vec<String>,
 }
 
 /// Client traffic in one step.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Step {
-    pub reads: Served,
+    pub reads: RequestStats,
     /// A batch counts as one write.
-    pub writes: Served,
+    pub writes: RequestStats,
     /// Requests per second that were rejected or failed.
     pub failed_per_second: f64,
 }
 
 /// Rate and latency of one kind of request.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Served {
+pub struct RequestStats {
     pub per_second: f64,
     /// Median latency, or `None` if there were no requests.
     pub median_ms: Option<f64>,
@@ -279,7 +279,7 @@ pub struct HotKey {
 
 /// The node and key that the visitor has selected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Question {
+pub struct Selection {
     /// A node to highlight on the ring.
     pub node: Option<String>,
     /// A key to locate on the ring.

@@ -2,23 +2,23 @@
 
 use maud::{Markup, html};
 
-use crate::model::{Cluster, Health, Node, Question, Stage};
+use crate::model::{Cluster, Health, Node, Selection, Stage};
 use crate::page::heading;
-use crate::ring::{Band, key_to_band};
-use crate::words::{bytes, counted, grouped, in_order, link};
+use crate::ring::{Band, zone_icon};
+use crate::words::{bytes, counted, grouped, link, natural_sort_key};
 
 /// With more nodes than this, only their names are shown.
 pub const DETAILED_MAX: usize = 24;
 
-pub fn panel(cluster: &Cluster, question: &Question, bands: &[Band]) -> Markup {
+pub fn panel(cluster: &Cluster, selection: &Selection, bands: &[Band]) -> Markup {
     let mut zones: Vec<&str> = cluster.nodes.iter().map(|node| node.zone.as_str()).collect();
     zones.dedup();
-    let picked = question.node.as_ref();
+    let picked = selection.node.as_ref();
     let picked = cluster.nodes.iter().find(|node| picked == Some(&node.name));
     let tiles = Tiles {
         cluster,
-        question,
-        most: cluster.nodes.iter().map(|node| node.copies).max().unwrap_or(0).max(1),
+        selection,
+        replicas_max: cluster.nodes.iter().map(|node| node.replicas).max().unwrap_or(0).max(1),
         is_detailed: cluster.nodes.len() <= DETAILED_MAX,
     };
     html! {
@@ -28,7 +28,7 @@ pub fn panel(cluster: &Cluster, question: &Question, bands: &[Band]) -> Markup {
                 @let nodes = in_zone(cluster, zone);
                 section.zone id=(format!("zone-{zone}")) {
                     h3 {
-                        @if let Some(key) = key_to_band(bands, zone) { (key) }
+                        @if let Some(key) = zone_icon(bands, zone) { (key) }
                         (zone)
                         span.facts { (summary(&nodes)) }
                     }
@@ -46,14 +46,14 @@ pub fn panel(cluster: &Cluster, question: &Question, bands: &[Band]) -> Markup {
 
 fn in_zone<'a>(cluster: &'a Cluster, zone: &str) -> Vec<&'a Node> {
     let mut nodes: Vec<&Node> = cluster.nodes.iter().filter(|node| node.zone == zone).collect();
-    nodes.sort_by_key(|node| in_order(&node.name));
+    nodes.sort_by_key(|node| natural_sort_key(&node.name));
     nodes
 }
 
 fn summary(nodes: &[&Node]) -> String {
-    let copies: u64 = nodes.iter().map(|node| u64::from(node.copies)).sum();
+    let replicas: u64 = nodes.iter().map(|node| u64::from(node.replicas)).sum();
     let mut text =
-        format!("{}, {}", counted(nodes.len() as u64, "node"), counted(copies, "replica"));
+        format!("{}, {}", counted(nodes.len() as u64, "node"), counted(replicas, "replica"));
     let down = nodes.iter().filter(|node| node.health == Health::Down).count();
     if down > 0 {
         text.push_str(&format!(", {down} down"));
@@ -64,17 +64,17 @@ fn summary(nodes: &[&Node]) -> String {
 /// State shared by all node tiles.
 struct Tiles<'a> {
     cluster: &'a Cluster,
-    question: &'a Question,
+    selection: &'a Selection,
     /// Replica count of the fullest node.
-    most: u32,
+    replicas_max: u32,
     is_detailed: bool,
 }
 
 impl Tiles<'_> {
     /// Renders a node as a link that toggles its highlight on the ring.
     fn tile(&self, node: &Node) -> Markup {
-        let is_picked = self.question.node.as_ref() == Some(&node.name);
-        let key = self.question.key.as_ref().map(|it| &*it.key);
+        let is_picked = self.selection.node.as_ref() == Some(&node.name);
+        let key = self.selection.key.as_ref().map(|it| &*it.key);
         let target = link(Some(&*node.name).filter(|_| !is_picked), key);
         let (arrived, expected) = self.arriving(node);
         let (class, sign, state) = match node.health {
@@ -85,11 +85,11 @@ impl Tiles<'_> {
             Health::Up if expected > 0 => ("changing", "◐", &*node.state),
             Health::Up => ("up", "○", &*node.state),
         };
-        let holds = match (node.copies, expected) {
+        let holds = match (node.replicas, expected) {
             (0, 0) => "no replicas".to_owned(),
             (0, _) => format!("has {arrived} of {expected}"),
-            (copies, _) => {
-                format!("leads {} of {}", grouped(node.leaders.into()), grouped(copies.into()))
+            (replicas, _) => {
+                format!("leads {} of {}", grouped(node.leaders.into()), grouped(replicas.into()))
             }
         };
         html! {
@@ -121,17 +121,17 @@ impl Tiles<'_> {
 
     /// Renders a node's replica count relative to the fullest node. The dark part is the leaders, and incoming replicas extend the bar.
     fn bar(&self, node: &Node, arrived: u32, expected: u32) -> Markup {
-        let all = self.most.max(node.copies + expected);
+        let all = self.replicas_max.max(node.replicas + expected);
         let part = |number: u32| format!("{:.1}%", f64::from(number) * 100.0 / f64::from(all));
         html! {
             svg.bar width="100%" height="6" aria-hidden="true" {
                 rect.ground width="100%" height="6" {}
                 @if expected > 0 {
-                    rect.waiting width=(part(node.copies + expected)) y="5" height="1" {}
-                    rect.ready width=(part(node.copies + arrived)) height="6" {}
+                    rect.waiting width=(part(node.replicas + expected)) y="5" height="1" {}
+                    rect.ready width=(part(node.replicas + arrived)) height="6" {}
                 }
                 @let class = if node.health == Health::Down { "missing" } else { "follows" };
-                rect class=(class) width=(part(node.copies)) height="6" {}
+                rect class=(class) width=(part(node.replicas)) height="6" {}
                 rect.leads width=(part(node.leaders)) height="6" {}
             }
         }
@@ -147,7 +147,7 @@ fn details(node: &Node) -> Markup {
             dl {
                 dt { "State" } dd { (node.state) }
                 dt { "Holds" } dd {
-                    (counted(node.copies.into(), "replica")) ", leads " (grouped(node.leaders.into()))
+                    (counted(node.replicas.into(), "replica")) ", leads " (grouped(node.leaders.into()))
                 }
                 @if let Some(data) = node.data_bytes { dt { "Data" } dd { (bytes(data)) } }
                 @if let Some((free, total)) = node.disk {

@@ -3,7 +3,7 @@
 use maud::{DOCTYPE, Markup, html};
 
 use crate::assets::{SCRIPT, STYLE};
-use crate::model::{Cluster, Condition, Data, Question};
+use crate::model::{Cluster, Condition, Data, Selection};
 use crate::words::{bytes, counted, sentence};
 use crate::{keys, nodes, plan, ring, traffic};
 
@@ -25,8 +25,8 @@ pub struct Page {
 impl Page {
     /// Renders a cluster with the visitor's selection.
     #[must_use]
-    pub fn of(cluster: &Cluster, question: &Question) -> Self {
-        Self { title: title(cluster), body: body(cluster, question) }
+    pub fn of(cluster: &Cluster, selection: &Selection) -> Self {
+        Self { title: title(cluster), body: body(cluster, selection) }
     }
 
     /// Renders a message that explains why there is nothing to show. Commands in `text` are in backticks.
@@ -85,7 +85,7 @@ fn title(cluster: &Cluster) -> String {
     format!("{sign} {} – ringkv", cluster.available)
 }
 
-fn body(cluster: &Cluster, question: &Question) -> Markup {
+fn body(cluster: &Cluster, selection: &Selection) -> Markup {
     let bands = ring::bands(cluster);
     let traffic = traffic::panel(&cluster.traffic);
     // With many nodes their column is long, so the traffic panel moves to the other column.
@@ -99,16 +99,16 @@ fn body(cluster: &Cluster, question: &Question) -> Markup {
                     div.column {
                         section.panel #ring aria-labelledby="ring-title" {
                             (heading("ring-title", "Ring", "kvctl ring show"))
-                            (ring::picture(cluster, question))
-                            (keys::form(cluster, question))
+                            (ring::picture(cluster, selection))
+                            (keys::form(cluster, selection))
                         }
                         @if is_long { (traffic) }
-                        (keys::hot(cluster, question))
+                        (keys::hot(cluster, selection))
                     }
                     div.column {
                         @if let Some(staged) = &cluster.staged { (plan::staged(staged)) }
                         @if let Some(plan) = &cluster.plan { (plan::running(plan)) }
-                        (nodes::panel(cluster, question, &bands))
+                        (nodes::panel(cluster, selection, &bands))
                         @if !is_long { (traffic) }
                     }
                 }
@@ -200,11 +200,11 @@ fn sign(condition: Condition) -> Markup {
 }
 
 /// Renders a panel's title and its equivalent command.
-pub fn heading(id: &str, title: &str, same: &str) -> Markup {
+pub fn heading(id: &str, title: &str, equivalent: &str) -> Markup {
     html! {
         header {
             h2 id=(id) { (title) }
-            (command(same))
+            (command(equivalent))
         }
     }
 }

@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use crate::model::{Load, Move, Outcome, Plan, Preview, Stage, Staged, Wait};
 use crate::page::heading;
 use crate::ring::{Layer, swatch};
-use crate::words::{bytes, counted, grouped, in_order, listed, sentence, span};
+use crate::words::{bytes, counted, grouped, listed, natural_sort_key, sentence, span};
 
 /// Maximum number of nodes or moves that are listed individually.
 const SHOWN_MAX: usize = 8;
@@ -18,7 +18,7 @@ pub fn staged(staged: &Staged) -> Markup {
             p.what { (listed(&staged.changes)) }
             @match &staged.outcome {
                 Outcome::Unknown => p { "No preview is available at the moment." },
-                Outcome::Refused(rule) => p.trouble {
+                Outcome::Rejected(rule) => p.trouble {
                     "Rejected: " (sentence(&rule.detail)) " (" (rule.code) ")"
                 },
                 Outcome::Plan(preview) => (self::preview(preview)),
@@ -28,15 +28,15 @@ pub fn staged(staged: &Staged) -> Markup {
 }
 
 fn preview(preview: &Preview) -> Markup {
-    let takes = match preview.takes_ms {
-        Some(takes) => format!("about {}", span(takes)),
+    let duration = match preview.duration_ms {
+        Some(duration) => format!("about {}", span(duration)),
         None => "no estimate because copying is paused".to_owned(),
     };
     let (before, after) = (&preview.protection_before, &preview.protection_after);
     html! {
         p {
-            (counted(preview.copies, "replica")) " to transfer (fewest possible: " (grouped(preview.copies_min))
-            "), " (bytes(preview.bytes)) ", " (takes)
+            (counted(preview.replicas, "replica")) " to transfer (fewest possible: " (grouped(preview.replicas_min))
+            "), " (bytes(preview.bytes)) ", " (duration)
         }
         (loads(&preview.loads, None))
         p.facts {
@@ -160,7 +160,7 @@ fn help(wait: &Wait) -> Markup {
 fn loads(loads: &[Load], plan: Option<&Plan>) -> Markup {
     let mut changed: Vec<&Load> = loads.iter().filter(|load| load.before != load.after).collect();
     changed.sort_by_key(|load| {
-        (std::cmp::Reverse(load.before.abs_diff(load.after)), in_order(&load.node))
+        (std::cmp::Reverse(load.before.abs_diff(load.after)), natural_sort_key(&load.node))
     });
     let most = loads.iter().map(|load| load.before.max(load.after)).max().unwrap_or(0);
     html! {

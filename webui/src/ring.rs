@@ -4,18 +4,18 @@
 
 use maud::{Markup, html};
 
-use crate::model::{Cluster, Health, Located, Plan, Question, Stage};
+use crate::model::{Cluster, Health, Located, Plan, Selection, Stage};
 use crate::words::{count, grouped, percent, span};
 
 /// Width and height of the picture, in SVG units.
 const SIZE: f64 = 400.0;
-const OUTSIDE: f64 = 176.0;
+const OUTER_RADIUS: f64 = 176.0;
 /// Radial space for all bands together.
 const DEPTH: f64 = 84.0;
 /// Maximum thickness of a band.
 const THICKNESS_MAX: f64 = 34.0;
 /// Gap between two bands.
-const SPACE: f64 = 4.0;
+const BAND_GAP: f64 = 4.0;
 /// With more bands than this, each would be too thin. Bands then group replicas by rank instead of by zone.
 const BANDS_MAX: usize = 6;
 /// Fraction of a band's thickness that a notch takes.
@@ -25,7 +25,7 @@ const OPENING: f64 = 0.045;
 /// Maximum number of cells per band, which is more than any screen resolves.
 const CELLS_MAX: usize = 4096;
 /// Minimum width of a rare cell as a fraction of the circle, so that it stays visible.
-const RARE_PART_MIN: f64 = 0.002;
+const RARE_FRACTION_MIN: f64 = 0.002;
 
 /// The replicas that form one band.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,8 +46,8 @@ pub fn bands(cluster: &Cluster) -> Vec<Band> {
             let is_free = |band: &&mut Band| {
                 band.name == zone(*node) && band.cells.get(number).is_none_or(Option::is_none)
             };
-            let place = bands.iter_mut().find(is_free);
-            let band = match place {
+            let slot = bands.iter_mut().find(is_free);
+            let band = match slot {
                 Some(band) => band,
                 None => {
                     bands.push(Band { name: zone(*node).to_owned(), cells: Vec::new() });
@@ -62,12 +62,12 @@ pub fn bands(cluster: &Cluster) -> Vec<Band> {
     if bands.len() <= BANDS_MAX {
         return bands;
     }
-    let copies = partitions.iter().map(|it| it.owners.len()).max().unwrap_or(0);
+    let replicas = partitions.iter().map(|it| it.owners.len()).max().unwrap_or(0);
     let band = |rank: usize| Band {
         name: format!("replica {}", rank + 1),
         cells: partitions.iter().map(|it| it.owners.get(rank).copied()).collect(),
     };
-    (0..copies).map(band).collect()
+    (0..replicas).map(band).collect()
 }
 
 /// A layer that is drawn over a band's background.
@@ -114,7 +114,7 @@ impl Layer {
     }
 
     /// Returns the label for the legend.
-    fn meaning(self) -> Option<&'static str> {
+    fn legend_label(self) -> Option<&'static str> {
         Some(match self {
             Self::Follows => "replica",
             Self::Leads => "leader",
@@ -190,10 +190,10 @@ impl Cells<'_> {
         only: Option<usize>,
     ) -> bool {
         let moving = &self.moving[partition];
-        let made = moving.iter().find(|(node, stage)| {
-            *stage != Stage::Moved && (owner == Some(*node) || self.takes(*node))
+        let incoming = moving.iter().find(|(node, stage)| {
+            *stage != Stage::Moved && (owner == Some(*node) || self.shows_incoming(*node))
         });
-        let stage = made.filter(|(node, _)| only.is_none_or(|it| it == *node)).map(|it| it.1);
+        let stage = incoming.filter(|(node, _)| only.is_none_or(|it| it == *node)).map(|it| it.1);
         match layer {
             Layer::Notch => return stage.is_some(),
             Layer::Waiting | Layer::Copying | Layer::Ready => {
@@ -215,7 +215,7 @@ impl Cells<'_> {
     }
 
     /// Whether the incoming replicas of `node` are drawn on this band.
-    fn takes(&self, node: usize) -> bool {
+    fn shows_incoming(&self, node: usize) -> bool {
         let zone = self.cluster.nodes.get(node).map(|node| &node.zone);
         self.is_first && zone == Some(&self.band.name)
     }
@@ -232,15 +232,15 @@ fn drawn(partitions: usize, is_rare: bool, has: impl Fn(usize) -> bool) -> Vec<b
 }
 
 /// Returns the `stroke-dasharray` for the cells that are set, in units of cells, or `None` if no cell is set. A dash is at least `min_length` long.
-fn dashes(cells: &[bool], least: usize) -> Option<String> {
+fn dashes(cells: &[bool], min_length: usize) -> Option<String> {
     let mut text = String::new();
     let (mut is_dash, mut length) = (true, 0_usize);
     let mut last = None;
-    for (place, is_set) in cells.iter().enumerate() {
+    for (slot, is_set) in cells.iter().enumerate() {
         if *is_set {
-            last = Some(place);
+            last = Some(slot);
         }
-        let is_covered = last.is_some_and(|last| place - last < least);
+        let is_covered = last.is_some_and(|last| slot - last < min_length);
         if is_covered != is_dash {
             text.push_str(&format!("{length} "));
             (is_dash, length) = (is_covered, 0);
@@ -259,33 +259,33 @@ fn dashes(cells: &[bool], least: usize) -> Option<String> {
 }
 
 /// Renders the ring with its legend.
-pub fn picture(cluster: &Cluster, question: &Question) -> Markup {
+pub fn picture(cluster: &Cluster, selection: &Selection) -> Markup {
     let (bands, moving) = (bands(cluster), moving(cluster));
-    let picked = question.node.as_ref();
+    let picked = selection.node.as_ref();
     let picked = picked.and_then(|name| cluster.nodes.iter().position(|it| it.name == *name));
     let count = drawn(cluster.partitions.len(), false, |_| true).len();
     let thickness = thickness(bands.len());
-    let least = (count as f64 * RARE_PART_MIN).ceil() as usize;
+    let min_length = (count as f64 * RARE_FRACTION_MIN).ceil() as usize;
     let mut shown = Vec::new();
-    let circles = bands.iter().enumerate().map(|(place, band)| {
-        let is_first = place == 0 || bands[place - 1].name != band.name;
+    let circles = bands.iter().enumerate().map(|(slot, band)| {
+        let is_first = slot == 0 || bands[slot - 1].name != band.name;
         let cells = Cells { cluster, moving: &moving, is_first, band };
-        let inside = inside(place, thickness);
+        let inner_radius = inner_radius(slot, thickness);
         let circle = |class: &str, part: f64, dashes: &str| {
-            let radius = inside + thickness * part / 2.0;
+            let radius = inner_radius + thickness * part / 2.0;
             html! {
-                circle class=(class) r=(short(radius)) stroke-width=(short(thickness * part))
-                    pathLength=(short(count as f64 / (1.0 - OPENING))) stroke-dasharray=(dashes) {}
+                circle class=(class) r=(format_number(radius)) stroke-width=(format_number(thickness * part))
+                    pathLength=(format_number(count as f64 / (1.0 - OPENING))) stroke-dasharray=(dashes) {}
             }
         };
         let mut layers = vec![circle("ground", 1.0, &format!("{count} {count}"))];
         for layer in Layer::ALL {
-            let least = if layer.is_rare() { least.max(1) } else { 1 };
-            let Some(all) = dashes(&cells.of(layer, None), least) else { continue };
+            let min_length = if layer.is_rare() { min_length.max(1) } else { 1 };
+            let Some(all) = dashes(&cells.of(layer, None), min_length) else { continue };
             shown.push(layer);
             layers.push(circle(layer.class(), layer.part(), &all));
             if picked.is_some()
-                && let Some(own) = dashes(&cells.of(layer, picked), least)
+                && let Some(own) = dashes(&cells.of(layer, picked), min_length)
             {
                 layers.push(circle(&format!("{} picked", layer.class()), layer.part(), &own));
             }
@@ -294,10 +294,10 @@ pub fn picture(cluster: &Cluster, question: &Question) -> Markup {
     });
     let circles: Vec<Markup> = circles.collect();
     let legend = Layer::ALL.into_iter().filter(|layer| shown.contains(layer));
-    let turn = short(-90.0 + 180.0 * OPENING);
+    let turn = format_number(-90.0 + 180.0 * OPENING);
     html! {
         svg.ring.has-picked[picked.is_some()] viewBox=(format!("0 0 {SIZE} {SIZE}")) role="img"
-            aria-label=(in_words(cluster, &bands)) {
+            aria-label=(alt_text(cluster, &bands)) {
             defs {
                 pattern id="hatch" width="5" height="5" patternUnits="userSpaceOnUse"
                     patternTransform="rotate(45)" {
@@ -306,15 +306,15 @@ pub fn picture(cluster: &Cluster, question: &Question) -> Markup {
             }
             g fill="none" transform=(format!("translate({0} {0}) rotate({turn})", SIZE / 2.0)) {
                 @for band in circles { g { (band) } }
-                @if let Some(stopped) = stopped(cluster, least) { (stopped) }
+                @if let Some(stopped) = stopped(cluster, min_length) { (stopped) }
             }
             (band_names(&bands, thickness))
-            @if let Some(key) = &question.key { (needle(key, bands.len())) }
+            @if let Some(key) = &selection.key { (needle(key, bands.len())) }
             (middle(cluster))
         }
         ul.legend aria-hidden="true" {
             @for layer in legend {
-                @if let Some(meaning) = layer.meaning() { li { (swatch(layer)) (meaning) } }
+                @if let Some(legend_label) = layer.legend_label() { li { (swatch(layer)) (legend_label) } }
             }
         }
     }
@@ -323,21 +323,21 @@ pub fn picture(cluster: &Cluster, question: &Question) -> Markup {
 /// Returns the thickness of each band, given the number of bands.
 fn thickness(bands: usize) -> f64 {
     let bands = bands.max(1) as f64;
-    ((DEPTH - SPACE * (bands - 1.0)) / bands).min(THICKNESS_MAX)
+    ((DEPTH - BAND_GAP * (bands - 1.0)) / bands).min(THICKNESS_MAX)
 }
 
-fn inside(place: usize, thickness: f64) -> f64 {
-    OUTSIDE - thickness - place as f64 * (thickness + SPACE)
+fn inner_radius(slot: usize, thickness: f64) -> f64 {
+    OUTER_RADIUS - thickness - slot as f64 * (thickness + BAND_GAP)
 }
 
 /// Marks the partitions without a leader, outside all bands.
-fn stopped(cluster: &Cluster, least: usize) -> Option<Markup> {
+fn stopped(cluster: &Cluster, min_length: usize) -> Option<Markup> {
     let partitions = &cluster.partitions;
     let cells = drawn(partitions.len(), true, |it| partitions[it].leader.is_none());
-    let dashes = dashes(&cells, least.max(1))?;
-    let length = short(cells.len() as f64 / (1.0 - OPENING));
+    let dashes = dashes(&cells, min_length.max(1))?;
+    let length = format_number(cells.len() as f64 / (1.0 - OPENING));
     Some(html! {
-        circle.stopped r=(short(OUTSIDE + 6.0)) stroke-width="6" pathLength=(length)
+        circle.stopped r=(format_number(OUTER_RADIUS + 6.0)) stroke-width="6" pathLength=(length)
             stroke-dasharray=(dashes) {}
     })
 }
@@ -346,11 +346,11 @@ fn stopped(cluster: &Cluster, least: usize) -> Option<Markup> {
 fn band_names(bands: &[Band], thickness: f64) -> Markup {
     const CHARACTERS_MAX: usize = 4;
     html! {
-        @for (place, band) in bands.iter().enumerate() {
-            @let is_first = place == 0 || bands[place - 1].name != band.name;
+        @for (slot, band) in bands.iter().enumerate() {
+            @let is_first = slot == 0 || bands[slot - 1].name != band.name;
             @if is_first && band.name.chars().count() <= CHARACTERS_MAX {
-                @let height = inside(place, thickness) + thickness / 2.0;
-                text x=(SIZE / 2.0) y=(short(SIZE / 2.0 - height)) { (band.name) }
+                @let height = inner_radius(slot, thickness) + thickness / 2.0;
+                text x=(SIZE / 2.0) y=(format_number(SIZE / 2.0 - height)) { (band.name) }
             }
         }
     }
@@ -359,10 +359,10 @@ fn band_names(bands: &[Band], thickness: f64) -> Markup {
 /// Renders a needle that points at a key's position.
 fn needle(key: &Located, bands: usize) -> Markup {
     let part = key.hash as f64 / u64::MAX as f64;
-    let degrees = short((OPENING / 2.0 + part * (1.0 - OPENING)) * 360.0);
+    let degrees = format_number((OPENING / 2.0 + part * (1.0 - OPENING)) * 360.0);
     let middle = SIZE / 2.0;
-    let tip = short(middle - inside(bands.max(1) - 1, thickness(bands)) + 10.0);
-    let end = middle - OUTSIDE - 4.0;
+    let tip = format_number(middle - inner_radius(bands.max(1) - 1, thickness(bands)) + 10.0);
+    let end = middle - OUTER_RADIUS - 4.0;
     html! {
         path.needle transform=(format!("rotate({degrees} {middle} {middle})"))
             d=(format!("M{middle} {tip}V{end}m-7 -11h14l-7 11z")) {}
@@ -372,7 +372,7 @@ fn needle(key: &Located, bands: usize) -> Markup {
 /// Renders the most important current figure in the middle of the ring.
 fn middle(cluster: &Cluster) -> Markup {
     let stopped = cluster.partitions.iter().filter(|it| it.leader.is_none()).count();
-    let copies = cluster.partitions.iter().map(|it| it.owners.len()).max().unwrap_or(0);
+    let replicas = cluster.partitions.iter().map(|it| it.owners.len()).max().unwrap_or(0);
     let moving = cluster.plan.as_ref().filter(|plan| !plan.is_published);
     let (large, lines) = match moving {
         _ if stopped > 0 => (
@@ -382,10 +382,10 @@ fn middle(cluster: &Cluster) -> Markup {
         Some(plan) => (percent(progress(plan)), ["copied".to_owned(), left(plan)]),
         None => {
             let partitions = cluster.partitions.len() as u64;
-            let copies = count(copies as u64, "replica");
+            let replicas = count(replicas as u64, "replica");
             (
                 grouped(partitions),
-                [count(partitions, "partition").1, format!("{} {} each", copies.0, copies.1)],
+                [count(partitions, "partition").1, format!("{} {} each", replicas.0, replicas.1)],
             )
         }
     };
@@ -419,29 +419,29 @@ pub fn swatch(layer: Layer) -> Markup {
         svg.swatch width="14" height="14" viewBox="0 0 14 14" aria-hidden="true" {
             @if layer.part() < 1.0 {
                 rect.follows width="14" height="14" {}
-                rect.notch width="14" height=(short(14.0 * NOTCH)) y=(short(14.0 - 14.0 * NOTCH)) {}
+                rect.notch width="14" height=(format_number(14.0 * NOTCH)) y=(format_number(14.0 - 14.0 * NOTCH)) {}
             }
-            rect class=(layer.class()) width="14" height=(short(height)) y=(short(14.0 - height)) {}
+            rect class=(layer.class()) width="14" height=(format_number(height)) y=(format_number(14.0 - height)) {}
         }
     }
 }
 
 /// Renders a small ring that highlights the bands of `zone`.
-pub fn key_to_band(bands: &[Band], zone: &str) -> Option<Markup> {
+pub fn zone_icon(bands: &[Band], zone: &str) -> Option<Markup> {
     bands.iter().find(|band| band.name == zone)?;
     let step = 9.0 / bands.len() as f64;
     Some(html! {
         svg.which width="22" height="22" viewBox="0 0 22 22" aria-hidden="true" {
-            @for (place, band) in bands.iter().enumerate() {
-                circle.here[band.name == zone] cx="11" cy="11" stroke-width=(short(step * 0.7))
-                    r=(short(10.5 - step * (place as f64 + 0.5))) {}
+            @for (slot, band) in bands.iter().enumerate() {
+                circle.here[band.name == zone] cx="11" cy="11" stroke-width=(format_number(step * 0.7))
+                    r=(format_number(10.5 - step * (slot as f64 + 0.5))) {}
             }
         }
     })
 }
 
 /// Returns the ring's text alternative for screen readers.
-fn in_words(cluster: &Cluster, bands: &[Band]) -> String {
+fn alt_text(cluster: &Cluster, bands: &[Band]) -> String {
     let partitions = count(cluster.partitions.len() as u64, "partition");
     let led = cluster.partitions.iter().filter(|it| it.leader.is_some()).count();
     let names: Vec<&str> = bands.iter().map(|band| band.name.as_str()).collect();
@@ -455,7 +455,7 @@ fn in_words(cluster: &Cluster, bands: &[Band]) -> String {
 }
 
 /// Formats a number with at most two decimals.
-fn short(number: f64) -> String {
+fn format_number(number: f64) -> String {
     let text = format!("{number:.2}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
@@ -467,13 +467,13 @@ mod tests {
     #[test]
     fn dashes_are_the_cells_that_are_set() {
         let cells = |text: &str| text.chars().map(|it| it == 'x').collect::<Vec<_>>();
-        for (text, least, want) in [
+        for (text, min_length, want) in [
             ("xx..x", 1, Some("2 2 1 5")),
             ("..xx.", 1, Some("0 2 2 1 0 5")),
             ("x....x", 3, Some("3 2 1 6")),
             (".....", 1, None),
         ] {
-            assert_eq!(dashes(&cells(text), least).as_deref(), want, "{text}");
+            assert_eq!(dashes(&cells(text), min_length).as_deref(), want, "{text}");
         }
     }
 }

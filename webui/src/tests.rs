@@ -27,14 +27,17 @@ fn cluster() -> Cluster {
 
 #[test]
 fn the_verdict_and_the_next_step_come_first() {
-    let page = Page::of(&cluster(), &Question::default()).document();
-    let place = |text: &str| page.find(text).unwrap_or_else(|| panic!("{text} is not in\n{page}"));
-    assert!(place("all 4 partitions</h1>") < place("restart n2, then <code>kvctl status</code>"));
-    assert!(place("<code>kvctl status</code>") < place("id=\"ring\""));
+    let page = Page::of(&cluster(), &Selection::default()).document();
+    let position =
+        |text: &str| page.find(text).unwrap_or_else(|| panic!("{text} is not in\n{page}"));
+    assert!(
+        position("all 4 partitions</h1>") < position("restart n2, then <code>kvctl status</code>")
+    );
+    assert!(position("<code>kvctl status</code>") < position("id=\"ring\""));
 }
 
 #[test]
-fn nothing_that_others_chose_is_markup() {
+fn untrusted_text_is_escaped() {
     const EVIL: &str = "\"><script>alert(1)</script>`<b>`";
     let text = || EVIL.to_owned();
     let mut cluster = cluster();
@@ -45,7 +48,7 @@ fn nothing_that_others_chose_is_markup() {
     cluster.alarms = vec![Alarm { code: text(), detail: text() }];
     let hot = vec![HotKey { key: Some(EVIL.into()), per_second: 1.0 }];
     cluster.hot_keys = HotKeys { reads: hot.clone(), writes: hot };
-    cluster.traffic.silent = vec![text()];
+    cluster.traffic.unresponsive = vec![text()];
     let wait = Wait { reason: text(), command: Some(text()), ..Wait::default() };
     let load = Load { node: text(), before: 1, after: 2 };
     cluster.plan = Some(Plan {
@@ -64,7 +67,7 @@ fn nothing_that_others_chose_is_markup() {
     let preview = Preview { loads: vec![load], warnings: vec![text()], ..Preview::default() };
     cluster.staged = Some(Staged { changes: vec![text()], outcome: Outcome::Plan(preview) });
     let key = Located { key: text(), hash: 1, partition: 0 };
-    let page = Page::of(&cluster, &Question { node: Some(text()), key: Some(key) }).document();
+    let page = Page::of(&cluster, &Selection { node: Some(text()), key: Some(key) }).document();
     assert_eq!(page.matches("<script").count(), 1, "the page has a script other than its own");
     assert!(!page.contains("<b>"));
     assert!(!page.contains(" style="), "the content policy forbids it");
@@ -72,14 +75,14 @@ fn nothing_that_others_chose_is_markup() {
 }
 
 #[test]
-fn a_partition_without_a_leader_is_seen_at_once() {
-    let page = Page::of(&cluster(), &Question::default()).document();
+fn a_partition_without_a_leader_is_highlighted() {
+    let page = Page::of(&cluster(), &Selection::default()).document();
     assert!(page.contains("class=\"stopped\""));
     assert!(page.contains(">without a leader<"));
 }
 
 #[test]
-fn a_zone_with_several_copies_has_several_bands() {
+fn a_zone_with_several_replicas_has_several_bands() {
     let mut cluster = cluster();
     assert_eq!(ring::bands(&cluster).len(), 2);
     cluster.nodes[1].zone = "z1".to_owned();
@@ -88,7 +91,7 @@ fn a_zone_with_several_copies_has_several_bands() {
 }
 
 #[test]
-fn with_many_zones_each_copy_has_its_band() {
+fn with_many_zones_each_replica_rank_has_a_band() {
     let mut cluster = cluster();
     let node = |number| Node { zone: format!("rack-{number}"), ..Node::default() };
     cluster.nodes = (0..20).map(node).collect();
@@ -100,8 +103,8 @@ fn with_many_zones_each_copy_has_its_band() {
 }
 
 #[test]
-fn what_the_script_asks_for_is_the_page_without_the_script() {
-    let page = Page::of(&cluster(), &Question::default());
+fn the_polled_content_is_the_page_without_its_assets() {
+    let page = Page::of(&cluster(), &Selection::default());
     let (page, content) = (page.document(), page.content());
     assert!(page.contains("src=\"script.js?v=") && page.contains("href=\"style.css?v="));
     assert!(!content.contains("<script") && !content.contains("<link"));
@@ -113,6 +116,6 @@ fn the_page_stays_small_however_large_the_cluster_is() {
     let mut cluster = cluster();
     let partition = |number: usize| Partition { owners: vec![0, 1], leader: Some(number % 2) };
     cluster.partitions = (0..1 << 16).map(partition).collect();
-    let page = Page::of(&cluster, &Question::default()).document();
+    let page = Page::of(&cluster, &Selection::default()).document();
     assert!(page.len() < 100_000, "the page has {} bytes", page.len());
 }

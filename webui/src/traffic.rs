@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use crate::model::{Served, Step, Traffic};
+use crate::model::{RequestStats, Step, Traffic};
 use crate::page::heading;
 use crate::words::{latency, rate};
 
@@ -25,8 +25,8 @@ pub fn panel(traffic: &Traffic) -> Markup {
             (chart("Per second", traffic, &rates, rate))
             (chart("Latency, 99th percentile", traffic, &times, latency))
             @if let Some(step) = last { (medians(step)) }
-            @if !traffic.silent.is_empty() {
-                p.facts { "Excludes requests served by " (traffic.silent.join(", ")) "." }
+            @if !traffic.unresponsive.is_empty() {
+                p.facts { "Excludes requests served by " (traffic.unresponsive.join(", ")) "." }
             }
         }
     }
@@ -38,7 +38,12 @@ struct Line {
     value: fn(&Step) -> Option<f64>,
 }
 
-fn chart(title: &str, traffic: &Traffic, lines: &[Line], told: fn(f64) -> String) -> Markup {
+fn chart(
+    title: &str,
+    traffic: &Traffic,
+    lines: &[Line],
+    format_value: fn(f64) -> String,
+) -> Markup {
     let steps = &traffic.steps;
     let values = |line: &Line| {
         steps.iter().map(|step| step.as_ref().and_then(line.value)).collect::<Vec<_>>()
@@ -47,7 +52,8 @@ fn chart(title: &str, traffic: &Traffic, lines: &[Line], told: fn(f64) -> String
     let top = round_up(most);
     let width = steps.len().max(2) - 1;
     let minutes = steps.len() as u64 * u64::from(traffic.step_seconds) / 60;
-    let now = |line: &Line| values(line).last().copied().flatten().map_or("–".to_owned(), told);
+    let now =
+        |line: &Line| values(line).last().copied().flatten().map_or("–".to_owned(), format_value);
     html! {
         figure {
             figcaption {
@@ -62,7 +68,7 @@ fn chart(title: &str, traffic: &Traffic, lines: &[Line], told: fn(f64) -> String
                 }
             }
             div.chart {
-                span.most { @if most > 0.0 { (told(top)) } }
+                span.most { @if most > 0.0 { (format_value(top)) } }
                 svg viewBox=(format!("0 0 {width} {HEIGHT}")) preserveAspectRatio="none"
                     aria-hidden="true" {
                     path.grid d=(format!("M0 0h{0}M0 50h{0}M0 100h{0}", width)) {}
@@ -79,13 +85,13 @@ fn chart(title: &str, traffic: &Traffic, lines: &[Line], told: fn(f64) -> String
 fn path(values: &[Option<f64>], top: f64) -> String {
     let mut text = String::new();
     let mut is_drawing = false;
-    for (place, value) in values.iter().enumerate() {
+    for (index, value) in values.iter().enumerate() {
         let Some(value) = value else {
             is_drawing = false;
             continue;
         };
         let height = HEIGHT - value / top * HEIGHT;
-        text.push_str(&format!("{}{place} {height:.1}", if is_drawing { "L" } else { "M" }));
+        text.push_str(&format!("{}{index} {height:.1}", if is_drawing { "L" } else { "M" }));
         is_drawing = true;
     }
     text
@@ -102,10 +108,10 @@ fn round_up(most: f64) -> f64 {
 }
 
 fn medians(step: &Step) -> Markup {
-    let half = |served: &Served| served.median_ms.map_or("–".to_owned(), latency);
+    let median = |served: &RequestStats| served.median_ms.map_or("–".to_owned(), latency);
     html! {
         p.facts {
-            "Median: reads " (half(&step.reads)) ", writes " (half(&step.writes)) ". "
+            "Median: reads " (median(&step.reads)) ", writes " (median(&step.writes)) ". "
             @if step.failed_per_second > 0.0 {
                 strong.trouble { (rate(step.failed_per_second)) " requests per second fail or are rejected." }
             }

@@ -6,8 +6,8 @@ use maud::{Markup, html};
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -16,19 +16,19 @@ pub fn grouped(number: u64) -> String {
 }
 
 /// Returns a formatted number and its noun, such as `1` and `replica`, or `3` and `replicas`.
-pub fn count(number: u64, thing: &str) -> (String, String) {
-    let things = match (number, thing.strip_suffix('y')) {
-        (1, _) => thing.to_owned(),
+pub fn count(number: u64, noun: &str) -> (String, String) {
+    let inflected = match (number, noun.strip_suffix('y')) {
+        (1, _) => noun.to_owned(),
         (_, Some(stem)) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{stem}ies"),
-        _ => format!("{thing}s"),
+        _ => format!("{noun}s"),
     };
-    (grouped(number), things)
+    (grouped(number), inflected)
 }
 
 /// Like `count`, joined into one string.
-pub fn counted(number: u64, thing: &str) -> String {
-    let (number, things) = count(number, thing);
-    format!("{number} {things}")
+pub fn counted(number: u64, noun: &str) -> String {
+    let (number, inflected) = count(number, noun);
+    format!("{number} {inflected}")
 }
 
 /// Formats a fraction as in `62%`. Rounds down, so that only 1 is 100%.
@@ -101,8 +101,8 @@ pub fn listed(texts: &[String]) -> String {
 /// Renders a sentence, with the commands in backticks as `<code>`.
 pub fn sentence(text: &str) -> Markup {
     html! {
-        @for (place, part) in text.split('`').enumerate() {
-            @if place % 2 == 1 { code { (part) } } @else { (part) }
+        @for (index, part) in text.split('`').enumerate() {
+            @if index % 2 == 1 { code { (part) } } @else { (part) }
         }
     }
 }
@@ -114,7 +114,7 @@ pub fn key(key: &[u8]) -> String {
     for chunk in key.utf8_chunks() {
         for character in chunk.valid().chars() {
             // As in the tables of `kvctl`.
-            match character.is_control() || character == '\\' || is_reordering(character) {
+            match character.is_control() || character == '\\' || is_bidi_control(character) {
                 true => text.extend(character.escape_default()),
                 false => text.push(character),
             }
@@ -131,12 +131,12 @@ pub fn key(key: &[u8]) -> String {
 }
 
 /// Whether `character` is a bidirectional control, which could make one key look like another.
-fn is_reordering(character: char) -> bool {
+fn is_bidi_control(character: char) -> bool {
     matches!(character, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Percent-encodes a query parameter.
-fn in_query(value: &str) -> String {
+fn percent_encode(value: &str) -> String {
     let mut text = String::with_capacity(value.len());
     for byte in value.bytes() {
         match byte {
@@ -154,15 +154,15 @@ pub const LINKED_MAX: usize = 256;
 
 /// Returns the link that selects this node and this key.
 pub fn link(node: Option<&str>, key: Option<&str>) -> String {
-    let node = node.map(|node| format!("node={}", in_query(node)));
+    let node = node.map(|node| format!("node={}", percent_encode(node)));
     let key = key.filter(|key| key.len() <= LINKED_MAX);
-    let key = key.map(|key| format!("key={}", in_query(key)));
+    let key = key.map(|key| format!("key={}", percent_encode(key)));
     let parts: Vec<String> = node.into_iter().chain(key).collect();
     format!("?{}", parts.join("&"))
 }
 
 /// Returns a sort key that puts `n2` before `n10`.
-pub fn in_order(name: &str) -> (&str, usize, &str) {
+pub fn natural_sort_key(name: &str) -> (&str, usize, &str) {
     let stem = name.trim_end_matches(|it: char| it.is_ascii_digit());
     let number = name[stem.len()..].trim_start_matches('0');
     (stem, number.len(), number)
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_as_exact_as_a_person_wants_them() {
+    fn numbers_are_rounded_for_display() {
         assert_eq!([0, 999, 1000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
         assert_eq!([0, 1023, 1536, 12 << 30].map(bytes), ["0 B", "1.0 KiB", "1.5 KiB", "12 GiB"]);
         let rates = [0.01, 0.34, 12.4, 5000.0, 20_000.0, 1_250_000.0].map(rate);
@@ -200,9 +200,9 @@ mod tests {
     }
 
     #[test]
-    fn names_with_numbers_are_in_the_order_of_the_numbers() {
+    fn names_with_numbers_sort_numerically() {
         let mut names = ["n10", "n2", "a", "n1", "m7"];
-        names.sort_by_key(|name| in_order(name));
+        names.sort_by_key(|name| natural_sort_key(name));
         assert_eq!(names, ["a", "m7", "n1", "n2", "n10"]);
     }
 }

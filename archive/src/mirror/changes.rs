@@ -35,13 +35,13 @@ struct Shared {
     state: Mutex<State>,
     /// Set once the watch has received all events from before its start, or has stopped.
     is_caught_up: watch::Sender<bool>,
-    news: Notify,
+    changed: Notify,
     has_capacity: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    news: News,
+    pending: ChangeBatch,
     /// Keys with a higher hash are ignored, because the comparison reads them later. `None` ignores all keys.
     last_hash: Option<u64>,
     /// The version at which each partition last became read-only.
@@ -55,7 +55,7 @@ struct State {
 
 /// The changes since the last [`Changes::take`].
 #[derive(Debug, Default)]
-pub struct News {
+pub struct ChangeBatch {
     pub keys: HashSet<Bytes>,
     /// A lower bound on when these changes were acknowledged. `None` if the source has not confirmed its freshness yet.
     pub since: Option<Instant>,
@@ -106,18 +106,18 @@ impl Changes {
     }
 
     /// Takes the pending changes. Fails if the watch has stopped.
-    pub fn take(&self) -> Result<News, Stop> {
+    pub fn take(&self) -> Result<ChangeBatch, Stop> {
         let mut state = self.shared.state();
         if let Some(stop) = state.stop.take() {
             return Err(stop);
         }
         self.shared.has_capacity.notify_one();
-        Ok(std::mem::take(&mut state.news))
+        Ok(std::mem::take(&mut state.pending))
     }
 
     /// Waits for a watch event. There may be no pending changes afterward.
     pub async fn wait(&self) {
-        self.shared.news.notified().await;
+        self.shared.changed.notified().await;
     }
 
     /// Waits until the watch has received all events from before its start, or has stopped.
@@ -139,15 +139,15 @@ async fn listen(shared: Arc<Shared>, mut events: Watch) {
     let status = events.status();
     while let Some(watched) = events.next().await {
         let is_token = matches!(watched, Ok(Watched::Token(_)));
-        let is_over = shared.state().note(watched.map(|it| (it, events.anchor())), &status);
-        if is_token || is_over {
+        let has_stopped = shared.state().record(watched.map(|it| (it, events.anchor())), &status);
+        if is_token || has_stopped {
             shared.is_caught_up.send_replace(true);
         }
-        shared.news.notify_one();
-        if is_over {
+        shared.changed.notify_one();
+        if has_stopped {
             return;
         }
-        while shared.state().news.keys.len() >= KEYS_MAX {
+        while shared.state().pending.keys.len() >= KEYS_MAX {
             shared.has_capacity.notified().await;
         }
     }
@@ -165,7 +165,7 @@ impl State {
     }
 
     /// Records a watch event. Returns whether the watch must stop.
-    fn note(&mut self, item: Result<Item, ClientError>, status: &WatchStatus) -> bool {
+    fn record(&mut self, item: Result<Item, ClientError>, status: &WatchStatus) -> bool {
         let watched = item.map(|(watched, anchor)| {
             if watched != Watched::Restarted {
                 self.anchor = anchor;
@@ -177,22 +177,22 @@ impl State {
                 Watched::Put { key, .. } | Watched::Removed { key, .. } | Watched::Touched { key },
             ) => {
                 if self.last_hash.is_some_and(|last| key_hash(&key) <= last) {
-                    if self.news.keys.is_empty() {
-                        self.news.since =
+                    if self.pending.keys.is_empty() {
+                        self.pending.since =
                             status.age().and_then(|age| Instant::now().checked_sub(age));
                     }
-                    self.news.keys.insert(key);
+                    self.pending.keys.insert(key);
                 }
             }
             Ok(Watched::Token(token)) => {
                 self.token = Some(token.clone());
-                self.news.token = Some(token);
+                self.pending.token = Some(token);
             }
             Ok(Watched::ReadOnly { partition, version }) => {
                 self.read_only.insert(partition, version);
             }
             Ok(Watched::Restarted | Watched::Listed(_)) => {
-                self.stop = Some(Stop::Missed(self.seen()))
+                self.stop = Some(Stop::EventsLost(self.seen()))
             }
             Err(error) => self.stop = Some(Stop::Failed(Error::from(error))),
         }

@@ -67,7 +67,7 @@ pub struct Claim {
 
 impl Claim {
     /// Claims the destination, which must be empty or already a mirror of the same source.
-    pub async fn take(mirror: &Mirror) -> Result<Self, Error> {
+    pub async fn acquire(mirror: &Mirror) -> Result<Self, Error> {
         let &Mirror { ref from, ref to, run, after_recovery, .. } = mirror;
         let (source_recoveries, own_recoveries) = (from.recoveries(), to.recoveries());
         let of = from.client().status().await?.cluster_id;
@@ -78,11 +78,11 @@ impl Claim {
             )));
         }
         reject_unfinished_restore(from.client()).await?;
-        if found(from.client()).await?.is_some() {
+        if read_marker(from.client()).await?.is_some() {
             let message = format!("{} is itself a mirror that has not been cut over", from.name);
             return Err(Error::conflict(message));
         }
-        let (marker, precondition) = match found(to.client()).await? {
+        let (marker, precondition) = match read_marker(to.client()).await? {
             Some((marker, _)) if marker.of != of => {
                 let message = format!("{} is a mirror of another cluster, {}", to.name, marker.of);
                 return Err(Error::conflict(message).with_hint(format!("mirror into a new cluster; if the old source is lost, run `kvctl del {KEY}` on the destination and use it instead")));
@@ -122,7 +122,7 @@ impl Claim {
         let mut claim =
             Self { client, name, marker, version: 0, saved_at: Instant::now(), unsaved: None };
         // Nothing reports progress yet, so waiting through an outage would look like a hang.
-        claim.put_once(precondition).await.map_err(|error| claim.explain(error))?;
+        claim.put_once(precondition).await.map_err(|error| claim.map_error(error))?;
         Ok(claim)
     }
 
@@ -184,9 +184,9 @@ impl Claim {
 
     /// Fails if another process has taken over, or the destination is not a mirror anymore.
     pub async fn check(&self) -> Result<(), Error> {
-        match found(&self.client).await? {
+        match read_marker(&self.client).await? {
             Some((marker, _)) if marker.run == self.marker.run => Ok(()),
-            Some(_) | None => Err(self.taken()),
+            Some(_) | None => Err(self.taken_over_error()),
         }
     }
 
@@ -202,7 +202,7 @@ impl Claim {
         Ok(())
     }
 
-    fn taken(&self) -> Error {
+    fn taken_over_error(&self) -> Error {
         Error::conflict(format!(
             "another `kvctl mirror` has taken over {}, or it was restored",
             self.name
@@ -220,16 +220,16 @@ impl Claim {
             let Err(error) = self.put_once(precondition).await else { return Ok(()) };
             let error = match error.problem().map(|problem| problem.code) {
                 Some(ProblemCode::PreconditionFailed) if may_be_applied => {
-                    match found(&self.client).await {
+                    match read_marker(&self.client).await {
                         Ok(Some((marker, version))) if marker.run == self.marker.run => {
                             self.version = version;
                             return Ok(());
                         }
-                        Ok(_) => self.taken(),
+                        Ok(_) => self.taken_over_error(),
                         Err(error) => error,
                     }
                 }
-                _ => self.explain(error),
+                _ => self.map_error(error),
             };
             match error.kind {
                 ErrorKind::OutcomeUnknown => may_be_applied = true,
@@ -247,9 +247,9 @@ impl Claim {
         Ok(())
     }
 
-    fn explain(&self, error: ClientError) -> Error {
+    fn map_error(&self, error: ClientError) -> Error {
         match error.problem().map(|problem| problem.code) {
-            Some(ProblemCode::PreconditionFailed) => self.taken(),
+            Some(ProblemCode::PreconditionFailed) => self.taken_over_error(),
             _ => error.into(),
         }
     }
@@ -271,7 +271,7 @@ pub fn fenced(client: &Client, run: u64) -> Client {
     client.with_claim(kvapi::claim::Claim { key: KEY, run })
 }
 
-async fn found(client: &Client) -> Result<Option<(Marker, u64)>, Error> {
+async fn read_marker(client: &Client) -> Result<Option<(Marker, u64)>, Error> {
     let found = client.get(KEY.as_bytes(), GetOptions::default()).await?;
     let Some(value) = found.into_value() else { return Ok(None) };
     match serde_json::from_slice(&value.bytes) {

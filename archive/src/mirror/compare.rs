@@ -13,14 +13,14 @@ use kvapi::paths::encode_key64;
 use placement::{PartitionBits, PartitionId};
 
 use super::claim::Claim;
-use super::copy::until;
+use super::copy::ttl_until;
 use super::{Mirror, Side, Stop, changes::Changes, claim};
 use crate::Error;
 
 /// Number of ranges that are compared concurrently.
 const CONCURRENT_RANGES: usize = 4;
 /// Approximate size in bytes of the records in one write to the destination.
-const WRITTEN_BYTES: usize = 1 << 20;
+const WRITE_BATCH_BYTES: usize = 1 << 20;
 
 impl Mirror {
     /// Makes the destination match the source. The watch covers the keys that change after they are read.
@@ -28,13 +28,16 @@ impl Mirror {
         let (from, to) = (partitions(&self.from).await?, partitions(&self.to).await?);
         let count = from.count().min(to.count()) as usize;
         let progress = self.observer.start(count, "ranges compared");
-        for begun in (0..count).step_by(CONCURRENT_RANGES) {
-            let ranges = begun..count.min(begun + CONCURRENT_RANGES);
-            let last = part(from, ranges.end - 1, count).last();
+        for start in (0..count).step_by(CONCURRENT_RANGES) {
+            let ranges = start..count.min(start + CONCURRENT_RANGES);
+            let last = range_partitions(from, ranges.end - 1, count).last();
             changes.include(from.last_hash(last.expect("a range has a partition")));
             let compared = ranges.clone().map(|range| {
-                let source = Records::new(&self.from, part(from, range, count));
-                self.compare_range(source, Records::new(&self.to, part(to, range, count)))
+                let source = Records::new(&self.from, range_partitions(from, range, count));
+                self.compare_range(
+                    source,
+                    Records::new(&self.to, range_partitions(to, range, count)),
+                )
             });
             try_join_all(compared).await?;
             // Copy the changed keys last, because their values are newer than what the comparison read.
@@ -55,7 +58,7 @@ impl Mirror {
                 (None, None) => return self.write(ops).await,
                 (Some(_), None) => Ordering::Less,
                 (None, Some(_)) => Ordering::Greater,
-                (Some(wanted), Some(present)) => wanted.place().cmp(&present.place()),
+                (Some(wanted), Some(present)) => wanted.sort_key().cmp(&present.sort_key()),
             };
             let found = if order.is_ge() { present.take() } else { None };
             match if order.is_le() { wanted.take() } else { None } {
@@ -72,7 +75,7 @@ impl Mirror {
             if order.is_ge() {
                 present = to.next().await?;
             }
-            if bytes >= WRITTEN_BYTES || ops.len() >= kvapi::batch::BATCH_OPS_MAX {
+            if bytes >= WRITE_BATCH_BYTES || ops.len() >= kvapi::batch::BATCH_OPS_MAX {
                 self.write(std::mem::take(&mut ops)).await?;
                 bytes = 0;
             }
@@ -85,7 +88,11 @@ async fn partitions(side: &Side) -> Result<PartitionBits, Error> {
 }
 
 /// Splits the partitions into `ranges` equal ranges, and returns the partitions of range number `range`.
-fn part(bits: PartitionBits, range: usize, ranges: usize) -> impl Iterator<Item = PartitionId> {
+fn range_partitions(
+    bits: PartitionBits,
+    range: usize,
+    ranges: usize,
+) -> impl Iterator<Item = PartitionId> {
     let each = bits.count() as usize / ranges;
     bits.partitions().skip(range * each).take(each)
 }
@@ -95,7 +102,7 @@ fn put(item: &Item) -> BatchOp {
     BatchOp {
         value_b64: Some(encode_key64(content.value)),
         content_type: content.content_type.map(str::to_owned),
-        ttl: until(content.expires_at_ms),
+        ttl: ttl_until(content.expires_at_ms),
         ..bulk::op(OpKind::Put, item.key())
     }
 }
@@ -103,15 +110,15 @@ fn put(item: &Item) -> BatchOp {
 /// The records of some partitions in the order of their positions. One partition is read at a time.
 struct Records<'a> {
     side: &'a Side,
-    left: Vec<PartitionId>,
+    remaining: Vec<PartitionId>,
     sorted: Option<Sorted>,
 }
 
 impl<'a> Records<'a> {
     fn new(side: &'a Side, partitions: impl Iterator<Item = PartitionId>) -> Self {
-        let mut left: Vec<_> = partitions.collect();
-        left.reverse();
-        Self { side, left, sorted: None }
+        let mut remaining: Vec<_> = partitions.collect();
+        remaining.reverse();
+        Self { side, remaining, sorted: None }
     }
 
     async fn next(&mut self) -> Result<Option<Item>, Error> {
@@ -124,7 +131,7 @@ impl<'a> Records<'a> {
                     return Err(Error::other(message));
                 }
                 None => {
-                    let Some(partition) = self.left.pop() else { return Ok(None) };
+                    let Some(partition) = self.remaining.pop() else { return Ok(None) };
                     let fetched = self.side.source.clone().fetch(partition).await?;
                     self.sorted = Some(fetched.records);
                 }

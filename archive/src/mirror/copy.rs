@@ -18,9 +18,9 @@ const KEYS_PER_BATCH: usize = 200;
 /// Number of batches that are copied concurrently.
 const CONCURRENT_BATCHES: usize = 8;
 /// Delay before retrying a request to an unavailable cluster.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long a write with an unknown outcome may still be applied. Equal to the window of its idempotency key.
-const OPEN_FOR: Duration = Duration::from_secs(60);
+const UNKNOWN_OUTCOME_WAIT: Duration = Duration::from_secs(60);
 
 impl Mirror {
     /// Copies the current state of these keys from the source to the destination.
@@ -57,7 +57,7 @@ impl Mirror {
                     Some(value) => BatchOp {
                         value_b64: Some(encode_key64(&value.bytes)),
                         content_type: Some(value.content_type),
-                        ttl: until(value.expires_at_ms),
+                        ttl: ttl_until(value.expires_at_ms),
                         ..bulk::op(OpKind::Put, key)
                     },
                 },
@@ -75,12 +75,12 @@ impl Mirror {
 fn put(key: &[u8], found: OpResult) -> BatchOp {
     let OpResult { value, value_b64, content_type, expires_at_ms, .. } = found;
     let value_b64 = value.map(|text| encode_key64(text.as_bytes())).or(value_b64);
-    let ttl = until(expires_at_ms);
+    let ttl = ttl_until(expires_at_ms);
     BatchOp { value_b64, content_type, ttl, ..bulk::op(OpKind::Put, key) }
 }
 
 /// Converts an expiry time to the `ttl` field of an operation.
-pub fn until(expires_at_ms: Option<u64>) -> Option<TtlField> {
+pub fn ttl_until(expires_at_ms: Option<u64>) -> Option<TtlField> {
     expires_at_ms.map(|at_ms| TtlField::Text(Ttl::Until(at_ms).to_string()))
 }
 
@@ -97,9 +97,9 @@ async fn with_retries<T>(
             Err(error) => error,
         };
         let pause = match error.kind {
-            ErrorKind::Unavailable => PAUSE,
+            ErrorKind::Unavailable => RETRY_PAUSE,
             // Wait until the write cannot be applied anymore, so that it does not overwrite a later write.
-            ErrorKind::OutcomeUnknown => OPEN_FOR,
+            ErrorKind::OutcomeUnknown => UNKNOWN_OUTCOME_WAIT,
             _ => {
                 let message = format!("{cluster}: {}", error.message);
                 return Err(Error { message, ..error });

@@ -25,20 +25,20 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Expiry of a pause, so that the source accepts writes again if this process dies.
 const READ_ONLY_FOR_MS: u64 = 20_000;
 /// A pause starts only when the pending changes take less than this to copy.
-const BEHIND_MAX: Duration = Duration::from_millis(300);
+const CATCH_UP_ROUND_MAX: Duration = Duration::from_millis(300);
 /// How far the nodes' clocks may be ahead of this machine's clock.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
 /// The write mode of the source, ordered from least to most strict. The mirror never sets a less strict mode than the operator has set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Writes {
-    Taken,
+enum WriteMode {
+    Accepted,
     /// Read-only until this time, in Unix milliseconds on this machine's clock.
     Paused(u64),
     Stopped,
 }
 
-impl Writes {
+impl WriteMode {
     fn pause() -> Self {
         Self::Paused(now_ms() + READ_ONLY_FOR_MS)
     }
@@ -106,14 +106,14 @@ impl Mirror {
         claim: &mut Claim,
         lag: &mut Lag,
     ) -> Result<CutOver, Stop> {
-        if self.writes().await? == Writes::Stopped {
+        if self.write_mode().await? == WriteMode::Stopped {
             self.observer.note(&format!(
                 "{} is already read-only and will remain read-only",
                 self.from.name
             ));
         }
-        let (moment, paused_before) = self.pause(changes, claim, lag).await?;
-        let compared = tokio::spawn(moment.compare());
+        let (snapshots, paused_before) = self.pause(changes, claim, lag).await?;
+        let compared = tokio::spawn(snapshots.compare());
         let compared = match self.copy_while(changes, claim, lag, compared).await? {
             Ok(Ok(compared)) => compared,
             Ok(Err(error)) => {
@@ -145,20 +145,20 @@ impl Mirror {
         lag: &mut Lag,
     ) -> Result<(Snapshots, Duration), Stop> {
         self.catch_up(changes, claim, lag).await?;
-        let (before, pause) = (self.writes().await?, Writes::pause());
+        let (before, pause) = (self.write_mode().await?, WriteMode::pause());
         let (began, alive_at_ms) = (Instant::now(), alive_at_ms());
-        let paused = within_limit(async {
-            let paused = self.set_writes(claim, before.max(pause)).await?;
+        let paused = with_pause_timeout(async {
+            let paused = self.set_write_mode(claim, before.max(pause)).await?;
             self.copy_before(&paused, changes, claim, lag).await?;
             Ok(self.from.source.snapshots(alive_at_ms).await?)
         });
         let paused = paused.await;
         // Restore the previous mode. If that fails, the pause expires automatically. An operator may have made the cluster read-only meanwhile, and that mode must stay. Because of clock skew, only a clearly longer pause is attributed to an operator.
-        let ended = match self.writes().await {
-            Ok(now) if now > Writes::Paused(now_ms() + READ_ONLY_FOR_MS + CLOCK_SKEW_MS_MAX) => {
+        let ended = match self.write_mode().await {
+            Ok(now) if now > WriteMode::Paused(now_ms() + READ_ONLY_FOR_MS + CLOCK_SKEW_MS_MAX) => {
                 Ok(Vec::new())
             }
-            Ok(_) | Err(_) => self.set_writes(claim, before).await,
+            Ok(_) | Err(_) => self.set_write_mode(claim, before).await,
         };
         let from = Some(paused?);
         ended?;
@@ -177,14 +177,14 @@ impl Mirror {
         lag: &mut Lag,
     ) -> Result<(Snapshots, Duration), Stop> {
         self.catch_up(changes, claim, lag).await?;
-        let (before, pause) = (self.writes().await?, Writes::pause());
+        let (before, pause) = (self.write_mode().await?, WriteMode::pause());
         let (began, alive_at_ms) = (Instant::now(), alive_at_ms());
         let stopped = async {
-            let to = within_limit(async {
-                let paused = self.set_writes(claim, before.max(pause)).await?;
+            let to = with_pause_timeout(async {
+                let paused = self.set_write_mode(claim, before.max(pause)).await?;
                 self.copy_before(&paused, changes, claim, lag).await?;
                 let to = self.to.source.snapshots(alive_at_ms).await?;
-                let stopped = self.set_writes(claim, Writes::Stopped).await?;
+                let stopped = self.set_write_mode(claim, WriteMode::Stopped).await?;
                 if paused.iter().map(|version| version + 1).eq(stopped.iter().copied()) {
                     return Ok(to);
                 }
@@ -203,7 +203,7 @@ impl Mirror {
             Err(stop) => {
                 // Restore the previous mode explicitly, because the failed step may have stopped writes without an expiry.
                 if self
-                    .set_writes(claim, before)
+                    .set_write_mode(claim, before)
                     .await
                     .is_err_and(|it| it.kind != ErrorKind::Conflict)
                 {
@@ -230,7 +230,7 @@ impl Mirror {
         loop {
             let began = Instant::now();
             self.copy_changes(changes, claim, lag).await?;
-            if began.elapsed() < BEHIND_MAX {
+            if began.elapsed() < CATCH_UP_ROUND_MAX {
                 return Ok(());
             }
         }
@@ -252,25 +252,25 @@ impl Mirror {
     }
 
     /// Returns the current write mode of the source.
-    async fn writes(&self) -> Result<Writes, Error> {
+    async fn write_mode(&self) -> Result<WriteMode, Error> {
         Ok(match self.from.client().status().await?.read_only_until_ms {
-            None => Writes::Taken,
-            Some(u64::MAX) => Writes::Stopped,
-            Some(until_ms) => Writes::Paused(until_ms),
+            None => WriteMode::Accepted,
+            Some(u64::MAX) => WriteMode::Stopped,
+            Some(until_ms) => WriteMode::Paused(until_ms),
         })
     }
 
     /// Sets the write mode of the source. Returns the version at which the mode changed in each partition.
-    async fn set_writes(&self, claim: &Claim, writes: Writes) -> Result<Vec<u64>, Error> {
+    async fn set_write_mode(&self, claim: &Claim, mode: WriteMode) -> Result<Vec<u64>, Error> {
         // After a cutover by this or another process, the source's mode must not change.
         claim.check().await?;
-        let for_ms = match writes {
-            Writes::Paused(until_ms) => Some(until_ms.saturating_sub(now_ms()).max(1)),
-            Writes::Taken | Writes::Stopped => None,
+        let for_ms = match mode {
+            WriteMode::Paused(until_ms) => Some(until_ms.saturating_sub(now_ms()).max(1)),
+            WriteMode::Accepted | WriteMode::Stopped => None,
         };
-        let request = ReadOnlyRequest { on: writes != Writes::Taken, for_ms };
-        let answer: ReadOnlyAnswer = self.from.client().order(READ_ONLY_PATH, &request).await?;
-        Ok(answer.versions)
+        let request = ReadOnlyRequest { on: mode != WriteMode::Accepted, for_ms };
+        let response: ReadOnlyAnswer = self.from.client().order(READ_ONLY_PATH, &request).await?;
+        Ok(response.versions)
     }
 }
 
@@ -279,11 +279,11 @@ fn alive_at_ms() -> u64 {
     now_ms() + CLOCK_SKEW_MS_MAX
 }
 
-async fn within_limit<T>(paused: impl Future<Output = Result<T, Stop>>) -> Result<T, Stop> {
-    timeout(PAUSE_MAX, paused).await.unwrap_or_else(|_late| Err(too_late()))
+async fn with_pause_timeout<T>(paused: impl Future<Output = Result<T, Stop>>) -> Result<T, Stop> {
+    timeout(PAUSE_MAX, paused).await.unwrap_or_else(|_late| Err(pause_timeout_error()))
 }
 
-fn too_late() -> Stop {
+fn pause_timeout_error() -> Stop {
     let message = format!("the destination did not catch up within {} s", PAUSE_MAX.as_secs());
     Error::other(message)
         .with_hint("retry when the write rate is lower and `kvctl check` passes on both clusters")

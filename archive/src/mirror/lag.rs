@@ -39,7 +39,7 @@ impl Lag {
     }
 
     /// Records copied changes. None of them was acknowledged before `since`, and all writes acknowledged before `complete_at` are now copied.
-    pub fn note(
+    pub fn record(
         &mut self,
         copied: usize,
         since: Option<std::time::Instant>,

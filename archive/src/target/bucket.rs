@@ -17,7 +17,7 @@ use crate::Error;
 
 /// How long a failed request is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(45);
-const SETTINGS: &str = "check the bucket name, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
+const SETTINGS_HINT: &str = "check the bucket name, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
     AWS_REGION, AWS_ENDPOINT_URL and SSL_CERT_FILE";
 
 /// The objects in a bucket that share a prefix. Cheap to clone.
@@ -49,7 +49,7 @@ impl Bucket {
         let store = builder
             .with_retry(retry)
             .build()
-            .map_err(|error| unusable(&error).with_hint(SETTINGS))?;
+            .map_err(|error| unusable(&error).with_hint(SETTINGS_HINT))?;
         Ok(Self { store: Arc::new(PrefixStore::new(store, prefix)), url: url.into() })
     }
 
@@ -89,7 +89,7 @@ impl Bucket {
             (Some(code), Some(message)) => format!("{message} ({code})"),
             _ => cause,
         };
-        Error::other(format!("cannot {what} {self}/{name}: {reason}")).with_hint(SETTINGS)
+        Error::other(format!("cannot {what} {self}/{name}: {reason}")).with_hint(SETTINGS_HINT)
     }
 }
 
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_that_allow_no_request_are_rejected() {
+    fn unusable_settings_are_rejected() {
         let at = |endpoint: &str| AmazonS3Builder::new().with_endpoint(endpoint);
         assert_eq!(check(&at("http://localhost:9000")), Ok(()));
         for endpoint in ["localhost:9000", "127.0.0.1:9000", "http://host ", "http://host:99900"] {

@@ -29,7 +29,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How long a batch is retried after a 507. A flush may free enough WAL files for more writes.
 const FULL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between progress lines.
-const PROGRESS: Duration = Duration::from_secs(20);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The action applied to each key.
 #[derive(Clone, Copy)]
@@ -37,7 +37,7 @@ pub enum Action {
     /// Store the plan's value.
     Put,
     /// Store the plan's value with this TTL. Only for ringkv.
-    PutFor(Duration),
+    PutWithTtl(Duration),
     /// Store what the function returns for the key's number.
     PutWith(fn(&Plan, u64) -> Bytes),
     /// Delete the key.
@@ -69,12 +69,12 @@ impl Run<'_> {
             let address = &cluster.addresses()[thread % cluster.addresses().len()];
             let mut reported = Instant::now();
             loop {
-                self.session.check()?;
+                self.session.check_interrupted()?;
                 let first = next.fetch_add(step, Ordering::Relaxed);
                 if first >= keys.end || has_failed.load(Ordering::Relaxed) {
                     return Ok(());
                 }
-                if thread == 0 && reported.elapsed() >= PROGRESS {
+                if thread == 0 && reported.elapsed() >= PROGRESS_INTERVAL {
                     eprintln!("  ... {first} keys");
                     reported = Instant::now();
                 }
@@ -121,7 +121,7 @@ pub fn operations(plan: &Plan, keys: Range<u64>, action: Action) -> Vec<BatchOp>
             key: Some(String::from_utf8_lossy(&key(plan, number)).into_owned()),
             value_b64: value.as_deref().map(encode_key64),
             ttl: match action {
-                Action::PutFor(ttl) => Some(TtlField::Seconds(ttl.as_secs_f64())),
+                Action::PutWithTtl(ttl) => Some(TtlField::Seconds(ttl.as_secs_f64())),
                 Action::Put | Action::PutWith(_) | Action::Delete => None,
             },
             ..BatchOp::new(if value.is_some() { OpKind::Put } else { OpKind::Delete })
@@ -139,22 +139,22 @@ pub fn send(address: &str, ops: &mut Vec<BatchOp>) -> Result<Option<u16>> {
     if response.status != 200 {
         return Ok(Some(response.status));
     }
-    let answer: BatchAnswer =
+    let batch_response: BatchAnswer =
         serde_json::from_str(&response.body).context("invalid batch response")?;
-    let mut statuses = answer.results.iter().map(|result| result.status);
+    let mut statuses = batch_response.results.iter().map(|result| result.status);
     let worst = statuses.clone().max().filter(|status| *status >= 300);
     ops.retain(|_| statuses.next().is_none_or(|status| status >= 300));
     Ok(worst)
 }
 
 fn send_redis(address: &str, plan: &Plan, keys: Range<u64>, action: Action) -> Result<()> {
-    let mut words =
+    let mut arguments =
         vec![Bytes::from(if matches!(action, Action::Delete) { "DEL" } else { "MSET" })];
     for number in keys {
-        words.push(key(plan, number).into());
-        words.extend(value(plan, number, action));
+        arguments.push(key(plan, number).into());
+        arguments.extend(value(plan, number, action));
     }
-    redis::execute(address, &words.iter().map(Bytes::as_ref).collect::<Vec<_>>())
+    redis::execute(address, &arguments.iter().map(Bytes::as_ref).collect::<Vec<_>>())
 }
 
 fn key(plan: &Plan, number: u64) -> Vec<u8> {
@@ -165,7 +165,7 @@ fn key(plan: &Plan, number: u64) -> Vec<u8> {
 
 fn value(plan: &Plan, number: u64, action: Action) -> Option<Bytes> {
     match action {
-        Action::Put | Action::PutFor(_) => Some(plan.value(number)),
+        Action::Put | Action::PutWithTtl(_) => Some(plan.value(number)),
         Action::PutWith(value) => Some(value(plan, number)),
         Action::Delete => None,
     }

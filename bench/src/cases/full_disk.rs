@@ -9,8 +9,8 @@ use studies::in_bytes;
 use super::Run;
 use super::bulk::{self, Action, DiskFull};
 use crate::cluster::Cluster;
-use crate::folder::Folder;
 use crate::session::Load;
+use crate::temp_dir::TempDir;
 
 /// Many deletions of small values, and few deletions that hide large values.
 const VALUE_BYTES: [usize; 2] = [1000, 64 << 10];
@@ -18,7 +18,7 @@ const VALUE_BYTES: [usize; 2] = [1000, 64 << 10];
 const DELETE_ATTEMPTS: usize = 5;
 /// Small puts that must all succeed for writes to count as accepted. They reach the leaders on all nodes.
 const PROBE_KEYS: u64 = 32;
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Targets, measured from the end of the deletion.
 const WRITABLE_MAX: Duration = Duration::from_secs(20);
 const RECLAIMED_MAX: Duration = Duration::from_secs(60);
@@ -31,12 +31,12 @@ pub fn run(run: &mut Run) -> Result<()> {
 }
 
 fn measure(run: &mut Run, value_bytes: usize) -> Result<()> {
-    let (place, disk_bytes) = (&run.session.place, run.sizes.disk_bytes);
-    let mut folder = Folder::create(place.folder.join("ringkv"))?;
-    let disks = (1..=3).map(|node| folder.mount(&format!("n{node}/data"), disk_bytes));
+    let (config, disk_bytes) = (&run.session.config, run.sizes.disk_bytes);
+    let mut dir = TempDir::create(config.dir.join("ringkv"))?;
+    let disks = (1..=3).map(|node| dir.mount(&format!("n{node}/data"), disk_bytes));
     let disks = disks.collect::<Result<Vec<_>>>()?;
     let reserve = (disk_bytes / 2).to_string();
-    let cluster = Cluster::ringkv_in(folder, place, &["--", "--disk-reserve-bytes", &reserve])?;
+    let cluster = Cluster::ringkv_in(dir, config, &["--", "--disk-reserve-bytes", &reserve])?;
     let empty = used_bytes(&disks)?;
 
     let load = Load { value_bytes, ..Load::small("put", 0.0, 1, disk_bytes / value_bytes as u64) };
@@ -64,14 +64,17 @@ fn measure(run: &mut Run, value_bytes: usize) -> Result<()> {
             full[node].saturating_sub(used[node]) as f64 >= RECLAIMED_SHARE * filled
         };
         reclaimed = reclaimed.or((0..disks.len()).all(is_reclaimed).then(|| deleted.elapsed()));
-        run.sleep(POLL)?;
+        run.sleep(POLL_INTERVAL)?;
     }
     let mebibytes =
         |used: &[u64]| used.iter().map(|it| (it >> 20).to_string()).collect::<Vec<_>>().join("/");
-    let course = [empty, full, used].map(|used| mebibytes(&used)).join(" -> ");
-    run.note(&format!("{subject}, MiB used on each node when empty, full and at the end"), course);
-    judge_time(run, &format!("{subject}, writes are accepted"), writable, WRITABLE_MAX);
-    judge_time(
+    let progression = [empty, full, used].map(|used| mebibytes(&used)).join(" -> ");
+    run.record(
+        &format!("{subject}, MiB used on each node when empty, full and at the end"),
+        progression,
+    );
+    record_time(run, &format!("{subject}, writes are accepted"), writable, WRITABLE_MAX);
+    record_time(
         run,
         &format!("{subject}, 90 % of the space is back on each node"),
         reclaimed,
@@ -86,22 +89,30 @@ fn delete(run: &mut Run, cluster: &Cluster, subject: &str, prefix: &str) -> Resu
         match cluster.kvctl(&["--output", "json", "del", "--prefix", prefix, "--yes"]) {
             Ok(output) => {
                 let keys = &serde_json::from_str::<serde_json::Value>(&output)?["deleted"];
-                run.note(&name, format!("{keys} keys in {:.0} s", started.elapsed().as_secs_f64()));
+                run.record(
+                    &name,
+                    format!("{keys} keys in {:.0} s", started.elapsed().as_secs_f64()),
+                );
                 return Ok(());
             }
-            Err(error) => run.judge(&name, format!("{error:#}"), "succeeds", false),
+            Err(error) => run.record_with_target(&name, format!("{error:#}"), "succeeds", false),
         }
         run.sleep(Duration::from_secs(1))?;
     }
     bail!("kvctl del failed {DELETE_ATTEMPTS} times")
 }
 
-fn judge_time(run: &mut Run, name: &str, time: Option<Duration>, bar: Duration) {
+fn record_time(run: &mut Run, name: &str, time: Option<Duration>, target: Duration) {
     let value = match time {
         Some(time) => format!("after {:.1} s", time.as_secs_f64()),
         None => format!("not within {} s", WATCH_MAX.as_secs()),
     };
-    run.judge(name, value, &format!("<= {} s", bar.as_secs()), time.is_some_and(|it| it <= bar));
+    run.record_with_target(
+        name,
+        value,
+        &format!("<= {} s", target.as_secs()),
+        time.is_some_and(|it| it <= target),
+    );
 }
 
 fn used_bytes(disks: &[PathBuf]) -> Result<Vec<u64>> {

@@ -26,26 +26,26 @@ struct Cost {
 }
 
 pub fn run(run: &mut Run) -> Result<()> {
-    let cluster = Cluster::ringkv(&run.session.place, &RINGKV)?;
+    let cluster = Cluster::ringkv(&run.session.config, &RINGKV)?;
     let (ratio, kib) = grow(run, cluster, &RINGKV)?;
-    let (cpu_bar, read_bar) =
+    let (cpu_target, read_target) =
         (format!("<= {CPU_RATIO_MAX} times"), format!("<= {READ_KIB_MAX} KiB"));
-    run.judge(
+    run.record_with_target(
         "ringkv, CPU per get at ten times the keys",
         format!("{ratio:.2} times"),
-        &cpu_bar,
+        &cpu_target,
         ratio <= CPU_RATIO_MAX,
     );
-    run.judge(
+    run.record_with_target(
         "ringkv, read per get at ten times the keys",
         format!("{kib:.1} KiB"),
-        &read_bar,
+        &read_target,
         kib <= READ_KIB_MAX,
     );
-    if run.has(System::Kvrocks) {
-        let cluster = Cluster::kvrocks(&run.session.place, &KVROCKS)?;
+    if run.has_system(System::Kvrocks) {
+        let cluster = Cluster::kvrocks(&run.session.config, &KVROCKS)?;
         let (ratio, _) = grow(run, cluster, &KVROCKS)?;
-        run.note("Kvrocks, CPU per get at ten times the keys", format!("{ratio:.2} times"));
+        run.record("Kvrocks, CPU per get at ten times the keys", format!("{ratio:.2} times"));
     }
     Ok(())
 }
@@ -66,19 +66,19 @@ fn grow(run: &mut Run, mut cluster: Cluster, arguments: &[&str]) -> Result<(f64,
 }
 
 fn measure(run: &mut Run, cluster: &Cluster, load: &Load) -> Result<Cost> {
-    let intensity = run.session.intensity(load.clients);
+    let options = run.session.run_options(load.clients);
     // Otherwise only the larger data set would need reads from the disk.
     cluster.fill_page_cache()?;
     // The first load warms the cache and opens the files.
-    cluster.load(load, 1, Schedule::Closed(run.sizes.load / 4), &intensity)?;
+    cluster.load(load, 1, Schedule::Closed(run.sizes.load / 4), &options)?;
     let before = cluster.usage();
-    let report = cluster.load(load, 2, Schedule::Closed(run.sizes.load), &intensity)?;
+    let report = cluster.load(load, 2, Schedule::Closed(run.sizes.load), &options)?;
     let after = cluster.usage();
-    run.session.check()?;
+    run.session.check_interrupted()?;
     let has_errors = report.errors.keys().any(|kind| kind != UNFINISHED);
     ensure!(report.operations > 0 && report.misses == 0, "gets found no value: {report:?}");
     let gets = report.operations as f64;
-    let cpu_micros = after.processor.saturating_sub(before.processor).as_secs_f64() * 1e6 / gets;
+    let cpu_micros = after.cpu_time.saturating_sub(before.cpu_time).as_secs_f64() * 1e6 / gets;
     let read_kib =
         after.read_call_bytes.saturating_sub(before.read_call_bytes) as f64 / 1024.0 / gets;
     let value = format!(
@@ -87,6 +87,6 @@ fn measure(run: &mut Run, cluster: &Cluster, load: &Load) -> Result<Cost> {
         in_bytes(after.resident_bytes),
         if has_errors { format!(", errors: {:?}", report.errors) } else { String::new() },
     );
-    run.note(&format!("{}, {} keys", cluster.system.name(), load.keys), value);
+    run.record(&format!("{}, {} keys", cluster.system.name(), load.keys), value);
     Ok(Cost { cpu_micros, read_kib })
 }

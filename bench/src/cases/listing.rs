@@ -47,32 +47,32 @@ enum Removal {
 pub fn run(run: &mut Run) -> Result<()> {
     measure(run, System::Ringkv, Removal::Deleted)?;
     measure(run, System::Ringkv, Removal::Expired)?;
-    if run.has(System::Kvrocks) {
+    if run.has_system(System::Kvrocks) {
         measure(run, System::Kvrocks, Removal::Deleted)?;
     }
     Ok(())
 }
 
 fn measure(run: &mut Run, system: System, removal: Removal) -> Result<()> {
-    let cluster = Cluster::start(system, &run.session.place)?;
+    let cluster = Cluster::start(system, &run.session.config)?;
     run.bulk(&cluster, &plan(&UNRELATED), 0..UNRELATED.keys, Action::Put)?;
     run.settle(&cluster)?;
     let before = [median_millis(&cluster, &UNRELATED)?, median_millis(&cluster, &REMOVED)?];
     let (put, verb) = match removal {
         Removal::Deleted => (Action::Put, "deleted"),
-        Removal::Expired => (Action::PutFor(run.sizes.ttl), "expired"),
+        Removal::Expired => (Action::PutWithTtl(run.sizes.ttl), "expired"),
     };
     run.bulk(&cluster, &plan(&REMOVED), 0..run.sizes.removed_keys, put)?;
 
-    let is_over = AtomicBool::new(false);
+    let should_stop = AtomicBool::new(false);
     let (removed, (probes, errors)) = std::thread::scope(|scope| {
-        let prober = scope.spawn(|| probe(&cluster, &is_over));
+        let prober = scope.spawn(|| probe(&cluster, &should_stop));
         let removed = remove(run, &cluster, removal);
-        is_over.store(true, Ordering::Relaxed);
+        should_stop.store(true, Ordering::Relaxed);
         (removed, prober.join().expect("the prober does not panic"))
     });
     let subject = format!("{}, {} keys {verb}", system.name(), run.sizes.removed_keys);
-    run.note(
+    run.record(
         &format!("{subject}, from the last put to the last removal"),
         format!("{:.0} s", removed?.as_secs_f64()),
     );
@@ -85,18 +85,18 @@ fn measure(run: &mut Run, system: System, removal: Removal) -> Result<()> {
         let (name, value) =
             (format!("{subject}, listing {}", prefix.name), format!("{before:.1} ms -> {after}"));
         match system == System::Ringkv {
-            true => run.judge(
+            true => run.record_with_target(
                 &name,
                 value,
                 &format!("<= {RATIO_MAX} times, or {MILLIS_MAX} ms"),
                 is_met,
             ),
-            false => run.note(&name, value),
+            false => run.record(&name, value),
         }
     }
     if system == System::Ringkv {
         let name = format!("{subject}, errors in {probes} listings meanwhile");
-        run.judge(&name, errors.to_string(), "none", errors.0.is_empty());
+        run.record_with_target(&name, errors.to_string(), "none", errors.0.is_empty());
     }
     Ok(())
 }
@@ -120,9 +120,9 @@ fn remove(run: &Run, cluster: &Cluster, removal: Removal) -> Result<Duration> {
 }
 
 /// Lists the prefixes in turn. Returns the number of listings, and their errors.
-fn probe(cluster: &Cluster, is_over: &AtomicBool) -> (usize, Errors) {
+fn probe(cluster: &Cluster, should_stop: &AtomicBool) -> (usize, Errors) {
     let (mut probes, mut errors) = (0, Errors::default());
-    while !is_over.load(Ordering::Relaxed) {
+    while !should_stop.load(Ordering::Relaxed) {
         if let Err(error) = list(cluster, &PREFIXES[probes % PREFIXES.len()]) {
             errors.count(format!("{error:#}"));
         }

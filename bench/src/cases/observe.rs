@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, wait};
 use crate::http;
 
 /// Time between two samples.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest wait for servers to become quiet.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(300);
 /// Idle servers write less than this between two samples. A compaction writes far more.
@@ -38,7 +38,7 @@ impl Run<'_> {
         let (mut last, mut changed) = (counter()?, started);
         while changed.elapsed() < quiet {
             ensure!(started.elapsed() < QUIET_TIMEOUT, "still busy after {QUIET_TIMEOUT:?}");
-            self.sleep(POLL)?;
+            self.sleep(POLL_INTERVAL)?;
             let now = counter()?;
             if now.abs_diff(last) > slack {
                 changed = Instant::now();

@@ -24,21 +24,21 @@ const CLIENTS: usize = 128;
 const OVERLOADED: &str = "503 overloaded";
 /// Memory counts as bounded if its peak in the second half is at most this many times the peak in the first.
 const GROWTH_MAX: f64 = 1.25;
-const POLL: Duration = Duration::from_millis(250);
-const PROGRESS: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 pub fn run(run: &mut Run, limit: &str) -> Result<()> {
-    let mut cluster = Cluster::ringkv(&run.session.place, &FIXED_MEMORY)?;
+    let mut cluster = Cluster::ringkv(&run.session.config, &FIXED_MEMORY)?;
     let keys = run.sizes.overwritten_bytes / VALUE_BYTES as u64;
     let load = Load { value_bytes: VALUE_BYTES, ..Load::small("put", 0.0, CLIENTS, keys) };
     run.bulk(&cluster, &load.plan(0), 0..keys, Action::Put)?;
     run.settle(&cluster)?;
-    let help = Command::new(run.session.place.programs.join("kvnode")).arg("--help").output()?;
+    let help = Command::new(run.session.config.binaries.join("kvnode")).arg("--help").output()?;
     if String::from_utf8_lossy(&help.stdout).contains(LIMIT_FLAG) {
         cluster.restart(&[&FIXED_MEMORY[..], &[LIMIT_FLAG, limit]].concat())?;
-        run.note("compaction limit", format!("{limit}/s"));
+        run.record("compaction limit", format!("{limit}/s"));
     } else {
-        run.note("compaction limit", format!("none: this kvnode has no {LIMIT_FLAG}"));
+        run.record("compaction limit", format!("none: this kvnode has no {LIMIT_FLAG}"));
     }
 
     let terms_before = run.stable_terms(&cluster)?;
@@ -63,31 +63,31 @@ pub fn run(run: &mut Run, limit: &str) -> Result<()> {
         in_bytes(run.sizes.overwritten_bytes),
         duration.as_secs()
     );
-    run.note(&name, format!("{:.0}/s{latency}", report.per_second));
-    run.note(OVERLOADED, errors.0.remove(OVERLOADED).unwrap_or(0).to_string());
-    run.note("backlog of the worst node at the end", backlog(&cluster));
-    run.judge("other errors", errors.to_string(), "none", errors.0.is_empty());
+    run.record(&name, format!("{:.0}/s{latency}", report.per_second));
+    run.record(OVERLOADED, errors.0.remove(OVERLOADED).unwrap_or(0).to_string());
+    run.record("backlog of the worst node at the end", backlog(&cluster));
+    run.record_with_target("other errors", errors.to_string(), "none", errors.0.is_empty());
     let value =
         format!("{} in the first half, {} in the second", in_bytes(first), in_bytes(second));
     let is_bounded = second as f64 <= GROWTH_MAX * first as f64;
-    run.judge(
+    run.record_with_target(
         "peak resident memory of a node",
         value,
         &format!("grows <= {GROWTH_MAX} times"),
         is_bounded,
     );
     let elections = terms(&cluster)?.saturating_sub(terms_before);
-    run.judge("elections", elections.to_string(), "0", elections == 0);
+    run.record_with_target("elections", elections.to_string(), "0", elections == 0);
     Ok(())
 }
 
 /// Samples the nodes for `duration` and returns the highest resident memory of any node.
 fn peak_resident_bytes(run: &Run, cluster: &Cluster, duration: Duration) -> u64 {
     let (started, mut reported, mut peak) = (Instant::now(), Instant::now(), 0);
-    while started.elapsed() < duration && run.sleep(POLL).is_ok() {
+    while started.elapsed() < duration && run.sleep(POLL_INTERVAL).is_ok() {
         let resident = cluster.servers().iter().map(|pid| Usage::of([*pid]).resident_bytes);
         peak = resident.fold(peak, u64::max);
-        if reported.elapsed() >= PROGRESS {
+        if reported.elapsed() >= PROGRESS_INTERVAL {
             eprintln!("  ... overwriting, peak resident memory {}", in_bytes(peak));
             reported = Instant::now();
         }

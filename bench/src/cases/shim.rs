@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::folder::Folder;
+use crate::temp_dir::TempDir;
 
 /// The fields of `struct control`: the delay, then the counters.
 const FIELDS: usize = 5;
 
 /// The compiled library and its control file.
 pub struct Shim {
-    folder: Folder,
+    dir: TempDir,
     control: File,
 }
 
@@ -36,23 +36,23 @@ impl Shim {
     /// Compiles the library in a new subdirectory.
     pub fn build(parent: &Path) -> Result<Self> {
         // Use an absolute path, because the nodes have a different working directory.
-        let folder = Folder::create(fs::canonicalize(parent)?.join("shim"))?;
-        fs::write(folder.path().join("shim.c"), include_str!("shim.c"))?;
+        let dir = TempDir::create(fs::canonicalize(parent)?.join("shim"))?;
+        fs::write(dir.path().join("shim.c"), include_str!("shim.c"))?;
         let output = Command::new("cc")
             .args(["-std=c11", "-O2", "-shared", "-fPIC", "-o", "shim.so", "shim.c"])
-            .current_dir(folder.path())
+            .current_dir(dir.path())
             .output()
             .context("cannot run the C compiler `cc`")?;
         let errors = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "shim.c does not compile: {errors}");
-        let control = File::create_new(folder.path().join("control"))?;
+        let control = File::create_new(dir.path().join("control"))?;
         control.set_len(8 * FIELDS as u64)?;
-        Ok(Self { folder, control })
+        Ok(Self { dir, control })
     }
 
     /// Returns the environment variables that load the library into a process.
     pub fn environment(&self) -> Vec<(&'static str, PathBuf)> {
-        let path = |name| self.folder.path().join(name);
+        let path = |name| self.dir.path().join(name);
         vec![("LD_PRELOAD", path("shim.so")), ("RINGKV_READS_CONTROL", path("control"))]
     }
 

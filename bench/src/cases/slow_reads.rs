@@ -17,7 +17,7 @@ use super::bulk::Action;
 use super::observe::terms;
 use super::shim::{Calls, Shim};
 use super::writes::{Errors, Keys, Writes};
-use crate::cluster::{Cluster, Place};
+use crate::cluster::{Cluster, ClusterConfig};
 use crate::session::Load;
 
 const NODE_ARGUMENTS: [&str; 3] = ["--", "--block-cache-bytes", "16MiB"];
@@ -49,9 +49,9 @@ struct Sample {
 }
 
 pub fn run(run: &mut Run) -> Result<()> {
-    let shim = Shim::build(&run.session.place.folder)?;
-    let place = Place { environment: shim.environment(), ..run.session.place.clone() };
-    let cluster = Cluster::ringkv(&place, &NODE_ARGUMENTS)?;
+    let shim = Shim::build(&run.session.config.dir)?;
+    let config = ClusterConfig { environment: shim.environment(), ..run.session.config.clone() };
+    let cluster = Cluster::ringkv(&config, &NODE_ARGUMENTS)?;
     let load =
         Load { value_bytes: 1000, ..Load::small("put", 0.0, CLIENTS, 2 * run.sizes.cold_keys) };
     let plan = load.plan(0);
@@ -72,17 +72,22 @@ pub fn run(run: &mut Run) -> Result<()> {
     ensure!(others[0].1.calls.reads > 0, "the shim saw no disk reads");
     plain.push(measure(run, &mut setup, Write::Put)?);
     // This load runs last: once a partition has expiring rows, every put must read its key.
-    run.bulk(&setup.cluster, &plan, expiring, Action::PutFor(TTL))?;
+    run.bulk(&setup.cluster, &plan, expiring, Action::PutWithTtl(TTL))?;
     others.push(("puts beside expiring keys", measure(run, &mut setup, Write::Put)?));
 
     for (when, sample) in ["before", "after"].iter().zip(&plain) {
-        run.note(&format!("plain puts, {when}"), describe(sample));
+        run.record(&format!("plain puts, {when}"), describe(sample));
     }
     let plain_per_second = plain[0].per_second.midpoint(plain[1].per_second);
     for (name, sample) in &others {
         let share = sample.per_second / plain_per_second;
         let value = format!("{:.0} % of plain puts; {}", share * 100.0, describe(sample));
-        run.judge(name, value, &format!(">= {} %", SHARE_MIN * 100.0), share >= SHARE_MIN);
+        run.record_with_target(
+            name,
+            value,
+            &format!(">= {} %", SHARE_MIN * 100.0),
+            share >= SHARE_MIN,
+        );
     }
     let samples: Vec<Sample> = others.into_iter().map(|(_, it)| it).chain(plain).collect();
 
@@ -92,10 +97,10 @@ pub fn run(run: &mut Run) -> Result<()> {
         ("pread calls on the core thread", sum(|it| it.calls.core_reads)),
         ("read-only opens on the core thread", sum(|it| it.calls.core_read_opens)),
     ] {
-        run.judge(name, count.to_string(), "0", count == 0);
+        run.record_with_target(name, count.to_string(), "0", count == 0);
     }
     let created = sum(|it| it.calls.core_write_opens);
-    run.note("opens for writing on the core thread (new WAL files)", created.to_string());
+    run.record("opens for writing on the core thread (new WAL files)", created.to_string());
     Ok(())
 }
 
@@ -108,7 +113,7 @@ fn measure(run: &Run, setup: &mut Setup, write: Write) -> Result<Sample> {
     cluster.restart(&NODE_ARGUMENTS)?;
     run.settle(cluster)?;
     let terms_before = run.stable_terms(cluster)?;
-    let keys = Keys::Once { parity: u64::from(write == Write::Increment), first: *written };
+    let keys = Keys::EachOnce { parity: u64::from(write == Write::Increment), first: *written };
     shim.start(READ_DELAY)?;
     let (report, errors) =
         Writes { load, write, keys, duration: run.sizes.load }.run(run.session, cluster)?;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use loadgen::{
-    Client, End, Intensity, LinkError, Operation, Report, RingkvClient, Schedule, Target, Write,
-    end_of,
+    Client, Completion, ConnectionError, Operation, Report, RingkvClient, RunOptions, Schedule,
+    Target, Write, classify,
 };
 
 use crate::cluster::Cluster;
@@ -35,7 +35,7 @@ pub enum Keys {
     /// Uniformly random keys.
     Random,
     /// Each even key or each odd key once, in a fixed scattered order. The loop ends when they run out.
-    Once {
+    EachOnce {
         /// 0 for the even keys, 1 for the odd keys.
         parity: u64,
         /// The position in that order at which the loop starts.
@@ -67,20 +67,22 @@ impl Writes<'_> {
         let target = cluster.ringkv_target().context("the cluster is not ringkv")?;
         let target = Arc::new(Target { timeout: http::TIMEOUT, ..target.clone() });
         let (plan, errors) = (self.load.plan(1), Arc::<Mutex<Errors>>::default());
-        let is_ended = Arc::new(AtomicBool::new(false));
-        let intensity =
-            Intensity { is_ended: Arc::clone(&is_ended), ..session.intensity(self.load.clients) };
+        let should_stop = Arc::new(AtomicBool::new(false));
+        let options = RunOptions {
+            should_stop: Arc::clone(&should_stop),
+            ..session.run_options(self.load.clients)
+        };
         let client = |number| Writer {
             client: RingkvClient::new(Arc::clone(&target), Arc::clone(&plan), number)
                 .with_write(self.write),
             keys: self.keys,
             pairs: self.load.keys / 2,
             errors: Arc::clone(&errors),
-            is_ended: Arc::clone(&is_ended),
-            is_interrupted: Arc::clone(&session.is_ended),
+            should_stop: Arc::clone(&should_stop),
+            is_interrupted: Arc::clone(&session.is_interrupted),
         };
-        let report = loadgen::run(&plan, Schedule::Closed(self.duration), &intensity, client)?;
-        session.check()?;
+        let report = loadgen::run(&plan, Schedule::Closed(self.duration), &options, client)?;
+        session.check_interrupted()?;
         let errors = std::mem::take(&mut *errors.lock().unwrap_or_else(PoisonError::into_inner));
         Ok((report, errors))
     }
@@ -92,32 +94,33 @@ struct Writer {
     /// The number of even keys, and of odd keys.
     pairs: u64,
     errors: Arc<Mutex<Errors>>,
-    is_ended: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     is_interrupted: Arc<AtomicBool>,
 }
 
 impl Client for Writer {
-    async fn perform(&mut self, index: u64, operation: Operation) -> (End, u64) {
+    async fn perform(&mut self, index: u64, operation: Operation) -> (Completion, u64) {
         let (key, is_last) = match self.keys {
             Keys::Random => (operation.key, false),
-            Keys::Once { parity, first } => {
+            Keys::EachOnce { parity, first } => {
                 ((first + index) * STRIDE % self.pairs * 2 + parity, index + 1 >= self.pairs)
             }
         };
         if is_last || self.is_interrupted.load(Ordering::Relaxed) {
-            self.is_ended.store(true, Ordering::Relaxed);
+            self.should_stop.store(true, Ordering::Relaxed);
         }
-        let (reply, redirects) = self.client.request(index, Operation { key, ..operation }).await;
-        let end = end_of(operation.kind, &reply);
-        if end != End::Done {
-            let error = match &reply {
-                Ok(reply) => http::describe(reply.status, &reply.rejection),
-                Err(LinkError::NotSent) => "no connection".to_owned(),
-                Err(LinkError::Broken) => "broken connection".to_owned(),
-                Err(LinkError::Timeout) => "client timeout".to_owned(),
+        let (response, redirects) =
+            self.client.request(index, Operation { key, ..operation }).await;
+        let completion = classify(operation.kind, &response);
+        if completion != Completion::Done {
+            let error = match &response {
+                Ok(response) => http::describe(response.status, &response.error_body),
+                Err(ConnectionError::NotSent) => "no connection".to_owned(),
+                Err(ConnectionError::Broken) => "broken connection".to_owned(),
+                Err(ConnectionError::Timeout) => "client timeout".to_owned(),
             };
             self.errors.lock().unwrap_or_else(PoisonError::into_inner).count(error);
         }
-        (end, redirects)
+        (completion, redirects)
     }
 }

@@ -16,19 +16,19 @@ const CLIENTS: usize = 64;
 const AMPLIFICATION_MAX: f64 = 3.5;
 
 pub fn run(run: &mut Run) -> Result<()> {
-    let cluster = Cluster::ringkv(&run.session.place, &FIXED_MEMORY)?;
-    let times = measure(run, cluster)?;
-    let bar = format!("<= {AMPLIFICATION_MAX} times");
-    run.judge(
+    let cluster = Cluster::ringkv(&run.session.config, &FIXED_MEMORY)?;
+    let amplification = measure(run, cluster)?;
+    let target = format!("<= {AMPLIFICATION_MAX} times");
+    run.record_with_target(
         "ringkv, written on the worst node",
-        format!("{times:.2} times"),
-        &bar,
-        times <= AMPLIFICATION_MAX,
+        format!("{amplification:.2} times"),
+        &target,
+        amplification <= AMPLIFICATION_MAX,
     );
-    if run.has(System::Kvrocks) {
-        let cluster = Cluster::kvrocks(&run.session.place, &KVROCKS)?;
-        let times = measure(run, cluster)?;
-        run.note("Kvrocks with blob files, written", format!("{times:.2} times"));
+    if run.has_system(System::Kvrocks) {
+        let cluster = Cluster::kvrocks(&run.session.config, &KVROCKS)?;
+        let amplification = measure(run, cluster)?;
+        run.record("Kvrocks with blob files, written", format!("{amplification:.2} times"));
     }
     Ok(())
 }
@@ -42,7 +42,7 @@ fn measure(run: &mut Run, cluster: Cluster) -> Result<f64> {
     let usages = || cluster.servers().iter().map(|pid| Usage::of([*pid])).collect::<Vec<_>>();
     let before = usages();
     let report = run.session.load(&cluster, &load, Schedule::Preload)?;
-    run.session.check()?;
+    run.session.check_interrupted()?;
     ensure!(
         report.operations >= load.keys,
         "only {} values were written: {:?}",
@@ -56,13 +56,13 @@ fn measure(run: &mut Run, cluster: Cluster) -> Result<f64> {
             |(after, before)| counter(after).saturating_sub(counter(before)) as f64 / bytes as f64;
         after.iter().zip(&before).map(ratio).collect()
     };
-    let (written, passed) = (ratios(|it| it.written_bytes), ratios(|it| it.write_call_bytes));
+    let (written, wchar) = (ratios(|it| it.written_bytes), ratios(|it| it.write_call_bytes));
     ensure!(written.iter().all(|it| *it > 0.0), "a server has exited, or --dir is not on a disk");
     let name = format!("{}, {} of values", cluster.system.name(), in_bytes(bytes));
     let value = format!(
-        "{:.0} puts/s; write_bytes {written:.2?} times, wchar {passed:.2?} times",
+        "{:.0} puts/s; write_bytes {written:.2?} times, wchar {wchar:.2?} times",
         report.per_second
     );
-    run.note(&name, value);
+    run.record(&name, value);
     Ok(written.into_iter().fold(0.0, f64::max))
 }

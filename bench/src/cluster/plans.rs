@@ -7,18 +7,18 @@ use kvapi::plans::{MIGRATIONS_PATH, Migrations, MoveStage, PlanPhase, PlanRecord
 
 use super::{Cluster, wait};
 
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The size and duration of a plan's data transfer.
 #[derive(Clone, Copy, Debug)]
-pub struct Moved {
+pub struct TransferStats {
     /// Total size of the snapshots.
     pub bytes: u64,
     /// The time from `plan apply` until the new ring was published.
     pub until_cutover: Duration,
 }
 
-impl Moved {
+impl TransferStats {
     /// Returns the transfer rate up to the cutover.
     pub fn mebibytes_per_second(self) -> f64 {
         self.bytes as f64 / f64::from(1 << 20) / self.until_cutover.as_secs_f64()
@@ -27,12 +27,12 @@ impl Moved {
 
 impl Cluster {
     /// Applies the staged changes and waits until the new replicas serve. Calls `on_poll` before each poll and returns early if it fails.
-    pub fn apply_plan(&self, mut look: impl FnMut() -> Result<()>) -> Result<Moved> {
+    pub fn apply_plan(&self, mut on_poll: impl FnMut() -> Result<()>) -> Result<TransferStats> {
         let previous = self.newest_plan()?.map_or(0, |plan| plan.id);
         let (started, mut until_cutover) = (Instant::now(), None);
         self.kvctl(&["plan", "apply", "--yes"])?;
         loop {
-            look()?;
+            on_poll()?;
             if let Some(plan) = self.newest_plan()?.filter(|plan| plan.id > previous) {
                 if let Some(reason) = &plan.reason {
                     bail!("plan {} was aborted: {reason}", plan.id);
@@ -45,11 +45,11 @@ impl Cluster {
                 {
                     let until_cutover = *until_cutover.get_or_insert_with(|| started.elapsed());
                     if plan.is_serving() {
-                        return Ok(Moved { bytes: plan.bytes_total, until_cutover });
+                        return Ok(TransferStats { bytes: plan.bytes_total, until_cutover });
                     }
                 }
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -72,7 +72,7 @@ impl Cluster {
     }
 
     fn newest_plan(&self) -> Result<Option<PlanRecord>> {
-        let Migrations { plans, .. } = serde_json::from_value(self.ask(MIGRATIONS_PATH)?)?;
+        let Migrations { plans, .. } = serde_json::from_value(self.admin_get(MIGRATIONS_PATH)?)?;
         Ok(plans.into_iter().max_by_key(|plan| plan.id))
     }
 }

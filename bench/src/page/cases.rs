@@ -47,9 +47,12 @@ fn section(
 
 fn sheet(results: &Results, case: Case) -> Sheet {
     let mut sheet = Sheet::new(case.title(), &["", "measured", "bar", "result"]);
-    for Figure { name, value, bar, .. } in results.figures.iter().filter(|it| it.case == case) {
-        let (bar, verdict) = bar.as_ref().map_or(("", ""), |bar| (&bar.text, bar.verdict()));
-        sheet.row([name, value, bar, verdict].map(Cell::text));
+    for Figure { name, value, bar: target, .. } in
+        results.figures.iter().filter(|it| it.case == case)
+    {
+        let (target, verdict) =
+            target.as_ref().map_or(("", ""), |target| (&target.text, target.verdict()));
+        sheet.row([name, value, target, verdict].map(Cell::text));
     }
     sheet
 }
@@ -58,9 +61,10 @@ fn sheet(results: &Results, case: Case) -> Sheet {
 pub fn summary(results: &Results) -> String {
     let line = |case: &Case| {
         let figures = results.figures.iter().filter(|it| it.case == *case);
-        let bars: Vec<_> = figures.filter_map(|it| it.bar.as_ref()).collect();
-        let met = bars.iter().filter(|bar| bar.is_met).count();
-        (!bars.is_empty()).then(|| format!("{}: {met} of {} bars met\n", case.title(), bars.len()))
+        let targets: Vec<_> = figures.filter_map(|it| it.bar.as_ref()).collect();
+        let met = targets.iter().filter(|target| target.is_met).count();
+        (!targets.is_empty())
+            .then(|| format!("{}: {met} of {} bars met\n", case.title(), targets.len()))
     };
     Case::value_variants().iter().filter_map(line).collect()
 }

@@ -1,6 +1,6 @@
 //! The page section on nodes that join, leave and fail.
 
-use loadgen::Moment;
+use loadgen::SlotSummary;
 use studies::chart::{self, Axis, Plot, Series};
 use studies::{Cell, Sheet, Study, in_bytes};
 
@@ -26,8 +26,8 @@ pub fn changes(results: &Results) -> Option<Study> {
                 in_bytes(results.disk_bytes_per_second as u64)
             ),
         ],
-        charts: results.changes.iter().map(course).collect(),
-        sheets: vec![latencies(&results.changes), work(&results.changes)],
+        charts: results.changes.iter().map(latency_chart).collect(),
+        sheets: vec![latencies(&results.changes), costs(&results.changes)],
         ..Study::default()
     })
 }
@@ -36,7 +36,7 @@ fn latencies(changes: &[Change]) -> Sheet {
     let columns =
         ["change", "", "before", "meanwhile", "afterwards", "ratio of p99", "longest", "failed"];
     let mut sheet = Sheet::new("Latency: median / p99", &columns);
-    let both = |it: &Moment| Cell::Measure(format!("{} / {}", micros(it.p50), micros(it.p99)));
+    let both = |it: &SlotSummary| Cell::Measure(format!("{} / {}", micros(it.p50), micros(it.p99)));
     for change in changes {
         for (kind, [before, during, after]) in [("reads", &change.gets), ("writes", &change.puts)] {
             sheet.row([
@@ -54,7 +54,7 @@ fn latencies(changes: &[Change]) -> Sheet {
     sheet
 }
 
-fn work(changes: &[Change]) -> Sheet {
+fn costs(changes: &[Change]) -> Sheet {
     let columns =
         ["change", "requests/s", "took", "copied", "per second", "memory before", "most memory"];
     let mut sheet = Sheet::new("What the changes took", &columns);
@@ -74,8 +74,8 @@ fn work(changes: &[Change]) -> Sheet {
 }
 
 /// Plots latency over time, with the period of the change shaded.
-fn course(change: &Change) -> String {
-    let series = |name: &str, value: fn(&Moment) -> f64| Series {
+fn latency_chart(change: &Change) -> String {
+    let series = |name: &str, value: fn(&SlotSummary) -> f64| Series {
         name: name.to_owned(),
         points: change.timeline.iter().map(|it| (it.second, value(it))).collect(),
         is_dashed: false,
@@ -84,7 +84,7 @@ fn course(change: &Change) -> String {
         title: &format!("Latency while {}", change.name),
         x_name: "seconds",
         series: &[series("median", |it| it.p50), series("p99", |it| it.p99)],
-        axes: [Axis::Even, Axis::Tenfold],
+        axes: [Axis::Linear, Axis::Log10],
         show_x: &|second| format!("{second}"),
         show: micros,
         span: Some((change.span.0, change.span.1, "")),

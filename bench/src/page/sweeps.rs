@@ -13,7 +13,7 @@ fn sweep(
     part: Part,
     x_name: &str,
     show_x: fn(f64) -> String,
-    up: Axis,
+    y_axis: Axis,
 ) -> Option<Vec<String>> {
     let varied = steps(results, part);
     if varied.is_empty() {
@@ -21,30 +21,30 @@ fn sweep(
     }
     // The swept values form a geometric series, so they are spaced evenly on the x axis.
     let series = |name: &str, load: &str, value: &dyn Fn(&Sample) -> Option<f64>| {
-        let point = |(place, varied): (usize, &f64)| {
+        let point = |(index, varied): (usize, &f64)| {
             let samples = samples(results, part, System::Ringkv, load);
             let values = samples.filter(|it| it.varied == *varied).filter_map(value);
-            Some((place as f64, Spread::of(values)?.median))
+            Some((index as f64, Spread::of(values)?.median))
         };
         let points: Vec<_> = varied.iter().enumerate().filter_map(point).collect();
         Series { name: name.to_owned(), points, is_dashed: false }
     };
     let rate = |it: &Sample| Some(it.per_second);
     let rates = [series("writes", "put", &rate), series("reads", "get", &rate)];
-    let slow = |it: &Sample| Some(it.puts.as_ref().or(it.gets.as_ref())?.p99);
-    let latencies = [series("writes", "put", &slow), series("reads", "get", &slow)];
-    let name_of = |place: f64| match varied.get(place as usize) {
-        Some(varied) if place.fract() == 0.0 => show_x(*varied),
+    let p99 = |it: &Sample| Some(it.puts.as_ref().or(it.gets.as_ref())?.p99);
+    let latencies = [series("writes", "put", &p99), series("reads", "get", &p99)];
+    let name_of = |index: f64| match varied.get(index as usize) {
+        Some(varied) if index.fract() == 0.0 => show_x(*varied),
         Some(_) | None => String::new(),
     };
-    let plot = |title, series: &[Series], up, show| {
+    let plot = |title, series: &[Series], y_axis, show| {
         let series: Vec<_> = series.iter().filter(|it| !it.points.is_empty()).cloned().collect();
-        let (series, axes) = (&series[..], [Axis::Even, up]);
+        let (series, axes) = (&series[..], [Axis::Linear, y_axis]);
         chart::plot(&Plot { title, x_name, series, axes, show_x: &name_of, show, span: None })
     };
     Some(vec![
-        plot("Requests per second", &rates, up, thousands),
-        plot("p99 latency", &latencies, Axis::Tenfold, micros),
+        plot("Requests per second", &rates, y_axis, thousands),
+        plot("p99 latency", &latencies, Axis::Log10, micros),
     ])
 }
 
@@ -56,7 +56,7 @@ pub fn value_sizes(results: &Results) -> Option<Study> {
         lead: "16 clients, and values from 16 bytes to 1 MiB, the largest that ringkv accepts by default. Both scales \
                are logarithmic."
             .to_owned(),
-        charts: sweep(results, Part::ValueSize, "value size", show, Axis::Tenfold)?,
+        charts: sweep(results, Part::ValueSize, "value size", show, Axis::Log10)?,
         sheets: vec![costs(results, Part::ValueSize, "value size", show)],
         ..Study::default()
     })

@@ -1,7 +1,7 @@
 //! Measures catch-up from a large snapshot: `absence --mebibytes 256`.
 
 use clap::Parser;
-use integration_tests::absence::{AbsenceOptions, Midway, run};
+use integration_tests::absence::{AbsenceOptions, TransferFault, run};
 
 /// Kills a node of a local cluster, writes data, and restarts the node. Kills it again during the snapshot transfer.
 #[derive(Debug, Parser)]
@@ -18,7 +18,7 @@ async fn main() -> anyhow::Result<()> {
         values: mebibytes * 8,
         value_bytes: 128 << 10,
         rounds: 1,
-        midway: Midway::ItIsKilled,
+        fault: TransferFault::KillReceiver,
     };
     println!("{:#?}", run(options).await?);
     Ok(())

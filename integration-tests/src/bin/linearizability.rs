@@ -2,7 +2,7 @@
 
 use clap::Parser;
 use integration_tests::linearizability::{RunOptions, run};
-use integration_tests::nemesis::{Cut, Fault};
+use integration_tests::nemesis::{Fault, NetworkFault};
 
 /// Runs clients and faults against a cluster of real processes, and checks the history for linearizability.
 #[derive(Debug, Parser)]
@@ -36,7 +36,7 @@ async fn main() -> anyhow::Result<()> {
         // Lower the load, because packets cost more CPU time when they pass through the virtual switch.
         options.pace *= 4;
         options.batch_clients = 1;
-        options.kinds = Cut::ALL.map(Fault::Network).to_vec();
+        options.kinds = NetworkFault::ALL.map(Fault::Network).to_vec();
         options.kinds.push(Fault::PowerOff);
     }
     options.faults_per_plan = arguments.plans.then_some(2);

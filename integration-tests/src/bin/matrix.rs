@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Parser;
-use integration_tests::matrix::{Older, cells, part_of, run};
+use integration_tests::matrix::{OldRelease, cells, part_of, run};
 
 /// Runs the kill matrix on a local cluster and prints a line for each cell.
 #[derive(Debug, Parser)]
@@ -31,8 +31,8 @@ async fn main() -> anyhow::Result<()> {
     let mut chosen = part_of(&cells(), part, parts);
     chosen.retain(|cell| cell.to_string().contains(&only));
     println!("{} of {} cells", chosen.len(), cells().len());
-    let older = old.map(|program| Older { program, nodes: old_nodes });
-    let lines = run(&chosen, older.as_ref()).await?;
+    let old_release = old.map(|binary| OldRelease { binary, nodes: old_nodes });
+    let lines = run(&chosen, old_release.as_ref()).await?;
     println!("{} cells passed", lines.len());
     Ok(())
 }

@@ -35,12 +35,12 @@ async fn main() -> ExitCode {
         match run(&RunOptions { batch_clients, ..options }).await {
             Ok(report) => println!(
                 "{seed},{},{},{},{},{},{},{},ok",
-                report.ran.as_secs(),
+                report.load_duration.as_secs(),
                 report.requests(),
                 report.registers.reads,
                 report.registers.writes,
-                report.strikes(),
-                report.amid_moves,
+                report.fault_count(),
+                report.faults_during_moves,
                 report.plans.len()
             ),
             Err(error) => {

@@ -31,7 +31,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// TTL of the additional keys that expire during the run.
 const SHORT_TTL: Ttl = Ttl::Millis(5000);
 /// Maximum number of wrong results that are printed.
-const WRONG_SHOWN: u64 = 20;
+const WRONG_PRINTED_MAX: u64 = 20;
 
 /// The state that all workers share.
 pub struct Clients {
@@ -79,10 +79,10 @@ impl Clients {
             let period = rate.map(|rate| Duration::from_secs(WORKERS) / rate);
             workers.spawn(async move { Box::pin(clients.mix(worker, period, &is_over)).await });
         }
-        let ended = work.await;
+        let result = work.await;
         is_over.store(true, Ordering::Relaxed);
         workers.join_all().await;
-        ended
+        result
     }
 
     /// Fails unless every result was correct and every key was read back.
@@ -118,8 +118,8 @@ impl Clients {
                 }
             });
         }
-        while let Some(ended) = workers.join_next().await {
-            ended??;
+        while let Some(result) = workers.join_next().await {
+            result??;
         }
         Ok(())
     }
@@ -139,22 +139,22 @@ impl Clients {
     }
 
     async fn visit_batch(&self, pass: Pass, numbers: Range<u64>) -> Result<()> {
-        let (mut left, first_attempt): (Vec<u64>, _) = (numbers.collect(), Instant::now());
-        let (keys, mut bytes) = (left.len(), 0);
-        while !left.is_empty() {
-            let ops = left.iter().map(|number| self.operation(pass, *number)).collect();
+        let (mut remaining, first_attempt): (Vec<u64>, _) = (numbers.collect(), Instant::now());
+        let (keys, mut bytes) = (remaining.len(), 0);
+        while !remaining.is_empty() {
+            let ops = remaining.iter().map(|number| self.operation(pass, *number)).collect();
             let results = match self.client.batch(&BatchRequest { ops, atomic: false }).await {
-                Ok(answer) => answer.results,
+                Ok(response) => response.results,
                 Err(error) => {
                     self.before_retry(describe(&error), first_attempt).await?;
                     continue;
                 }
             };
             let mut error = None;
-            for (number, result) in std::mem::take(&mut left).into_iter().zip(results) {
+            for (number, result) in std::mem::take(&mut remaining).into_iter().zip(results) {
                 if let Some(problem) = result.problem.as_ref().filter(|_| result.status != 404) {
                     error = Some(format!("{} {}", problem.status, problem.code.as_str()));
-                    left.push(number);
+                    remaining.push(number);
                     continue;
                 }
                 bytes += self.data.length(number);
@@ -249,14 +249,14 @@ impl Clients {
         let mut uncertain = self.uncertain.lock().unwrap_or_else(PoisonError::into_inner);
         match written {
             Ok(_) if precondition == Precondition::Absent => {
-                self.note_wrong(number, "was created again")
+                self.record_wrong(number, "was created again")
             }
             Ok(_) => {}
             Err(error)
                 if error.problem().is_some_and(|it| it.code == ProblemCode::PreconditionFailed) =>
             {
                 if precondition != Precondition::Absent && !uncertain.contains(&number) {
-                    self.note_wrong(number, "does not match the version that was just read");
+                    self.record_wrong(number, "does not match the version that was just read");
                 }
             }
             Err(error) => {
@@ -279,19 +279,19 @@ impl Clients {
 
     fn compare(&self, number: u64, value: Option<&[u8]>, expires_at_ms: Option<u64>) {
         match value {
-            None => self.note_wrong(number, "is missing"),
+            None => self.record_wrong(number, "is missing"),
             Some(value) if value != self.data.value(number) => {
-                self.note_wrong(number, "has a wrong value")
+                self.record_wrong(number, "has a wrong value")
             }
             Some(_) if expires_at_ms.is_some() != self.data.ttl(number).is_some() => {
-                self.note_wrong(number, "has gained or lost a TTL");
+                self.record_wrong(number, "has gained or lost a TTL");
             }
             Some(_) => {}
         }
     }
 
-    fn note_wrong(&self, number: u64, what: &str) {
-        if self.wrong.fetch_add(1, Ordering::Relaxed) < WRONG_SHOWN {
+    fn record_wrong(&self, number: u64, what: &str) {
+        if self.wrong.fetch_add(1, Ordering::Relaxed) < WRONG_PRINTED_MAX {
             println!("WRONG: {} {what}", self.data.key(number));
         }
     }

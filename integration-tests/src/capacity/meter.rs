@@ -27,9 +27,9 @@ impl Meter {
         let (latencies, errors) = Default::default();
         *self.current() =
             Some(Phase { name, started: Instant::now(), latencies, keys: 0, bytes: 0, errors });
-        let ended = Box::pin(work).await;
+        let result = Box::pin(work).await;
         self.end_phase();
-        ended
+        result
     }
 
     /// Counts a successful request with its keys and the bytes of their values.

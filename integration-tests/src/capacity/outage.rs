@@ -16,7 +16,7 @@ use super::cgroup::Cgroups;
 use super::monitor::Monitor;
 use super::probe::Probe;
 use super::{GIB, Options, STAGE_TIMEOUT, check_disk};
-use crate::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_program};
+use crate::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
 use crate::command::output_of;
 use crate::outage::bulk::Bulk;
 use crate::outage::volume::{Volume, start_on, used_bytes};
@@ -26,7 +26,7 @@ use crate::wait::{hold, wait_for};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const OTHERS: [usize; 2] = [0, 1];
-const AWAY: usize = 2;
+const ABSENT: usize = 2;
 const GIBIBYTES_DEFAULT: f64 = 4.0;
 /// Timeout for disk usage to fall to its limit after the node has returned.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -52,7 +52,7 @@ struct Run<'a> {
 /// Runs all phases and prints the results of each when it ends.
 pub async fn run(options: &Options) -> anyhow::Result<()> {
     let started = Instant::now();
-    let kvnode = find_program("kvnode", "KVNODE")?;
+    let kvnode = find_binary("kvnode", "KVNODE")?;
     let bytes = (options.gibibytes.unwrap_or(GIBIBYTES_DEFAULT) * GIB) as u64;
     ensure!(bytes > 0, "--gibibytes must be positive");
     let bulk = Bulk::mixed(bytes).with_workers(options.writers);
@@ -70,11 +70,12 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
         bulk.live_bytes() >> 20,
         bulk.keys(),
         options.memory_mebibytes,
-        volumes[AWAY].available_bytes()? >> 20,
+        volumes[ABSENT].available_bytes()? >> 20,
     );
-    let program = Some(cgroups.launcher(&kvnode)?);
-    let shape = ClusterOptions { partitions: options.partitions, program, ..Default::default() };
-    let cluster = Box::pin(start_on(&volumes, shape)).await?;
+    let binary = Some(cgroups.launcher(&kvnode)?);
+    let cluster_options =
+        ClusterOptions { partitions: options.partitions, binary, ..Default::default() };
+    let cluster = Box::pin(start_on(&volumes, cluster_options)).await?;
 
     let (throttled, failures) = Default::default();
     let run =
@@ -85,14 +86,14 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
         Some(format!("{transferred} MiB written and read so far; disk MiB {used:?}"))
     };
     let mut monitor = Monitor::new(&cluster, &cgroups);
-    let ended = tokio::select! {
-        ended = Box::pin(run.phases(&mut volumes)) => ended,
+    let result = tokio::select! {
+        result = Box::pin(run.phases(&mut volumes)) => result,
         exited = monitor.watch(progress) => Err(exited),
     };
     monitor.report();
     let (throttled, failures) = (run.throttled.get(), run.failures.get());
     println!("{failures} requests failed; flow control rejected {throttled} of the bulk load");
-    ended?;
+    result?;
     ensure!(failures == 0, "{failures} requests failed; see the lines that start with FAILED");
     cluster.finish()?;
     println!("passed in {:.0?}", started.elapsed());
@@ -109,14 +110,14 @@ impl Run<'_> {
         self.phase("n3 is away, and all data is overwritten", Box::pin(overwrite)).await?;
         self.phase("n3 returns", Box::pin(self.catch_up())).await?;
         self.phase("space comes back", Box::pin(self.wait_for_space())).await?;
-        let sample = bulk.verify(cluster, AWAY, SAMPLE_STEP);
+        let sample = bulk.verify(cluster, ABSENT, SAMPLE_STEP);
         self.phase("a sample is read from n3", Box::pin(sample)).await?;
 
         self.kill().await?;
         // Drop the old disk first, so that the machine needs space for only three.
-        volumes.truncate(AWAY);
+        volumes.truncate(ABSENT);
         volumes.push(Volume::ext4(self.disk_bytes)?);
-        volumes[AWAY].attach(cluster.node(AWAY))?;
+        volumes[ABSENT].attach(cluster.node(ABSENT))?;
         self.phase("n3's disk is replaced", Box::pin(self.replace())).await?;
         self.phase("space comes back", Box::pin(self.wait_for_space())).await?;
         self.phase("read back", Box::pin(self.read_back())).await
@@ -132,12 +133,12 @@ impl Run<'_> {
         let (started, transferred_before) = (Instant::now(), self.bulk.transferred_bytes());
         let is_over = Cell::new(false);
         let timed = async {
-            let ended = work.await;
+            let result = work.await;
             is_over.set(true);
-            (ended, started.elapsed())
+            (result, started.elapsed())
         };
         let probes = try_join_all(OTHERS.map(|node| Probe::run(self.cluster.node(node), &is_over)));
-        let ((ended, elapsed), probes, disk_peaks) =
+        let ((result, elapsed), probes, disk_peaks) =
             tokio::join!(timed, probes, self.disk_peaks(&is_over));
 
         let transferred = (self.bulk.transferred_bytes() - transferred_before) >> 20;
@@ -161,7 +162,7 @@ impl Run<'_> {
             self.disk_bytes >> 20,
             mebibytes(&used_bytes(self.cluster)?)
         );
-        ended
+        result
     }
 
     async fn disk_peaks(&self, is_over: &Cell<bool>) -> anyhow::Result<Vec<u64>> {
@@ -177,27 +178,27 @@ impl Run<'_> {
 
     /// Kills the node between two phases, when no write is in flight: such a write would legitimately have an unknown outcome. The elections happen in the next phase.
     async fn kill(&self) -> anyhow::Result<()> {
-        self.cluster.node(AWAY).kill()?;
+        self.cluster.node(ABSENT).kill()?;
         hold(DISCONNECT_TIME).await;
         Ok(())
     }
 
     async fn catch_up(&self) -> anyhow::Result<()> {
         let commits = Commits::read(self.cluster).await?;
-        self.cluster.node(AWAY).start()?;
-        commits.wait_applied(self.cluster, AWAY, 0, STAGE_TIMEOUT).await?;
-        self.cluster.wait_node_ready(AWAY).await
+        self.cluster.node(ABSENT).start()?;
+        commits.wait_applied(self.cluster, ABSENT, 0, STAGE_TIMEOUT).await?;
+        self.cluster.wait_node_ready(ABSENT).await
     }
 
     async fn replace(&self) -> anyhow::Result<()> {
         let cluster = self.cluster;
-        cluster.node(AWAY).start()?;
+        cluster.node(ABSENT).start()?;
         wait_for("the new n3 to register", READY_DEADLINE, async || {
-            let stage = cluster.info(AWAY).await.map_err(|error| format!("{error:#}"))?.stage;
+            let stage = cluster.info(ABSENT).await.map_err(|error| format!("{error:#}"))?.stage;
             if matches!(stage, NodeStage::Replacement) { Ok(()) } else { Err(format!("{stage:?}")) }
         })
         .await?;
-        kvctl_ok(cluster, &["replace", NODES[AWAY]]).await?;
+        kvctl_ok(cluster, &["replace", NODES[ABSENT]]).await?;
         kvctl_ok(cluster, &["plan", "apply", "--yes"]).await?;
         let is_over =
             |plan: &PlanRecord| plan.phase == PlanPhase::Finished || plan.reason.is_some();
@@ -207,7 +208,7 @@ impl Run<'_> {
             "the replacement was aborted: {:?}",
             plan.reason
         );
-        cluster.wait_node_ready(AWAY).await
+        cluster.wait_node_ready(ABSENT).await
     }
 
     async fn wait_for_space(&self) -> anyhow::Result<()> {
@@ -226,7 +227,7 @@ impl Run<'_> {
         for node in OTHERS {
             self.bulk.verify(self.cluster, node, SAMPLE_STEP).await?;
         }
-        self.bulk.verify(self.cluster, AWAY, 1).await
+        self.bulk.verify(self.cluster, ABSENT, 1).await
     }
 }
 

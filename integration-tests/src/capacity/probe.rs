@@ -59,7 +59,7 @@ impl Probe {
     async fn send(&mut self, request: &Request) -> Option<Reply> {
         let started = Instant::now();
         match Box::pin(self.wire.exchange(request, REQUEST_TIMEOUT)).await {
-            Exchange::Answered(reply) if matches!(reply.status, 200 | 204) => {
+            Exchange::Responded(reply) if matches!(reply.status, 200 | 204) => {
                 self.latencies.push(started.elapsed());
                 Some(reply)
             }

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use kvcore::Version;
 
-use super::versioned::{self, Did, Expected, Operation};
+use super::versioned::{self, Action, Expected, Operation};
 
 /// Number of keys in a journal: two lists and a counter of their entries.
 pub const PARTS: usize = 3;
@@ -32,18 +32,18 @@ pub struct Journal {
 #[derive(Clone, Debug)]
 pub enum Call {
     /// An attempt to append this entry.
-    Enter(Bytes, Outcome),
+    Append(Bytes, Outcome),
     /// A read of one part that returned this value. An absent key reads as empty.
-    Saw(usize, Bytes),
+    Read(usize, Bytes),
 }
 
 /// The outcome of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The entry was appended.
-    Entered,
+    Appended,
     /// The entry was not appended, and never will be.
-    Refused,
+    Rejected,
     Unknown,
 }
 
@@ -53,10 +53,12 @@ impl Journal {
     /// # Errors
     /// Fails if the values contradict each other, or if an entry took effect twice.
     pub fn of(values: &[Bytes; PARTS]) -> Result<Self, String> {
-        let [list, copy, count] = values;
+        let [list, second_list, count] = values;
         let entries = entries(list);
-        if list != copy || counted(count) != Some(entries.len()) {
-            return Err(format!("only a part took effect: {list:?}, {copy:?}, counted {count:?}"));
+        if list != second_list || parse_count(count) != Some(entries.len()) {
+            return Err(format!(
+                "only a part took effect: {list:?}, {second_list:?}, counted {count:?}"
+            ));
         }
         let mut distinct = entries.clone();
         distinct.sort_unstable();
@@ -69,9 +71,9 @@ impl Journal {
 
     /// Returns the position of an entry, counting from 1.
     #[must_use]
-    pub fn place(&self, entry: &Bytes) -> Option<u64> {
-        let place = self.entries.iter().position(|other| other == entry)?;
-        Some(place as u64 + 1)
+    pub fn position(&self, entry: &Bytes) -> Option<u64> {
+        let position = self.entries.iter().position(|other| other == entry)?;
+        Some(position as u64 + 1)
     }
 
     /// Checks that the calls are linearizable. Each item is `(invocation time, return time, call)`.
@@ -82,24 +84,24 @@ impl Journal {
         let mut history = Vec::new();
         for (invoked, returned, call) in calls {
             let operation = match &call {
-                Call::Enter(entry, outcome) => match (self.place(entry), outcome) {
-                    (Some(place), Outcome::Entered | Outcome::Unknown) => {
-                        let did = Did::Put(Version(place), Expected::Anything);
-                        let is_known = *outcome == Outcome::Entered;
+                Call::Append(entry, outcome) => match (self.position(entry), outcome) {
+                    (Some(position), Outcome::Appended | Outcome::Unknown) => {
+                        let action = Action::Put(Version(position), Expected::Anything);
+                        let is_known = *outcome == Outcome::Appended;
                         let returned = if is_known { returned } else { versioned::NEVER };
-                        Operation { invoked, returned, did }
+                        Operation { invoked, returned, action }
                     }
-                    (None, Outcome::Refused | Outcome::Unknown) => continue,
-                    (Some(_), Outcome::Refused) => {
+                    (None, Outcome::Rejected | Outcome::Unknown) => continue,
+                    (Some(_), Outcome::Rejected) => {
                         return Err(format!("refused as a whole, yet it took effect: {call:?}"));
                     }
-                    (None, Outcome::Entered) => {
+                    (None, Outcome::Appended) => {
                         return Err(format!("acknowledged, yet it is not there: {call:?}"));
                     }
                 },
-                Call::Saw(part, value) => {
+                Call::Read(part, value) => {
                     let length = match *part {
-                        COUNT => counted(value),
+                        COUNT => parse_count(value),
                         _ => Some(entries(value))
                             .filter(|seen| self.entries.starts_with(seen))
                             .map(|seen| seen.len()),
@@ -109,7 +111,7 @@ impl Journal {
                         return Err(format!("{call:?} is no beginning of what ends in {last:?}"));
                     };
                     let version = (length > 0).then_some(Version(length as u64));
-                    Operation { invoked, returned, did: Did::Read(version) }
+                    Operation { invoked, returned, action: Action::Read(version) }
                 }
             };
             history.push(operation);
@@ -123,7 +125,7 @@ fn entries(list: &[u8]) -> Vec<Bytes> {
 }
 
 /// Parses the stored counter. An absent key counts as 0.
-fn counted(number: &[u8]) -> Option<usize> {
+fn parse_count(number: &[u8]) -> Option<usize> {
     if number.is_empty() {
         return Some(0);
     }
@@ -134,47 +136,50 @@ fn counted(number: &[u8]) -> Option<usize> {
 mod tests {
     use super::*;
 
-    fn journal(list: &str, copy: &str, count: &str) -> Result<Journal, String> {
-        Journal::of(&[list, copy, count].map(|value| Bytes::copy_from_slice(value.as_bytes())))
+    fn journal(list: &str, second_list: &str, count: &str) -> Result<Journal, String> {
+        Journal::of(
+            &[list, second_list, count].map(|value| Bytes::copy_from_slice(value.as_bytes())),
+        )
     }
 
-    fn saw(part: usize, value: &'static str) -> Call {
-        Call::Saw(part, Bytes::from_static(value.as_bytes()))
+    fn read(part: usize, value: &'static str) -> Call {
+        Call::Read(part, Bytes::from_static(value.as_bytes()))
     }
 
     #[test]
-    fn entries_take_effect_as_a_whole_and_once() {
+    fn entries_take_effect_atomically_and_once() {
         journal("", "", "").unwrap();
         journal("7,8,", "7,8,", "2").unwrap();
-        for (list, copy, count) in [("7,8,", "7,", "2"), ("7,", "7,", "2"), ("7,", "7,", "")] {
-            assert!(journal(list, copy, count).unwrap_err().contains("only a part"));
+        for (list, second_list, count) in [("7,8,", "7,", "2"), ("7,", "7,", "2"), ("7,", "7,", "")]
+        {
+            assert!(journal(list, second_list, count).unwrap_err().contains("only a part"));
         }
         assert!(journal("7,8,7,", "7,8,7,", "3").unwrap_err().contains("twice"));
     }
 
     #[test]
-    fn what_is_seen_must_have_an_order() {
+    fn the_calls_must_be_linearizable() {
         let journal = journal("7,8,", "7,8,", "2").unwrap();
-        let enter = |number, outcome| Call::Enter(entry(number), outcome);
-        let right = [
-            (0, 10, enter(7, Outcome::Entered)),
-            (0, 10, enter(9, Outcome::Refused)),
-            (5, 15, enter(8, Outcome::Unknown)),
-            (20, 30, saw(0, "7,")),
-            (40, 50, saw(COUNT, "2")),
+        let append = |number, outcome| Call::Append(entry(number), outcome);
+        let valid = [
+            (0, 10, append(7, Outcome::Appended)),
+            (0, 10, append(9, Outcome::Rejected)),
+            (5, 15, append(8, Outcome::Unknown)),
+            (20, 30, read(0, "7,")),
+            (40, 50, read(COUNT, "2")),
         ];
-        journal.check(right.clone()).unwrap();
-        for (wrong, because) in [
-            (saw(1, "7,"), "had returned before"),
-            (saw(1, ""), "found nothing"),
-            (saw(1, "8,"), "no beginning"),
-            (saw(COUNT, "3"), "nobody wrote"),
-            (enter(9, Outcome::Entered), "not there"),
-            (enter(8, Outcome::Refused), "refused as a whole"),
+        journal.check(valid.clone()).unwrap();
+        for (invalid, reason) in [
+            (read(1, "7,"), "had returned before"),
+            (read(1, ""), "found nothing"),
+            (read(1, "8,"), "no beginning"),
+            (read(COUNT, "3"), "nobody wrote"),
+            (append(9, Outcome::Appended), "not there"),
+            (append(8, Outcome::Rejected), "refused as a whole"),
         ] {
-            let calls = right.iter().cloned().chain([(60, 70, wrong)]);
+            let calls = valid.iter().cloned().chain([(60, 70, invalid)]);
             let seen = journal.check(calls).unwrap_err();
-            assert!(seen.contains(because), "{seen} does not contain {because:?}");
+            assert!(seen.contains(reason), "{seen} does not contain {reason:?}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::Seen;
+use super::Observed;
 use crate::history::{Call, Operation, Outcome};
 
 #[derive(Clone, Debug)]
@@ -41,9 +41,9 @@ pub(super) enum Step {
 /// A write with an unknown outcome is dropped if no client can have observed its value or its version, because searching all orders of many such writes is infeasible. A write with a TTL is kept, because its expiry may explain why the key is absent.
 pub(super) fn operations(
     operations: &[&Operation],
-    seen: &Seen,
+    observed: &Observed,
 ) -> Vec<porcupine_rs::Operation<KeyModel>> {
-    let versions: HashSet<u64> = seen.version_of.values().copied().collect();
+    let versions: HashSet<u64> = observed.version_of.values().copied().collect();
     let is_unseen_value = |operation: &&&Operation| match operation.outcome {
         Outcome::Refused(Some(version)) => !versions.contains(&version),
         Outcome::Exists => true,
@@ -58,10 +58,11 @@ pub(super) fn operations(
             (_, Outcome::NotApplied) | (Call::Get, Outcome::Unknown) => continue,
             (call, Outcome::Unknown) => {
                 return_time = i64::MAX;
-                let version = call.value().and_then(|value| seen.version_of.get(&value));
-                let is_seen = call.value().is_some_and(|value| seen.values.contains(&value));
-                let is_lasting = matches!(call, Call::Put(_) | Call::Create(_) | Call::Swap { .. });
-                if is_lasting && !is_seen && last_unseen < Some(operation.called) {
+                let version = call.value().and_then(|value| observed.version_of.get(&value));
+                let is_seen = call.value().is_some_and(|value| observed.values.contains(&value));
+                let is_without_ttl =
+                    matches!(call, Call::Put(_) | Call::Create(_) | Call::Swap { .. });
+                if is_without_ttl && !is_seen && last_unseen < Some(operation.called) {
                     continue;
                 }
                 outcome = version.map_or(outcome, |version| Outcome::Written(*version));
@@ -151,8 +152,8 @@ impl KeyState {
         let (call, outcome) = match step {
             Step::Call { call, outcome } => (call, outcome),
             Step::Expiry { value } => {
-                let is_there = self.content.is_some_and(|content| content.value == value);
-                return Some(if is_there { self.deleted() } else { self });
+                let is_current = self.content.is_some_and(|content| content.value == value);
+                return Some(if is_current { self.deleted() } else { self });
             }
         };
         match outcome {

@@ -35,12 +35,12 @@ pub struct Operation {
     pub invoked: Instant,
     /// [`NEVER`] if the operation did not return.
     pub returned: Instant,
-    pub did: Did,
+    pub action: Action,
 }
 
 /// The effect of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Did {
+pub enum Action {
     Put(Version, Expected),
     Delete(Version, Expected),
     /// Observed this version, or `None` if the key was absent. A failed condition also counts as a read.
@@ -71,41 +71,41 @@ pub fn check(history: &[Operation]) -> Result<(), Contradiction> {
     let versions: Vec<Version> = slots.keys().copied().collect();
     let slots: Vec<Slot> = slots.into_values().collect();
     check_conditions(&versions, &slots)?;
-    let place_of = |version: Version| versions.binary_search(&version).ok();
+    let index_of = |version: Version| versions.binary_search(&version).ok();
 
     // `(slot, is_read, operation)`, so that the write sorts first within its slot.
-    let mut placed: Vec<(usize, bool, Operation)> = Vec::with_capacity(history.len());
+    let mut assigned: Vec<(usize, bool, Operation)> = Vec::with_capacity(history.len());
     let mut absent_reads = Vec::new();
     for operation in history {
-        match operation.did {
-            Did::Put(version, _) | Did::Delete(version, _) => {
-                let place = place_of(version).expect("every write has its slot");
-                placed.push((place, false, *operation));
+        match operation.action {
+            Action::Put(version, _) | Action::Delete(version, _) => {
+                let index = index_of(version).expect("every write has its slot");
+                assigned.push((index, false, *operation));
             }
-            Did::Read(Some(version)) => {
-                let place = place_of(version).filter(|place| !slots[*place].absent);
-                let Some(place) = place else {
+            Action::Read(Some(version)) => {
+                let index = index_of(version).filter(|index| !slots[*index].absent);
+                let Some(index) = index else {
                     return Err(Contradiction(format!(
                         "a read saw version {version}, which nobody wrote: {operation:?}"
                     )));
                 };
-                placed.push((place, true, *operation));
+                assigned.push((index, true, *operation));
             }
-            Did::Read(None) => absent_reads.push(*operation),
+            Action::Read(None) => absent_reads.push(*operation),
         }
     }
-    place_absent_reads(absent_reads, &slots, &mut placed)?;
-    sweep(placed)
+    assign_absent_reads(absent_reads, &slots, &mut assigned)?;
+    sweep(assigned)
 }
 
 fn slots(history: &[Operation]) -> Result<BTreeMap<Version, Slot>, Contradiction> {
     let mut slots = BTreeMap::new();
     slots.insert(Version(0), Slot { write: None, absent: true });
     for operation in history {
-        let (version, absent) = match operation.did {
-            Did::Put(version, _) => (version, false),
-            Did::Delete(version, _) => (version, true),
-            Did::Read(_) => continue,
+        let (version, absent) = match operation.action {
+            Action::Put(version, _) => (version, false),
+            Action::Delete(version, _) => (version, true),
+            Action::Read(_) => continue,
         };
         if slots.insert(version, Slot { write: Some(*operation), absent }).is_some() {
             return Err(Contradiction(format!("two writes were given version {version}")));
@@ -116,20 +116,22 @@ fn slots(history: &[Operation]) -> Result<BTreeMap<Version, Slot>, Contradiction
 
 /// Checks the condition of each successful write against the preceding slot.
 fn check_conditions(versions: &[Version], slots: &[Slot]) -> Result<(), Contradiction> {
-    for (place, slot) in slots.iter().enumerate().skip(1) {
+    for (index, slot) in slots.iter().enumerate().skip(1) {
         let Some(write) = slot.write else { continue };
-        let (Did::Put(_, expected) | Did::Delete(_, expected)) = write.did else { continue };
-        let before = &slots[place - 1];
+        let (Action::Put(_, expected) | Action::Delete(_, expected)) = write.action else {
+            continue;
+        };
+        let before = &slots[index - 1];
         let holds = match expected {
             Expected::Anything => true,
             Expected::Absent => before.absent,
             Expected::Present => !before.absent,
-            Expected::Version(version) => !before.absent && versions[place - 1] == version,
+            Expected::Version(version) => !before.absent && versions[index - 1] == version,
         };
         if !holds {
             return Err(Contradiction(format!(
                 "a condition held that was false: {write:?} came after version {}",
-                versions[place - 1]
+                versions[index - 1]
             )));
         }
     }
@@ -137,46 +139,46 @@ fn check_conditions(versions: &[Version], slots: &[Slot]) -> Result<(), Contradi
 }
 
 /// Assigns each read of an absent key the earliest slot that real time allows.
-fn place_absent_reads(
+fn assign_absent_reads(
     mut reads: Vec<Operation>,
     slots: &[Slot],
-    placed: &mut Vec<(usize, bool, Operation)>,
+    assigned: &mut Vec<(usize, bool, Operation)>,
 ) -> Result<(), Contradiction> {
     reads.sort_by_key(|read| read.invoked);
     let mut returned: Vec<(Instant, usize)> =
-        placed.iter().map(|(place, _, operation)| (operation.returned, *place)).collect();
+        assigned.iter().map(|(index, _, operation)| (operation.returned, *index)).collect();
     returned.sort_unstable();
     let mut returned = returned.into_iter().peekable();
     // The slots of assigned reads that had not returned by the current invocation, by return time.
     let mut open: BTreeMap<Instant, usize> = BTreeMap::new();
     let mut floor = 0;
     for read in reads {
-        while let Some((_, place)) = returned.next_if(|(at, _)| *at < read.invoked) {
-            floor = floor.max(place);
+        while let Some((_, index)) = returned.next_if(|(at, _)| *at < read.invoked) {
+            floor = floor.max(index);
         }
         let later = open.split_off(&read.invoked);
         floor = open.into_values().fold(floor, usize::max);
         open = later;
-        let Some(place) = (floor..slots.len()).find(|place| slots[*place].absent) else {
+        let Some(index) = (floor..slots.len()).find(|index| slots[*index].absent) else {
             return Err(Contradiction(format!("a read found nothing where a value was: {read:?}")));
         };
-        let latest = open.entry(read.returned).or_insert(place);
-        *latest = (*latest).max(place);
-        placed.push((place, true, read));
+        let latest = open.entry(read.returned).or_insert(index);
+        *latest = (*latest).max(index);
+        assigned.push((index, true, read));
     }
     Ok(())
 }
 
-fn sweep(mut placed: Vec<(usize, bool, Operation)>) -> Result<(), Contradiction> {
-    placed.sort_by_key(|(place, is_read, operation)| (*place, *is_read, operation.invoked));
+fn sweep(mut assigned: Vec<(usize, bool, Operation)>) -> Result<(), Contradiction> {
+    assigned.sort_by_key(|(index, is_read, operation)| (*index, *is_read, operation.invoked));
     let mut latest: Option<Operation> = None;
     let mut start = 0;
-    while start < placed.len() {
+    while start < assigned.len() {
         // Reads of one slot may be in any order, so they are compared only with the preceding operations.
         let same =
-            |it: &&(usize, bool, Operation)| (it.0, it.1) == (placed[start].0, placed[start].1);
-        let end = start + placed[start..].iter().take_while(same).count();
-        for (_, _, operation) in &placed[start..end] {
+            |it: &&(usize, bool, Operation)| (it.0, it.1) == (assigned[start].0, assigned[start].1);
+        let end = start + assigned[start..].iter().take_while(same).count();
+        for (_, _, operation) in &assigned[start..end] {
             if let Some(before) = latest
                 && operation.returned < before.invoked
             {
@@ -185,7 +187,7 @@ fn sweep(mut placed: Vec<(usize, bool, Operation)>) -> Result<(), Contradiction>
                 )));
             }
         }
-        for (_, _, operation) in &placed[start..end] {
+        for (_, _, operation) in &assigned[start..end] {
             if latest.is_none_or(|before| before.invoked < operation.invoked) {
                 latest = Some(*operation);
             }

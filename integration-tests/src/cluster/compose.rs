@@ -8,14 +8,14 @@ use anyhow::{Context, ensure};
 use kvapi::{Client, ClientOptions, Endpoint};
 use rustix::process::Signal;
 
-use super::process::Place;
+use super::process::Location;
 use super::{Cluster, Node, READY_DEADLINE};
 use crate::command::output_of;
 use crate::network::Host;
 
 const FILES: [&str; 2] = ["docker-compose.yml", "integration-tests/docker-compose.spares.yml"];
 const NODES: usize = 6;
-const FOUNDERS: usize = 3;
+const INITIAL_NODES: usize = 3;
 const PEER_PORT: u16 = 7401;
 /// Timeout for Docker to start a container.
 const START_DEADLINE: Duration = Duration::from_secs(30);
@@ -29,7 +29,8 @@ impl Cluster {
         create.env("RINGKV_NODES_PER_MACHINE", NODES.to_string());
         let mut nodes = Vec::new();
         for index in 0..NODES {
-            let (name, zone) = (format!("n{}", index + 1), format!("z{}", index % FOUNDERS + 1));
+            let (name, zone) =
+                (format!("n{}", index + 1), format!("z{}", index % INITIAL_NODES + 1));
             let node = Node::new(directory.path(), name, zone, PathBuf::new())?;
             create.env(format!("RINGKV_N{}_PORT", index + 1), node.client_port().to_string());
             nodes.push(node);
@@ -38,7 +39,7 @@ impl Cluster {
         for node in &mut nodes {
             let container = project.container(&node.name)?;
             node.data_dir = container.inspect("{{(index .Mounts 0).Source}}")?.into();
-            node.place = Place::Container(container);
+            node.location = Location::Container(container);
         }
         let endpoints: Vec<Endpoint> =
             nodes.iter().map(|node| node.client_address().parse()).collect::<Result<_, _>>()?;
@@ -48,16 +49,16 @@ impl Cluster {
             nodes,
             partitions: 0,
             client: Client::new(&endpoints, options),
-            program: PathBuf::new(),
+            binary: PathBuf::new(),
             arguments: Vec::new(),
             preload: None,
             credentials: None,
             directory: Some(directory),
             _project: Some(project),
         };
-        cluster.nodes[..FOUNDERS].iter().try_for_each(Node::start)?;
+        cluster.nodes[..INITIAL_NODES].iter().try_for_each(Node::start)?;
         output_of(&mut init.start_command())?;
-        cluster.nodes[FOUNDERS..].iter().try_for_each(Node::start)?;
+        cluster.nodes[INITIAL_NODES..].iter().try_for_each(Node::start)?;
         cluster.wait_ready().await?;
         cluster.partitions = cluster.status(0).await?.partitions;
         Ok(cluster)
@@ -119,9 +120,9 @@ impl Container {
 
     /// Returns the container's network host, which changes with each start.
     pub(super) fn host(&self) -> anyhow::Result<Host> {
-        let told = self
+        let output = self
             .inspect("{{.State.Pid}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}")?;
-        let (pid, address) = told.split_once(' ').context("a container has no address")?;
+        let (pid, address) = output.split_once(' ').context("a container has no address")?;
         Host::open(&format!("/proc/{pid}/ns/net"), address.parse()?, PEER_PORT)
     }
 

@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use kvapi::{ClientCredentials, Security};
 
-use super::{Node, find_program};
+use super::{Node, find_binary};
 use crate::wire;
 
 /// A credentials directory, and an administrator's client settings.
@@ -21,9 +21,9 @@ pub struct Credentials {
 impl Credentials {
     /// Generates credentials for `nodes` below `root`, and configures the nodes to use them.
     pub(super) fn create(root: &Path, nodes: &mut [Node]) -> anyhow::Result<Self> {
-        let made = Self::make(root, nodes)?;
-        nodes.iter_mut().for_each(|node| made.give(node));
-        Ok(made)
+        let credentials = Self::make(root, nodes)?;
+        nodes.iter_mut().for_each(|node| credentials.configure(node));
+        Ok(credentials)
     }
 
     /// Generates credentials for `nodes` below `root`.
@@ -43,7 +43,7 @@ impl Credentials {
     /// Generates credentials for another node, and configures the node to use them.
     pub(super) fn add(&self, node: &mut Node) -> anyhow::Result<()> {
         run(&self.directory, &["add", &spec(node)])?;
-        self.give(node);
+        self.configure(node);
         Ok(())
     }
 
@@ -57,9 +57,9 @@ impl Credentials {
         client(&self.directory, token)
     }
 
-    fn give(&self, node: &mut Node) {
+    fn configure(&self, node: &mut Node) {
         node.set_credentials(&self.directory);
-        wire::secure(node.client_address(), self.security.clone());
+        wire::set_security(node.client_address(), self.security.clone());
     }
 }
 
@@ -68,20 +68,20 @@ fn spec(node: &Node) -> String {
 }
 
 fn client(directory: &Path, token: &str) -> anyhow::Result<Security> {
-    let authorities = fs::read(directory.join("ca.crt"))?;
+    let ca_certificates = fs::read(directory.join("ca.crt"))?;
     let credentials =
-        ClientCredentials { authorities: &authorities, token: Some(token), certificate: None };
+        ClientCredentials { authorities: &ca_certificates, token: Some(token), certificate: None };
     Ok(Security::new(&credentials)?)
 }
 
 fn run(directory: &Path, arguments: &[&str]) -> anyhow::Result<()> {
     let (command, others) = arguments.split_first().context("a command")?;
-    let output = Command::new(find_program("kvctl", "KVCTL")?)
+    let output = Command::new(find_binary("kvctl", "KVCTL")?)
         .args(["credentials", command, "--dir"])
         .arg(directory)
         .args(others)
         .output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "kvctl credentials {arguments:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "kvctl credentials {arguments:?}: {stderr}");
     Ok(())
 }

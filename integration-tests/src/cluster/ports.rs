@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reserved_port_is_not_given_again_until_it_is_dropped() -> anyhow::Result<()> {
+    fn a_reserved_port_is_not_reused_until_it_is_dropped() -> anyhow::Result<()> {
         let held: Vec<Reservation> = (0..50).map(|_| reserve()).collect::<Result<_, _>>()?;
         let mut ports: Vec<u16> = held.iter().map(Reservation::port).collect();
         ports.sort_unstable();

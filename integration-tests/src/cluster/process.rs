@@ -21,7 +21,7 @@ const NODES_PER_MACHINE: &str = "12";
 
 /// Where a node runs.
 #[derive(Debug)]
-pub(super) enum Place {
+pub(super) enum Location {
     /// On the test's own loopback interface.
     Loopback,
     /// In a network namespace.
@@ -40,10 +40,10 @@ pub struct Node {
     pub data_dir: PathBuf,
     /// The file that receives the node's stdout and stderr.
     pub log_path: PathBuf,
-    pub(super) place: Place,
+    pub(super) location: Location,
     client: Reservation,
     pub(super) peer: Reservation,
-    program: Mutex<PathBuf>,
+    binary: Mutex<PathBuf>,
     arguments: Vec<String>,
     /// Arguments for this node only.
     own_arguments: Vec<String>,
@@ -59,22 +59,22 @@ impl Node {
         root: &Path,
         name: String,
         zone: String,
-        program: PathBuf,
+        binary: PathBuf,
     ) -> anyhow::Result<Self> {
         let home = root.join(&name);
         fs::create_dir_all(&home).context("cannot make a node's directory")?;
         let peer = ports::reserve()?;
-        let place = match network::is_own() {
-            true => Place::Host(Host::create(peer.port())?),
-            false => Place::Loopback,
+        let location = match network::has_own_network() {
+            true => Location::Host(Host::create(peer.port())?),
+            false => Location::Loopback,
         };
         Ok(Self {
-            place,
+            location,
             data_dir: home.join("data"),
             log_path: home.join("log"),
             client: ports::reserve()?,
             peer,
-            program: Mutex::new(program),
+            binary: Mutex::new(binary),
             arguments: Vec::new(),
             own_arguments: Vec::new(),
             environment: Vec::new(),
@@ -90,12 +90,12 @@ impl Node {
     }
 
     /// Changes the node's binary. Takes effect at its next start.
-    pub fn set_program(&self, program: &Path) {
-        program.clone_into(&mut self.program.lock().unwrap_or_else(PoisonError::into_inner));
+    pub fn set_binary(&self, binary: &Path) {
+        binary.clone_into(&mut self.binary.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    pub fn program(&self) -> PathBuf {
-        self.program.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn binary(&self) -> PathBuf {
+        self.binary.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(super) fn set_own_arguments(&mut self, arguments: &[&str]) {
@@ -130,18 +130,18 @@ impl Node {
     }
 
     fn address(&self, port: &Reservation) -> String {
-        match &self.place {
-            Place::Host(host) => format!("{}:{}", host.address, port.port()),
-            Place::Loopback | Place::Container(_) => port.address(),
+        match &self.location {
+            Location::Host(host) => format!("{}:{}", host.address, port.port()),
+            Location::Loopback | Location::Container(_) => port.address(),
         }
     }
 
     /// Returns the node's network host, for injecting network faults.
     pub fn host(&self) -> anyhow::Result<Host> {
-        match &self.place {
-            Place::Loopback => bail!("networks are cut only under scripts/own-network"),
-            Place::Host(host) => Ok(host.clone()),
-            Place::Container(container) => container.host(),
+        match &self.location {
+            Location::Loopback => bail!("networks are cut only under scripts/own-network"),
+            Location::Host(host) => Ok(host.clone()),
+            Location::Container(container) => container.host(),
         }
     }
 
@@ -157,18 +157,18 @@ impl Node {
         let mut command = self.command();
         let started = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
         *child = Some(started.with_context(|| format!("cannot start {command:?}"))?);
-        match &self.place {
-            Place::Container(container) => container.wait_running(),
-            Place::Loopback | Place::Host(_) => Ok(()),
+        match &self.location {
+            Location::Container(container) => container.wait_running(),
+            Location::Loopback | Location::Host(_) => Ok(()),
         }
     }
 
     fn command(&self) -> Command {
-        let mut command = match &self.place {
-            Place::Container(container) => return container.start_command(),
-            Place::Loopback => Command::new(self.program()),
-            Place::Host(host) => {
-                let mut command = host.command(self.program());
+        let mut command = match &self.location {
+            Location::Container(container) => return container.start_command(),
+            Location::Loopback => Command::new(self.binary()),
+            Location::Host(host) => {
+                let mut command = host.command(self.binary());
                 command.args(self.credentials.is_none().then_some("--insecure"));
                 command
             }
@@ -213,7 +213,7 @@ impl Node {
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         let child = self.child();
         let Some(child) = child.as_ref() else { bail!("{} is not running", self.name) };
-        if let Place::Container(container) = &self.place {
+        if let Location::Container(container) = &self.location {
             return container.signal(signal);
         }
         // The child has not been reaped, so its PID cannot have been reused.
@@ -225,9 +225,9 @@ impl Node {
     /// Sends SIGKILL, which also works on a paused process, and waits for the exit.
     pub fn kill(&self) -> anyhow::Result<()> {
         let Some(mut child) = self.child().take() else { bail!("{} is not running", self.name) };
-        match &self.place {
-            Place::Container(container) => container.signal(Signal::KILL)?,
-            Place::Loopback | Place::Host(_) => {
+        match &self.location {
+            Location::Container(container) => container.signal(Signal::KILL)?,
+            Location::Loopback | Location::Host(_) => {
                 child.kill().with_context(|| format!("cannot kill {}", self.name))?;
             }
         }
@@ -249,12 +249,12 @@ impl Node {
     pub async fn terminate(&self, deadline: Duration) -> anyhow::Result<(Duration, ExitStatus)> {
         let started = Instant::now();
         self.signal(Signal::TERM)?;
-        let status = self.ended(deadline).await?;
+        let status = self.wait_exit(deadline).await?;
         Ok((started.elapsed(), status))
     }
 
     /// Waits until the process exits.
-    pub async fn ended(&self, deadline: Duration) -> anyhow::Result<ExitStatus> {
+    pub async fn wait_exit(&self, deadline: Duration) -> anyhow::Result<ExitStatus> {
         let what = format!("{} to exit", self.name);
         let status =
             wait_for(&what, deadline, async || match self.child().as_mut().map(Child::try_wait) {
@@ -325,7 +325,7 @@ impl Node {
     }
 
     /// Kills the process if it is running, and ignores errors.
-    pub(super) fn end(&self) {
+    pub(super) fn kill_quietly(&self) {
         if let Some(mut child) = self.child().take() {
             // Both calls fail only if the process has already exited.
             let _ = child.kill();

@@ -46,10 +46,10 @@ impl Host {
     }
 
     /// Returns a command that runs in the namespace.
-    pub fn command(&self, program: impl AsRef<Path>) -> Command {
+    pub fn command(&self, binary: impl AsRef<Path>) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/proc/{}/fd/{}", process::id(), self.namespace.as_raw_fd()));
-        command.arg(program.as_ref());
+        command.arg(binary.as_ref());
         command
     }
 

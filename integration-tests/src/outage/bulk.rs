@@ -173,7 +173,7 @@ impl Bulk {
         let started = Instant::now();
         loop {
             let exchange = match Box::pin(wire.exchange(request, REQUEST_TIMEOUT)).await {
-                Exchange::Answered(reply) if matches!(reply.status, 200 | 204 | 404) => {
+                Exchange::Responded(reply) if matches!(reply.status, 200 | 204 | 404) => {
                     return Ok(reply);
                 }
                 other => other,
@@ -215,7 +215,7 @@ impl Errors {
     /// Counts a failed attempt, and prints the first of each kind.
     pub fn count_failure(&mut self, request: &Request, exchange: &Exchange) {
         let kind = match exchange {
-            Exchange::Answered(reply) => match reply.problem() {
+            Exchange::Responded(reply) => match reply.problem() {
                 Some(problem) => format!("{} {}", reply.status, problem.code.as_str()),
                 None => reply.status.to_string(),
             },
@@ -243,13 +243,13 @@ impl Errors {
 /// Formats the response, or the reason why there was none.
 pub fn describe(exchange: &Exchange) -> String {
     match exchange {
-        Exchange::Answered(reply) => reply.to_string(),
+        Exchange::Responded(reply) => reply.to_string(),
         Exchange::NotSent(reason) | Exchange::Lost(reason) => reason.clone(),
     }
 }
 
 fn is_throttled(exchange: &Exchange) -> bool {
-    let Exchange::Answered(reply) = exchange else { return false };
+    let Exchange::Responded(reply) = exchange else { return false };
     reply.header("retry-after").is_some()
         && reply.problem().is_some_and(|problem| problem.code == ProblemCode::Overloaded)
 }

@@ -99,7 +99,7 @@ impl Drop for Volume {
 /// Starts a cluster with a node on each volume, and waits until every node is ready.
 pub async fn start_on(volumes: &[Volume], options: ClusterOptions) -> anyhow::Result<Cluster> {
     let options = ClusterOptions { nodes: volumes.len(), ..options };
-    let cluster = Box::pin(Cluster::start_unfounded(options)).await?;
+    let cluster = Box::pin(Cluster::start_without_bootstrap(options)).await?;
     for (node, volume) in cluster.nodes().iter().zip(volumes) {
         node.kill()?;
         volume.attach(node)?;
@@ -110,7 +110,7 @@ pub async fn start_on(volumes: &[Volume], options: ClusterOptions) -> anyhow::Re
     for node in cluster.running() {
         cluster.wait_status(node, "/livez", 200).await?;
     }
-    Box::pin(cluster.found()).await?;
+    Box::pin(cluster.bootstrap()).await?;
     cluster.wait_ready().await?;
     Ok(cluster)
 }

@@ -8,23 +8,24 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvcore::partition::{
-    Action, Command, Condition, Lifetime, Once, Settled, Write, WriteOutcome, WriteResult,
+    Action, Command, Condition, IdempotencyKey, Lifetime, StoredResult, Write, WriteOutcome,
+    WriteResult,
 };
 use kvcore::{Event, GroupId, Level, Rejection, Reply, Version};
 
 use super::journal;
 use super::profile::{MICROS, MILLIS, SECONDS};
 use super::report::Violation;
-use super::world::{Asker, Happening, Read, World};
+use super::world::{Read, Requester, SimEvent, World};
 use crate::checker::journal as journals;
 use crate::checker::versioned::NEVER;
 
 /// The request timeout of `LongTimeout` clients, including retries.
-const PATIENCE: u64 = 2 * SECONDS;
+const LONG_TIMEOUT: u64 = 2 * SECONDS;
 /// The request timeout of all other clients. It is short so that an isolated leader does not block them.
-const IMPATIENCE: u64 = 120 * MILLIS;
+const SHORT_TIMEOUT: u64 = 120 * MILLIS;
 /// How long idempotency records are kept: several times longer than any client retries.
-const WINDOW_MS: u64 = 10_000;
+const IDEMPOTENCY_WINDOW_MS: u64 = 10_000;
 /// The range of TTLs for expiring values.
 const LIFETIME_MS: std::ops::Range<u64> = 50..2500;
 
@@ -39,15 +40,15 @@ pub struct Attempt {
 
 /// The response to an attempt.
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum Response {
     /// The outcome of a write.
     Written(WriteOutcome),
     /// The result of a read.
-    Saw(Read),
+    Read(Read),
     /// The TTL of the value with this version was changed. `None` if the key was absent.
     Touched(Option<Version>),
     /// The entry was appended to the journal at this position.
-    Entered(u64),
+    Appended(u64),
     /// The request was not applied. Carries the leader hint, if any.
     NotApplied(Option<usize>),
     /// The outcome is unknown.
@@ -56,15 +57,15 @@ pub enum Answer {
 
 /// The operation that a request performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum ClientOperation {
     Put(Condition),
     Delete(Condition),
     /// Changes the TTL of the value.
     Touch,
     /// Appends an entry to a journal, with an atomic batch.
-    Enter {
+    Append {
         /// Whether the batch includes a failing condition, so that none of its writes may take effect.
-        is_doomed: bool,
+        must_fail: bool,
     },
     Read,
 }
@@ -75,7 +76,7 @@ pub struct Request {
     client: usize,
     /// The index in `World::keys`.
     pub key: usize,
-    pub wish: Wish,
+    pub operation: ClientOperation,
     /// The TTL of the value.
     pub lifetime: Lifetime,
     /// The journal key to read, if the request reads a journal.
@@ -86,28 +87,28 @@ pub struct Request {
     pub returned: u64,
     attempts: u32,
     /// Whether an attempt is in flight.
-    open: bool,
-    named: bool,
+    in_flight: bool,
+    has_idempotency_key: bool,
     /// Whether an earlier attempt had an unknown outcome.
     in_doubt: bool,
     /// Whether this read has committed a `Command::Tick` because it found a value that may have expired.
-    pub(super) is_timed: bool,
+    pub(super) has_ticked: bool,
     /// The value of the last attempt.
     pub value: Bytes,
     /// The values of the attempts that were rejected as not applied.
-    pub refused: Vec<Bytes>,
+    pub rejected: Vec<Bytes>,
     /// The final response.
-    pub answer: Option<Answer>,
+    pub response: Option<Response>,
 }
 
 /// The workload and timeout of a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Habit {
+pub enum ClientKind {
     /// Reads and writes with `LONG_TIMEOUT`.
     #[default]
-    Patient,
+    LongTimeout,
     /// Reads and writes with `SHORT_TIMEOUT`.
-    Impatient,
+    ShortTimeout,
     /// Only reads, with `SHORT_TIMEOUT`.
     Reader,
 }
@@ -115,8 +116,8 @@ pub enum Habit {
 /// A client with at most one request in progress.
 #[derive(Clone, Debug, Default)]
 pub struct Client {
-    habit: Habit,
-    busy: Option<usize>,
+    kind: ClientKind,
+    current_request: Option<usize>,
     leaders: BTreeMap<GroupId, usize>,
     versions: BTreeMap<usize, Option<Version>>,
 }
@@ -125,23 +126,22 @@ impl Client {
     /// Creates `count` clients, cycling through the kinds.
     #[must_use]
     pub fn all(count: usize) -> Vec<Self> {
-        let habits = [Habit::Patient, Habit::Impatient, Habit::Reader];
-        let client =
-            |number: usize| Self { habit: habits[number % habits.len()], ..Self::default() };
+        let kinds = [ClientKind::LongTimeout, ClientKind::ShortTimeout, ClientKind::Reader];
+        let client = |number: usize| Self { kind: kinds[number % kinds.len()], ..Self::default() };
         (0..count).map(client).collect()
     }
 
-    fn patience(&self) -> u64 {
-        match self.habit {
-            Habit::Patient => PATIENCE,
-            Habit::Impatient | Habit::Reader => IMPATIENCE,
+    fn timeout(&self) -> u64 {
+        match self.kind {
+            ClientKind::LongTimeout => LONG_TIMEOUT,
+            ClientKind::ShortTimeout | ClientKind::Reader => SHORT_TIMEOUT,
         }
     }
 }
 
 impl World {
-    pub(super) fn client_acts(&mut self, client: usize) {
-        if self.clearing || self.clients[client].busy.is_some() {
+    pub(super) fn start_request(&mut self, client: usize) {
+        if self.is_healing || self.clients[client].current_request.is_some() {
             return;
         }
         let key = self.rng.index(self.keys.len());
@@ -152,7 +152,7 @@ impl World {
             (2, _) => Condition::Present,
             _ => Condition::Always,
         };
-        let reads_only = self.clients[client].habit == Habit::Reader;
+        let reads_only = self.clients[client].kind == ClientKind::Reader;
         let is_journal = self.keys[key].is_journal;
         let lifetime = match self.rng.index(8) {
             _ if self.usable_level() < Level::TTL_AND_BATCHES => Lifetime::Unlimited,
@@ -160,41 +160,41 @@ impl World {
             1..4 => Lifetime::Millis(self.rng.within(&LIFETIME_MS)),
             _ => Lifetime::Unlimited,
         };
-        let wish = match self.rng.index(20) {
-            0..9 => Wish::Read,
-            _ if reads_only => Wish::Read,
-            _ if is_journal => Wish::Enter { is_doomed: self.rng.chance(200) },
-            9..17 => Wish::Put(condition),
-            17 if self.usable_level() >= Level::TTL_AND_BATCHES => Wish::Touch,
-            _ => Wish::Delete(condition),
+        let operation = match self.rng.index(20) {
+            0..9 => ClientOperation::Read,
+            _ if reads_only => ClientOperation::Read,
+            _ if is_journal => ClientOperation::Append { must_fail: self.rng.chance(200) },
+            9..17 => ClientOperation::Put(condition),
+            17 if self.usable_level() >= Level::TTL_AND_BATCHES => ClientOperation::Touch,
+            _ => ClientOperation::Delete(condition),
         };
-        let named = match wish {
-            Wish::Put(_) => self.rng.chance(300),
-            Wish::Enter { .. } => true,
-            Wish::Delete(_) | Wish::Touch | Wish::Read => false,
+        let has_idempotency_key = match operation {
+            ClientOperation::Put(_) => self.rng.chance(300),
+            ClientOperation::Append { .. } => true,
+            ClientOperation::Delete(_) | ClientOperation::Touch | ClientOperation::Read => false,
         };
         let request = self.requests.len();
         self.requests.push(Request {
             client,
             key,
-            wish,
+            operation,
             lifetime,
             part: self.rng.index(journals::PARTS),
             invoked: self.now,
             returned: NEVER,
             attempts: 0,
-            open: false,
-            named,
+            in_flight: false,
+            has_idempotency_key,
             in_doubt: false,
-            is_timed: false,
+            has_ticked: false,
             value: Bytes::new(),
-            refused: Vec::new(),
-            answer: None,
+            rejected: Vec::new(),
+            response: None,
         });
-        self.clients[client].busy = Some(request);
+        self.clients[client].current_request = Some(request);
         self.attempt(request);
-        let patience = self.clients[client].patience();
-        self.after(patience, Happening::ClientGivesUp { request });
+        let timeout = self.clients[client].timeout();
+        self.after(timeout, SimEvent::ClientTimesOut { request });
     }
 
     fn attempt(&mut self, number: usize) {
@@ -206,45 +206,45 @@ impl World {
             false => Bytes::from(format!("{}:{}", self.values, "x".repeat(padding))),
         };
         request.attempts += 1;
-        request.open = true;
-        request.is_timed = false;
-        if !request.named || request.attempts == 1 {
+        request.in_flight = true;
+        request.has_ticked = false;
+        if !request.has_idempotency_key || request.attempts == 1 {
             request.value = value;
         }
         let group = GroupId::of_partition(self.keys[request.key].partition);
         let attempt = Attempt { request: number, number: request.attempts };
         let hint = self.clients[request.client].leaders.get(&group).copied();
         // Reads often ignore the hint, to check that a deposed leader rejects them.
-        let stray = if request.wish == Wish::Read { 400 } else { 100 };
+        let misroute_per_mille = if request.operation == ClientOperation::Read { 400 } else { 100 };
         let node = match hint {
-            Some(node) if !self.rng.chance(stray) => node,
+            Some(node) if !self.rng.chance(misroute_per_mille) => node,
             _ => self.rng.index(self.nodes.len()),
         };
         let delay = self.rng.within(&(50 * MICROS..MILLIS));
-        self.after(delay, Happening::RequestArrives { node, attempt });
+        self.after(delay, SimEvent::RequestArrives { node, attempt });
     }
 
     fn is_current(&self, attempt: Attempt) -> bool {
         let request = &self.requests[attempt.request];
-        request.answer.is_none() && request.open && request.attempts == attempt.number
+        request.response.is_none() && request.in_flight && request.attempts == attempt.number
     }
 
     pub(super) fn request_arrives(&mut self, node: usize, attempt: Attempt) {
         if self.nodes[node].process.is_none() {
-            self.answer(attempt, Answer::NotApplied(None));
+            self.respond(attempt, Response::NotApplied(None));
             return;
         }
         let key = self.keys[self.requests[attempt.request].key].clone();
-        if self.requests[attempt.request].wish == Wish::Read {
+        if self.requests[attempt.request].operation == ClientOperation::Read {
             self.read_arrives(node, attempt);
             return;
         }
         let Some(command) = self.command_of(node, attempt) else {
-            self.answer(attempt, Answer::NotApplied(None));
+            self.respond(attempt, Response::NotApplied(None));
             return;
         };
         let (partition, group) = (key.partition, GroupId::of_partition(key.partition));
-        self.ask(node, group, Asker::Client(attempt), |reply| Event::Write {
+        self.submit(node, group, Requester::Client(attempt), |reply| Event::Write {
             partition,
             command,
             reply,
@@ -254,58 +254,65 @@ impl World {
     /// Builds the command for a write attempt. Returns `None` if the node's feature level does not support it.
     fn command_of(&self, node: usize, attempt: Attempt) -> Option<Command> {
         let request = &self.requests[attempt.request];
-        let Request { named, lifetime, .. } = *request;
+        let Request { has_idempotency_key, lifetime, .. } = *request;
         let (key, value) = (self.keys[request.key].bytes.clone(), request.value.clone());
-        let (action, condition) = match request.wish {
-            Wish::Put(condition) if !named && lifetime == Lifetime::Unlimited => {
+        let (action, condition) = match request.operation {
+            ClientOperation::Put(condition)
+                if !has_idempotency_key && lifetime == Lifetime::Unlimited =>
+            {
                 return Some(Command::Put { key, value, content_type: None, condition });
             }
-            Wish::Put(condition) => {
+            ClientOperation::Put(condition) => {
                 (Action::Put { value, content_type: None, lifetime }, condition)
             }
-            Wish::Delete(condition) => return Some(Command::Delete { key, condition }),
-            Wish::Touch => (Action::Touch { lifetime }, Condition::Always),
-            Wish::Enter { is_doomed } => {
-                let once = self.name_of(node, attempt)?;
-                return Some(journal::entering(&key, &value, &once, is_doomed));
+            ClientOperation::Delete(condition) => return Some(Command::Delete { key, condition }),
+            ClientOperation::Touch => (Action::Touch { lifetime }, Condition::Always),
+            ClientOperation::Append { must_fail } => {
+                let idempotency_key = self.idempotency_key_of(node, attempt)?;
+                return Some(journal::append_command(&key, &value, &idempotency_key, must_fail));
             }
-            Wish::Read => return None,
+            ClientOperation::Read => return None,
         };
-        let once = self.name_of(node, attempt)?;
-        let write = Write { key, action, condition, once: named.then_some(once) };
+        let idempotency_key = self.idempotency_key_of(node, attempt)?;
+        let write = Write {
+            key,
+            action,
+            condition,
+            idempotency_key: has_idempotency_key.then_some(idempotency_key),
+        };
         let view = self.nodes[node].process.as_ref()?.core.view()?;
         if view.level < Level::WATCHES_AND_TOKENS || attempt.request.is_multiple_of(2) {
             return Some(Command::Write(write));
         }
         let (action, condition) = (Action::Delete, Condition::Version(Version(u64::MAX)));
-        let refused = Write { key: write.key.clone(), action, condition, once: None };
-        Some(Command::Series(vec![refused, write]))
+        let rejected = Write { key: write.key.clone(), action, condition, idempotency_key: None };
+        Some(Command::Series(vec![rejected, write]))
     }
 
     /// Builds the idempotency key of a request. Returns `None` if the node's feature level does not support it.
-    fn name_of(&self, node: usize, attempt: Attempt) -> Option<Once> {
+    fn idempotency_key_of(&self, node: usize, attempt: Attempt) -> Option<IdempotencyKey> {
         let process = self.nodes[node].process.as_ref()?;
         process.core.view().filter(|view| view.level >= Level::TTL_AND_BATCHES)?;
-        let taken_ms = process.clock.unix_ms(self.nodes[node].clock.local(self.now));
-        let name = format!("r{}", attempt.request);
-        Some(Once { name, place: 0, taken_ms, window_ms: WINDOW_MS })
+        let received_ms = process.clock.unix_ms(self.nodes[node].clock.local(self.now));
+        let text = format!("r{}", attempt.request);
+        Some(IdempotencyKey { text, position: 0, received_ms, window_ms: IDEMPOTENCY_WINDOW_MS })
     }
 
     /// Handles a core's reply to a client's attempt.
-    pub(super) fn answered(&mut self, number: usize, attempt: Attempt, reply: Reply) {
+    pub(super) fn handle_client_reply(&mut self, number: usize, attempt: Attempt, reply: Reply) {
         let hint = |leader: Option<placement::NodeId>| {
             leader.and_then(|leader| self.nodes.iter().position(|node| node.id == leader))
         };
-        let answer = match reply {
+        let response = match reply {
             Reply::Written(WriteOutcome::Ticked) => {
-                self.requests[attempt.request].is_timed = true;
-                return self.ask_for_round(number, attempt);
+                self.requests[attempt.request].has_ticked = true;
+                return self.request_quorum_read(number, attempt);
             }
             Reply::Written(WriteOutcome::ReadOnly { .. }) => {
-                self.counters.read_only_refusals += 1;
-                Answer::NotApplied(None)
+                self.counters.read_only_rejections += 1;
+                Response::NotApplied(None)
             }
-            Reply::Written(outcome) => decided(outcome),
+            Reply::Written(outcome) => response_of(outcome),
             Reply::Readable => {
                 self.counters.round_reads += 1;
                 match self.look_up(number, attempt) {
@@ -314,30 +321,32 @@ impl World {
                         if !self.setup.faults.expiry_unlogged {
                             return self.tick_clock(number, attempt);
                         }
-                        Answer::Saw(None)
+                        Response::Read(None)
                     }
-                    Ok(read) => Answer::Saw(read),
-                    Err(_) => Answer::Unknown,
+                    Ok(read) => Response::Read(read),
+                    Err(_) => Response::Unknown,
                 }
             }
-            Reply::Refused(Rejection::NotLeader { leader, .. }) => Answer::NotApplied(hint(leader)),
-            Reply::Refused(_) => Answer::NotApplied(None),
-            Reply::Unknown | Reply::Done | Reply::Cluster(_) => Answer::Unknown,
+            Reply::Rejected(Rejection::NotLeader { leader, .. }) => {
+                Response::NotApplied(hint(leader))
+            }
+            Reply::Rejected(_) => Response::NotApplied(None),
+            Reply::Unknown | Reply::Done | Reply::Cluster(_) => Response::Unknown,
         };
-        self.answer(attempt, answer);
+        self.respond(attempt, response);
     }
 
-    pub(super) fn answer(&mut self, attempt: Attempt, answer: Answer) {
+    pub(super) fn respond(&mut self, attempt: Attempt, response: Response) {
         let delay = self.rng.within(&(50 * MICROS..MILLIS));
-        self.after(delay, Happening::ClientHears { attempt, answer });
+        self.after(delay, SimEvent::ResponseArrives { attempt, response });
     }
 
-    pub(super) fn client_hears(
+    pub(super) fn response_arrives(
         &mut self,
         attempt: Attempt,
-        answer: Answer,
+        response: Response,
     ) -> Result<(), Violation> {
-        i1_acknowledged_writes_are_committed(self, attempt, &answer)?;
+        i1_acknowledged_writes_are_committed(self, attempt, &response)?;
         if !self.is_current(attempt) {
             return Ok(());
         }
@@ -346,99 +355,102 @@ impl World {
             (request.client, GroupId::of_partition(self.keys[request.key].partition))
         };
         let request = &mut self.requests[attempt.request];
-        let goes_on = request.named && matches!(answer, Answer::Unknown);
-        request.in_doubt |= goes_on;
-        let answer = if goes_on { Answer::NotApplied(None) } else { answer };
-        if let Answer::NotApplied(leader) = answer {
-            self.counters.requests_refused += 1;
-            let patience = self.clients[client].patience();
+        let should_retry = request.has_idempotency_key && matches!(response, Response::Unknown);
+        request.in_doubt |= should_retry;
+        let response = if should_retry { Response::NotApplied(None) } else { response };
+        if let Response::NotApplied(leader) = response {
+            self.counters.requests_rejected += 1;
+            let timeout = self.clients[client].timeout();
             let request = &mut self.requests[attempt.request];
-            request.open = false;
-            if !request.named {
+            request.in_flight = false;
+            if !request.has_idempotency_key {
                 let value = request.value.clone();
-                request.refused.push(value);
+                request.rejected.push(value);
             }
             match leader {
                 Some(leader) => self.clients[client].leaders.insert(group, leader),
                 None => self.clients[client].leaders.remove(&group),
             };
-            if self.now < request.invoked + patience && !self.clearing {
+            if self.now < request.invoked + timeout && !self.is_healing {
                 let request = attempt.request;
                 let wait = if leader.is_some() { 0..MILLIS } else { MILLIS..30 * MILLIS };
                 let wait = self.rng.within(&wait);
-                self.after(wait, Happening::ClientTriesAgain { request });
+                self.after(wait, SimEvent::ClientRetries { request });
             } else {
                 let request = &mut self.requests[attempt.request];
-                request.answer = request.in_doubt.then_some(Answer::Unknown);
+                request.response = request.in_doubt.then_some(Response::Unknown);
                 self.finish(attempt.request);
             }
             return Ok(());
         }
-        let seen = match &answer {
-            Answer::Written(WriteOutcome::Put(version)) => Some(Some(*version)),
-            Answer::Written(WriteOutcome::Deleted(_)) => Some(None),
-            Answer::Written(WriteOutcome::ConditionFailed(version)) => Some(*version),
-            Answer::Saw(read) => Some(read.as_ref().map(|found| found.version)),
-            Answer::Touched(version) => Some(*version),
-            Answer::Written(
+        let seen = match &response {
+            Response::Written(WriteOutcome::Put(version)) => Some(Some(*version)),
+            Response::Written(WriteOutcome::Deleted(_)) => Some(None),
+            Response::Written(WriteOutcome::ConditionFailed(version)) => Some(*version),
+            Response::Read(read) => Some(read.as_ref().map(|found| found.version)),
+            Response::Touched(version) => Some(*version),
+            Response::Written(
                 WriteOutcome::Truncate(_)
                 | WriteOutcome::Verify
                 | WriteOutcome::Scrub
                 | WriteOutcome::Compared { .. }
-                | WriteOutcome::Settled { .. }
-                | WriteOutcome::NotTaken(_)
+                | WriteOutcome::Completed { .. }
+                | WriteOutcome::Rejected(_)
                 | WriteOutcome::Expired
                 | WriteOutcome::Ticked
                 | WriteOutcome::EventsKept { .. }
-                | WriteOutcome::EventsForgotten
+                | WriteOutcome::EventsTrimmed
                 | WriteOutcome::Series(_)
                 | WriteOutcome::Restored(_)
                 | WriteOutcome::ReadOnly { .. }
                 | WriteOutcome::ReadOnlySet(_),
             )
-            | Answer::Entered(_)
-            | Answer::NotApplied(_)
-            | Answer::Unknown => None,
+            | Response::Appended(_)
+            | Response::NotApplied(_)
+            | Response::Unknown => None,
         };
         let key = self.requests[attempt.request].key;
         if let Some(seen) = seen {
             self.clients[client].versions.insert(key, seen);
         }
-        match &answer {
-            Answer::Written(WriteOutcome::ConditionFailed(_)) => {
-                self.counters.conditions_refused += 1;
+        match &response {
+            Response::Written(WriteOutcome::ConditionFailed(_)) => {
+                self.counters.conditions_rejected += 1;
             }
-            Answer::Written(_) | Answer::Touched(_) => self.counters.writes_acknowledged += 1,
-            Answer::Entered(_) => self.counters.batches_acknowledged += 1,
-            Answer::Unknown => {
+            Response::Written(_) | Response::Touched(_) => self.counters.writes_acknowledged += 1,
+            Response::Appended(_) => self.counters.batches_acknowledged += 1,
+            Response::Unknown => {
                 self.counters.outcomes_unknown += 1;
                 self.clients[client].leaders.remove(&group);
             }
-            Answer::Saw(_) | Answer::NotApplied(_) => {}
+            Response::Read(_) | Response::NotApplied(_) => {}
         }
         let request = &mut self.requests[attempt.request];
-        if !matches!(answer, Answer::Unknown) {
+        if !matches!(response, Response::Unknown) {
             request.returned = self.now;
         }
-        request.answer = Some(answer);
+        request.response = Some(response);
         self.finish(attempt.request);
         Ok(())
     }
 
-    pub(super) fn client_tries_again(&mut self, request: usize) {
+    pub(super) fn retry_request(&mut self, request: usize) {
         let it = &self.requests[request];
-        if it.answer.is_none() && !it.open && self.clients[it.client].busy == Some(request) {
+        if it.response.is_none()
+            && !it.in_flight
+            && self.clients[it.client].current_request == Some(request)
+        {
             self.attempt(request);
         }
     }
 
-    pub(super) fn client_gives_up(&mut self, request: usize) {
+    pub(super) fn time_out_request(&mut self, request: usize) {
         let it = &mut self.requests[request];
-        if it.answer.is_some() || self.clients[it.client].busy != Some(request) {
+        if it.response.is_some() || self.clients[it.client].current_request != Some(request) {
             return;
         }
-        if it.open || it.in_doubt {
-            it.answer = Some(Answer::Unknown);
+        if it.in_flight || it.in_doubt {
+            it.response = Some(Response::Unknown);
             self.counters.outcomes_unknown += 1;
         }
         let group = GroupId::of_partition(self.keys[it.key].partition);
@@ -449,39 +461,42 @@ impl World {
 
     fn finish(&mut self, request: usize) {
         let client = self.requests[request].client;
-        self.clients[client].busy = None;
-        let think = self.rng.within(&self.setup.profile.think);
-        self.after(think, Happening::ClientActs { client });
+        self.clients[client].current_request = None;
+        let think_time = self.rng.within(&self.setup.profile.think_time);
+        self.after(think_time, SimEvent::ClientStartsRequest { client });
     }
 }
 
 /// Converts a write outcome to the client's response. A deduplicated retry gets the same response as the original.
-fn decided(outcome: WriteOutcome) -> Answer {
+fn response_of(outcome: WriteOutcome) -> Response {
     match outcome {
-        WriteOutcome::Settled { settled: Settled::One(WriteResult::Put(version)), .. } => {
-            Answer::Written(WriteOutcome::Put(version))
-        }
-        WriteOutcome::Settled {
-            settled: Settled::One(WriteResult::ConditionFailed(version)),
+        WriteOutcome::Completed {
+            stored_result: StoredResult::Single(WriteResult::Put(version)),
             ..
-        } => Answer::Written(WriteOutcome::ConditionFailed(version)),
-        WriteOutcome::Settled { settled: Settled::One(WriteResult::Touched(version)), .. } => {
-            Answer::Touched(Some(version))
+        } => Response::Written(WriteOutcome::Put(version)),
+        WriteOutcome::Completed {
+            stored_result: StoredResult::Single(WriteResult::ConditionFailed(version)),
+            ..
+        } => Response::Written(WriteOutcome::ConditionFailed(version)),
+        WriteOutcome::Completed {
+            stored_result: StoredResult::Single(WriteResult::Touched(version)),
+            ..
+        } => Response::Touched(Some(version)),
+        WriteOutcome::Completed {
+            stored_result: StoredResult::Single(WriteResult::Absent),
+            ..
+        } => Response::Touched(None),
+        WriteOutcome::Completed { stored_result: StoredResult::BatchAborted { .. }, .. } => {
+            Response::Written(WriteOutcome::ConditionFailed(None))
         }
-        WriteOutcome::Settled { settled: Settled::One(WriteResult::Absent), .. } => {
-            Answer::Touched(None)
+        WriteOutcome::Completed { stored_result: StoredResult::Batch(results), .. } => {
+            journal::position(&results).map_or(Response::Unknown, Response::Appended)
         }
-        WriteOutcome::Settled { settled: Settled::None { .. }, .. } => {
-            Answer::Written(WriteOutcome::ConditionFailed(None))
-        }
-        WriteOutcome::Settled { settled: Settled::All(results), .. } => {
-            journal::place(&results).map_or(Answer::Unknown, Answer::Entered)
-        }
-        WriteOutcome::NotTaken(_) => Answer::Unknown,
+        WriteOutcome::Rejected(_) => Response::Unknown,
         WriteOutcome::Series(outcomes) => {
-            outcomes.into_iter().last().map_or(Answer::Unknown, decided)
+            outcomes.into_iter().last().map_or(Response::Unknown, response_of)
         }
-        other => Answer::Written(other),
+        other => Response::Written(other),
     }
 }
 
@@ -489,13 +504,13 @@ fn decided(outcome: WriteOutcome) -> Answer {
 fn i1_acknowledged_writes_are_committed(
     world: &World,
     attempt: Attempt,
-    answer: &Answer,
+    response: &Response,
 ) -> Result<(), Violation> {
     let request = &world.requests[attempt.request];
-    if let Answer::Entered(place) = answer {
-        return world.i1_journal_has(request, *place);
+    if let Response::Appended(position) = response {
+        return world.i1_journal_has(request, *position);
     }
-    let Answer::Written(outcome) = answer else { return Ok(()) };
+    let Response::Written(outcome) = response else { return Ok(()) };
     let holds = match outcome {
         WriteOutcome::Put(version) => {
             attempt.number != request.attempts
@@ -503,7 +518,7 @@ fn i1_acknowledged_writes_are_committed(
         }
         WriteOutcome::Deleted(version) => world
             .oracle
-            .effected(&world.keys[request.key].bytes)
+            .writes(&world.keys[request.key].bytes)
             .iter()
             .any(|effect| effect.version == *version && effect.value.is_none()),
         WriteOutcome::ConditionFailed(_) => true,
@@ -511,12 +526,12 @@ fn i1_acknowledged_writes_are_committed(
         | WriteOutcome::Verify
         | WriteOutcome::Scrub
         | WriteOutcome::Compared { .. }
-        | WriteOutcome::Settled { .. }
-        | WriteOutcome::NotTaken(_)
+        | WriteOutcome::Completed { .. }
+        | WriteOutcome::Rejected(_)
         | WriteOutcome::Expired
         | WriteOutcome::Ticked
         | WriteOutcome::EventsKept { .. }
-        | WriteOutcome::EventsForgotten
+        | WriteOutcome::EventsTrimmed
         | WriteOutcome::Series(_)
         | WriteOutcome::Restored(_)
         | WriteOutcome::ReadOnly { .. }

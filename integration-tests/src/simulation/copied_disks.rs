@@ -16,16 +16,16 @@ use super::node::SimNode;
 use super::operator::spec;
 use super::profile::{MILLIS, Profile, SECONDS, Setup};
 use super::report::{Outcome, Violation};
-use super::world::{Asker, World};
+use super::world::{Requester, World};
 
 /// The number of operator actions in a run.
-const MOVES: usize = 10;
+const ACTIONS: usize = 10;
 /// The maximum number of machines with cloned disks.
 const CLONES_MAX: usize = 4;
 /// Longer than it takes to mark a node as down.
-const UNTIL_DOWN: u64 = 6500 * MILLIS;
+const DOWN_AFTER: u64 = 6500 * MILLIS;
 
-type Done = Result<(), Violation>;
+type CheckResult = Result<(), Violation>;
 
 /// Returns the setup that [`run`] uses for a seed.
 #[must_use]
@@ -38,9 +38,9 @@ pub fn setup(seed: u64) -> Setup {
         duplicate_per_mille: loss_per_mille,
         ..Profile::calm()
     };
-    let founders = [3, 3, 4, 5][(seed % 4) as usize];
+    let initial_nodes = [3, 3, 4, 5][(seed % 4) as usize];
     Setup {
-        founders,
+        initial_nodes,
         spares: 1,
         partition_bits: 2,
         profile,
@@ -75,67 +75,68 @@ impl Operator {
         Self { world, snapshots: Vec::new(), keys: 0 }
     }
 
-    fn run(&mut self) -> Done {
-        self.work(3 * SECONDS)?;
-        for _ in 0..MOVES {
-            self.make_a_move()?;
+    fn run(&mut self) -> CheckResult {
+        self.run_workload(3 * SECONDS)?;
+        for _ in 0..ACTIONS {
+            self.random_action()?;
             let length = self.world.rng.within(&(200 * MILLIS..3 * SECONDS));
-            self.work(length)?;
+            self.run_workload(length)?;
         }
-        self.world.network.mend();
+        self.world.network.heal();
         for number in 0..self.world.nodes.len() {
             self.world.nodes[number].down_until = 0;
             self.world.start(number)?;
         }
-        self.work(5 * SECONDS)?;
+        self.run_workload(5 * SECONDS)?;
         for _ in 0..2 {
             for (one, other) in self.pairs() {
-                self.ask_as_seed(one, other)?;
+                self.fetch_view_from_seed(one, other)?;
             }
-            self.work(5 * SECONDS)?;
+            self.run_workload(5 * SECONDS)?;
         }
         self.world.i15_one_process_and_one_history()
     }
 
-    fn make_a_move(&mut self) -> Done {
+    fn random_action(&mut self) -> CheckResult {
         let machine = self.world.rng.index(self.world.nodes.len());
-        let absence = self.world.rng.within(&(SECONDS..25 * SECONDS));
+        let downtime = self.world.rng.within(&(SECONDS..25 * SECONDS));
         match self.world.rng.index(12) {
             0 => self.take_snapshot(machine),
-            1 => self.go_back(machine)?,
+            1 => self.revert_disk(machine)?,
             2 => self.restore_all()?,
             3 | 4 => {
                 let clone = self.clone_disk(machine);
                 if self.world.rng.chance(500) {
-                    self.isolate(clone.as_slice(), absence);
+                    self.isolate(clone.as_slice(), downtime);
                 }
                 clone.into_iter().try_for_each(|clone| self.world.start(clone))?;
             }
             5 => {
-                let staging: Vec<usize> =
-                    (0..self.world.setup.founders).filter_map(|it| self.clone_disk(it)).collect();
-                self.isolate(&staging, absence);
+                let staging: Vec<usize> = (0..self.world.setup.initial_nodes)
+                    .filter_map(|it| self.clone_disk(it))
+                    .collect();
+                self.isolate(&staging, downtime);
                 staging.iter().try_for_each(|clone| self.world.start(*clone))?;
             }
-            6 => self.switch_off(machine, absence),
-            7 => self.world.pause(machine, absence / 5, false),
+            6 => self.switch_off(machine, downtime),
+            7 => self.world.pause(machine, downtime / 5, false),
             8 => self.replace(machine)?,
             9 | 10 => {
                 let other = self.world.rng.index(self.world.nodes.len());
                 let side =
                     if self.world.rng.chance(300) { vec![machine, other] } else { vec![machine] };
-                self.isolate(&side, absence + 3 * UNTIL_DOWN);
+                self.isolate(&side, downtime + 3 * DOWN_AFTER);
                 self.world.nodes[machine].down_until = 0;
                 self.world.start(machine)?;
                 self.recover_at(machine)?;
             }
-            _ => self.decide(machine)?,
+            _ => self.resolve_fence(machine)?,
         }
         Ok(())
     }
 
     /// Advances time while writing to the leaders and letting nodes fetch views from random seed nodes.
-    pub fn work(&mut self, length: u64) -> Done {
+    pub fn run_workload(&mut self, length: u64) -> CheckResult {
         let until = self.world.now + length;
         while self.world.now < until {
             let machine = self.world.rng.index(self.world.nodes.len());
@@ -153,7 +154,7 @@ impl Operator {
                 }
             }
             let seed = self.world.rng.index(self.world.nodes.len());
-            self.ask_as_seed(machine, seed)?;
+            self.fetch_view_from_seed(machine, seed)?;
             self.world.run_for(200 * MILLIS)?;
         }
         Ok(())
@@ -168,14 +169,14 @@ impl Operator {
     }
 
     fn register_spare(&mut self, leader: usize) {
-        let spare = self.world.setup.founders;
+        let spare = self.world.setup.initial_nodes;
         let id = self.world.nodes[spare].id;
         if self
             .world
             .view_of(leader)
             .is_some_and(|it| !it.nodes.contains_key(&id) && !it.departed.contains_key(&id))
         {
-            self.order(
+            self.send_command(
                 leader,
                 ClusterCommand::Register(super::fixtures::registration(
                     spare,
@@ -187,10 +188,9 @@ impl Operator {
     }
 
     /// Proposes a command on the leader of group 0, and ignores the outcome.
-    pub fn order(&mut self, leader: usize, command: ClusterCommand) {
-        let _ = self.world.ask(leader, GroupId::CLUSTER, Asker::Script, |reply| Event::Cluster {
-            command,
-            reply,
+    pub fn send_command(&mut self, leader: usize, command: ClusterCommand) {
+        let _ = self.world.submit(leader, GroupId::CLUSTER, Requester::Script, |reply| {
+            Event::Cluster { command, reply }
         });
     }
 
@@ -200,14 +200,14 @@ impl Operator {
     }
 
     /// Delivers the view of the process on machine `seed` to `machine`, if their handshake succeeds.
-    fn ask_as_seed(&mut self, machine: usize, seed: usize) -> Done {
+    fn fetch_view_from_seed(&mut self, machine: usize, seed: usize) -> CheckResult {
         if machine != seed
             && self.world.are_connected(machine, seed)
-            && self.world.meet(machine, seed)?
+            && self.world.handshake(machine, seed)?
             && let Some(view) = self.world.view_of(seed)
         {
             let (from, messages) = (self.world.nodes[seed].id, vec![PeerMessage::View(view)]);
-            self.world.tell(machine, Event::Peer { from, messages });
+            self.world.deliver(machine, Event::Peer { from, messages });
         }
         Ok(())
     }
@@ -228,28 +228,28 @@ impl Operator {
     }
 
     /// Starts a machine, even if its downtime has not elapsed.
-    pub fn switch_on(&mut self, machine: usize) -> Done {
+    pub fn switch_on(&mut self, machine: usize) -> CheckResult {
         self.world.nodes[machine].down_until = 0;
         self.world.start(machine)
     }
 
     /// Kills a node, which restarts after `downtime`.
-    pub fn switch_off(&mut self, machine: usize, absence: u64) {
-        self.world.nodes[machine].down_until = self.world.now + absence;
-        self.world.kill(machine, absence);
+    pub fn switch_off(&mut self, machine: usize, downtime: u64) {
+        self.world.nodes[machine].down_until = self.world.now + downtime;
+        self.world.kill(machine, downtime);
     }
 
-    fn go_back(&mut self, machine: usize) -> Done {
+    fn revert_disk(&mut self, machine: usize) -> CheckResult {
         if self.snapshots.iter().all(|(of, _)| *of != machine) {
             self.take_snapshot(machine);
-            self.work(SECONDS)?;
+            self.run_workload(SECONDS)?;
         }
         self.restore(machine);
         self.switch_on(machine)
     }
 
     /// Takes snapshots of all disks at different times, then starts all machines from them in random order.
-    fn restore_all(&mut self) -> Done {
+    fn restore_all(&mut self) -> CheckResult {
         let mut machines: Vec<usize> = (0..self.world.nodes.len()).collect();
         for &machine in &machines {
             self.take_snapshot(machine);
@@ -259,14 +259,14 @@ impl Operator {
                 let other = self.world.rng.index(machines.len());
                 self.isolate(&[other], 2 * SECONDS);
             }
-            self.work(pause)?;
+            self.run_workload(pause)?;
         }
         machines.iter().for_each(|machine| self.restore(*machine));
         while !machines.is_empty() {
             let machine = machines.swap_remove(self.world.rng.index(machines.len()));
             self.switch_on(machine)?;
             let pause = self.world.rng.within(&(0..3 * SECONDS));
-            self.work(pause)?;
+            self.run_workload(pause)?;
         }
         Ok(())
     }
@@ -274,7 +274,7 @@ impl Operator {
     /// Adds a machine with a clone of a disk, without starting it. Returns `None` once there are `CLONES_MAX` clones.
     pub fn clone_disk(&mut self, machine: usize) -> Option<usize> {
         let (number, setup) = (self.world.nodes.len(), &self.world.setup);
-        if number >= setup.founders + setup.spares + CLONES_MAX {
+        if number >= setup.initial_nodes + setup.spares + CLONES_MAX {
             return None;
         }
         let original = &self.world.nodes[machine];
@@ -294,7 +294,7 @@ impl Operator {
 
     /// Partitions the machines in `side` from all others, including clones that are added later.
     pub fn isolate(&mut self, side: &[usize], length: u64) {
-        let machines = self.world.setup.founders + self.world.setup.spares + CLONES_MAX;
+        let machines = self.world.setup.initial_nodes + self.world.setup.spares + CLONES_MAX;
         let until = self.world.now + length;
         for other in (0..machines).filter(|it| !side.contains(it)) {
             for &machine in side {
@@ -305,13 +305,13 @@ impl Operator {
     }
 
     /// Switches a machine off for a minute and replaces its node with the spare, or removes the node if no spare is available.
-    pub fn replace(&mut self, machine: usize) -> Done {
+    pub fn replace(&mut self, machine: usize) -> CheckResult {
         self.switch_off(machine, 60 * SECONDS);
-        self.work(UNTIL_DOWN + SECONDS)?;
+        self.run_workload(DOWN_AFTER + SECONDS)?;
         let Some(leader) = self.leader(GroupId::CLUSTER) else { return Ok(()) };
         let Some(view) = self.world.view_of(leader) else { return Ok(()) };
         let (old, spare) =
-            (self.world.nodes[machine].id, self.world.nodes[self.world.setup.founders].id);
+            (self.world.nodes[machine].id, self.world.nodes[self.world.setup.initial_nodes].id);
         let is_spare = view.nodes.contains_key(&spare) && !view.is_needed(spare);
         let change = if is_spare {
             Change::ReplaceLost { old, new: spec(&view, spare) }
@@ -319,7 +319,7 @@ impl Operator {
             Change::Remove(old)
         };
         self.repair(leader, &[change]);
-        self.work(4 * SECONDS)
+        self.run_workload(4 * SECONDS)
     }
 
     fn repair(&mut self, leader: usize, changes: &[Change]) {
@@ -329,12 +329,12 @@ impl Operator {
             kind: PlanKind::Repair,
             ..PlanProposal::of(&plan, self.world.now / MILLIS)
         };
-        self.order(leader, ClusterCommand::Apply(Box::new(proposal)));
+        self.send_command(leader, ClusterCommand::Apply(Box::new(proposal)));
     }
 
     /// Runs `recover` on a machine, with the nodes that it can reach. Partitions without a replica restart empty.
-    pub fn recover_at(&mut self, machine: usize) -> Done {
-        self.work(UNTIL_DOWN)?;
+    pub fn recover_at(&mut self, machine: usize) -> CheckResult {
+        self.run_workload(DOWN_AFTER)?;
         for _ in 0..4 {
             let Some(view) =
                 self.world.view_of(machine).filter(|_| self.world.nodes[machine].is_running())
@@ -343,76 +343,78 @@ impl Operator {
             };
             let is_reached = |it: &usize| {
                 *it == machine
-                    || self.world.are_connected(machine, *it) && self.world.have_met(machine, *it)
+                    || self.world.are_connected(machine, *it)
+                        && self.world.are_mutually_admitted(machine, *it)
             };
-            let machines = view.nodes.keys().filter(|it| !view.is_barred(**it)).filter_map(|it| {
+            let machines = view.nodes.keys().filter(|it| !view.is_evicted(**it)).filter_map(|it| {
                 match *it == self.world.nodes[machine].id {
                     true => Some(machine),
                     false => self.world.address_of(machine, *it),
                 }
             });
-            let left: Vec<usize> = machines.filter(is_reached).collect();
-            let found = self.world.findings(&view, &left);
-            let leader = left.iter().copied().find(|it| {
+            let survivors: Vec<usize> = machines.filter(is_reached).collect();
+            let found = self.world.findings(&view, &survivors);
+            let leader = survivors.iter().copied().find(|it| {
                 self.world.summary(*it, GroupId::CLUSTER).is_some_and(|it| it.role == Role::Leader)
             });
             let Some(leader) = leader else {
-                self.world.recover_group0(&found, &left);
-                self.work(2 * SECONDS)?;
+                self.world.recover_group0(&found, &survivors);
+                self.run_workload(2 * SECONDS)?;
                 continue;
             };
             let mut partitions: Vec<_> = found.continuations().collect();
             partitions.retain(|(it, from)| {
-                *from != Continuation::Empty || view.home_of_empty(*it).is_some()
+                *from != Continuation::Empty || view.node_for_empty_restart(*it).is_some()
             });
             self.world.counters.partitions_restarted +=
                 partitions.iter().filter(|(_, it)| *it == Continuation::Empty).count() as u64;
             if !partitions.is_empty() {
                 let command = self.world.recovery_command(found, partitions);
-                self.order(leader, command);
+                self.send_command(leader, command);
             }
-            let barred: Vec<Change> =
-                view.barred_members().into_iter().map(Change::Remove).collect();
-            if !barred.is_empty() && !view.plans.iter().any(|plan| plan.is_moving()) {
-                self.repair(leader, &barred);
+            let evicted: Vec<Change> =
+                view.evicted_members().into_iter().map(Change::Remove).collect();
+            if !evicted.is_empty() && !view.plans.iter().any(|plan| plan.is_moving()) {
+                self.repair(leader, &evicted);
             }
-            self.work(2 * SECONDS)?;
+            self.run_workload(2 * SECONDS)?;
         }
         Ok(())
     }
 
     /// Unfences a machine. If it is not fenced, replaces the data of its set-aside replicas.
-    pub fn decide(&mut self, machine: usize) -> Done {
+    pub fn resolve_fence(&mut self, machine: usize) -> CheckResult {
         let now_ms = self.world.nodes[machine].wall_ms(self.world.now);
         let node = &mut self.world.nodes[machine];
         let replicas =
             node.disk.visible().replicas.iter().map(|(group, it)| (*group, it.record.clone()));
-        let mut named: Vec<_> = replicas.collect();
-        let notes = &mut node.disk.notes;
-        match notes.fence.take() {
-            Some(fence) if notes.decisions.keep(&fence, &mut notes.lineage, now_ms) => {
-                named.clear()
+        let mut affected: Vec<_> = replicas.collect();
+        let metadata = &mut node.disk.metadata;
+        match metadata.fence.take() {
+            Some(fence) if metadata.decisions.keep(&fence, &mut metadata.lineage, now_ms) => {
+                affected.clear()
             }
             Some(fence) => {
                 assert!(
-                    notes.decisions.discard(&fence),
+                    metadata.decisions.discard(&fence),
                     "a fence can be lifted one way or the other"
                 );
                 if let Fence::LeftOut { partitions, .. } = &fence {
-                    named.retain(|(group, _)| {
+                    affected.retain(|(group, _)| {
                         group.partition().is_some_and(|it| partitions.contains(&it))
                     });
                 }
             }
             None => {
-                named.retain(|(_, record)| record.is_set_aside);
-                named.iter().for_each(|(group, _)| {
-                    self.world.tell(machine, Event::ReplaceData { group: *group })
+                affected.retain(|(_, record)| record.is_set_aside);
+                affected.iter().for_each(|(group, _)| {
+                    self.world.deliver(machine, Event::ReplaceData { group: *group })
                 });
             }
         }
-        let given_up = named.iter().map(|(_, record)| (machine, record.replica, record.generation));
-        self.world.histories.get_or_insert_default().given_up.extend(given_up);
+        let discarded =
+            affected.iter().map(|(_, record)| (machine, record.replica, record.generation));
+        self.world.histories.get_or_insert_default().discarded.extend(discarded);
         self.world.start(machine)
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use kvcore::cluster::ClusterState;
-use kvcore::group::{CopyState, GroupSummary};
-use kvcore::report::Vitals;
+use kvcore::group::{GroupSummary, TransferState};
+use kvcore::report::NodeStats;
 use kvcore::{Core, Event, GroupId, ReplicaId, ShardId, Shards, Time};
 
 /// The cores of a process.
@@ -58,13 +58,13 @@ impl Cores {
 
     /// Returns the state of the snapshot transfer to a replica.
     #[must_use]
-    pub fn copy_of(&self, group: GroupId, replica: ReplicaId) -> Option<CopyState> {
-        self.threads.iter().find_map(|it| it.core.copy_of(group, replica))
+    pub fn transfer_of(&self, group: GroupId, replica: ReplicaId) -> Option<TransferState> {
+        self.threads.iter().find_map(|it| it.core.transfer_to(group, replica))
     }
 
     /// Returns the node's statistics, combined across shards.
     #[must_use]
-    pub fn vitals(&self, now: Time) -> Vitals {
-        Vitals::of_shards(self.threads.iter().map(|it| it.core.vitals(now)))
+    pub fn stats(&self, now: Time) -> NodeStats {
+        NodeStats::of_shards(self.threads.iter().map(|it| it.core.node_stats(now)))
     }
 }

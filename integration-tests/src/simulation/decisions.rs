@@ -16,19 +16,19 @@ use super::world::World;
 
 impl World {
     /// Advances a node's eviction timers and, on group 0's leader, acts on them. Runs without an operator evict no nodes.
-    pub(super) fn look_for_evictions(&mut self, number: usize) {
+    pub(super) fn check_evictions(&mut self, number: usize) {
         let Some(view) = self.view_of(number) else { return };
         let leads = self.leader(GroupId::CLUSTER) == Some(number);
         let node = &mut self.nodes[number];
         let now = node.clock.local(self.now);
         let Some(timers) = node.process.as_mut().map(|it| &mut it.eviction) else { return };
         timers.observe(&view, Duration::ZERO, now);
-        if !leads || self.setup.profile.order_every.is_empty() || self.clearing {
+        if !leads || self.setup.profile.operator_interval.is_empty() || self.is_healing {
             return;
         }
         let (outdated, eviction) = (timers.outdated_voters(&view, now), timers.decide(&view, now));
         if let Some(without) = outdated {
-            self.order(number, ClusterCommand::ChooseGroup0 { without });
+            self.send_command(number, ClusterCommand::ChooseGroup0 { without });
         }
         if let Eviction::Due(changes) = eviction
             && let Ok(plan) = placement::plan(&view.ring, &changes, &view.settings.rules())
@@ -38,7 +38,7 @@ impl World {
                 kind: PlanKind::Repair,
                 ..PlanProposal::of(&plan, self.now / MILLIS)
             };
-            self.order(number, ClusterCommand::Apply(Box::new(repair)));
+            self.send_command(number, ClusterCommand::Apply(Box::new(repair)));
         }
     }
 
@@ -46,7 +46,7 @@ impl World {
     pub(super) fn findings(&self, view: &ClusterState, responding: &[usize]) -> Findings {
         let reports =
             responding.iter().filter_map(|it| Some((self.nodes[*it].id, self.report_of(*it)?)));
-        findings(view, &reports.filter(|(node, _)| !view.is_barred(*node)).collect())
+        findings(view, &reports.filter(|(node, _)| !view.is_evicted(*node)).collect())
     }
 
     /// Returns the reports of all running nodes.
@@ -62,7 +62,7 @@ impl World {
             disk_ok: true,
             epoch: view.epoch(),
             revision: view.revision.get(),
-            vitals: core.vitals(self.nodes[number].clock.local(self.now)),
+            stats: core.stats(self.nodes[number].clock.local(self.now)),
             ..NodeReport::default()
         };
         for summary in core.summaries() {
@@ -93,9 +93,10 @@ impl World {
                 Some(LocalGroup::of(self.summary(number, group)?.leader.is_some(), gate, false))
             };
             let local = |group| local(group).unwrap_or(LocalGroup::Missing);
-            let here = self.nodes[number].id;
-            self.view_of(number)
-                .is_some_and(|view| readiness::check(&view, here, &BTreeMap::new(), local).is_ok())
+            let node_id = self.nodes[number].id;
+            self.view_of(number).is_some_and(|view| {
+                readiness::check(&view, node_id, &BTreeMap::new(), local).is_ok()
+            })
         })
     }
 }

@@ -13,14 +13,14 @@ use kvcore::partition::{
 };
 use kvcore::snapshot::SnapshotManifest;
 use kvcore::storage::{
-    Boot, BootReplica, PartialCopy, Progress, ReadError, ReplicaRecord, Store, StoreError,
+    Boot, BootReplica, PartialTransfer, Progress, ReadError, ReplicaRecord, Store, StoreError,
     Unreadable, WriteBatch, WriteOp,
 };
 use kvcore::{Generation, GroupId, LogIndex, ReplicaId, SnapshotId};
 use placement::{PartitionBits, PartitionId};
 use raft::eraftpb::Entry;
 
-use super::meetings::Notes;
+use super::handshakes::NodeMetadata;
 use super::rng::Rng;
 
 /// The on-disk metadata of one replica.
@@ -49,7 +49,7 @@ pub struct Tables {
     /// How long the node must not vote after a restart.
     pub election_timeout: Option<std::time::Duration>,
     /// Progress written before its record, within one batch.
-    early: BTreeMap<GroupId, Progress>,
+    early_progress: BTreeMap<GroupId, Progress>,
 }
 
 impl Tables {
@@ -66,7 +66,7 @@ impl Tables {
                 dropped.extend(entries.map(|((group, _), entry)| (group, entry)));
             }
             WriteOp::Replica { group, record } => {
-                let progress = self.early.remove(group);
+                let progress = self.early_progress.remove(group);
                 let table = self.replicas.entry(*group).or_insert_with(|| ReplicaTable {
                     record: record.clone(),
                     progress: progress.unwrap_or_default(),
@@ -76,12 +76,12 @@ impl Tables {
             WriteOp::Progress { group, progress } => match self.replicas.get_mut(group) {
                 Some(table) => table.progress = *progress,
                 None => {
-                    self.early.insert(*group, *progress);
+                    self.early_progress.insert(*group, *progress);
                 }
             },
             WriteOp::Tombstone { group, replica } => {
                 self.replicas.remove(group);
-                self.early.remove(group);
+                self.early_progress.remove(group);
                 self.log.retain(|(of, _), _| of != group);
                 if *group == GroupId::CLUSTER {
                     self.cluster = None;
@@ -89,11 +89,11 @@ impl Tables {
                 self.tombstones.insert((*group, *replica));
             }
             WriteOp::PutRecord { partition, generation, key, record } => {
-                let rows = self.data.entry((*partition, generation.installation())).or_default();
+                let rows = self.data.entry((*partition, generation.without_system())).or_default();
                 rows_of(rows, *generation).insert(key.clone(), record.clone());
             }
             WriteOp::DeleteRecord { partition, generation, key } => {
-                if let Some(rows) = self.data.get_mut(&(*partition, generation.installation())) {
+                if let Some(rows) = self.data.get_mut(&(*partition, generation.without_system())) {
                     rows_of(rows, *generation).remove(key);
                 }
             }
@@ -140,17 +140,17 @@ impl Tables {
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
     /// The files outside the store. Changes are durable immediately.
-    pub notes: Notes,
+    pub metadata: NodeMetadata,
     visible: Tables,
     durable: Tables,
     pending: VecDeque<WriteBatch>,
     durable_batches: u64,
     /// The snapshots that this node offers. They do not survive a restart.
-    pub files: BTreeMap<SnapshotId, RecordMap>,
+    pub snapshot_files: BTreeMap<SnapshotId, RecordMap>,
     /// Incomplete incoming snapshots by target generation, with the number of chunks received. A chunk is durable once it is counted.
     pub partial: BTreeMap<(GroupId, Generation), (SnapshotManifest, u32)>,
     /// The entries dropped since the start of the last turn, kept for the audit. Holds the latest entry for each index.
-    attic: BTreeMap<(GroupId, u64), Entry>,
+    dropped_entries: BTreeMap<(GroupId, u64), Entry>,
     /// The generations whose records are unreadable.
     damaged: BTreeSet<(PartitionId, Generation)>,
     /// The cache miss rate per thousand reads, and the generator that picks the misses.
@@ -215,7 +215,7 @@ impl Disk {
         // Count the lost batches as written, so that an old sync's `through` never covers new batches.
         self.durable_batches += self.pending.len() as u64;
         self.pending.clear();
-        self.attic.clear();
+        self.dropped_entries.clear();
         self.visible = self.durable.clone();
         lost
     }
@@ -251,7 +251,7 @@ impl Disk {
     /// Returns the state that a node loads at startup. Like a real node, it first sweeps the generations that are neither current nor the target of a transfer.
     pub fn boot(&mut self) -> Boot {
         let replicas = &self.visible.replicas;
-        self.files.clear();
+        self.snapshot_files.clear();
         self.partial.retain(|(group, generation), _| {
             replicas.get(group).is_some_and(|it| *generation > it.record.generation)
         });
@@ -282,7 +282,7 @@ impl Disk {
             cluster: tables.cluster.clone(),
             view: tables.view.clone(),
             election_timeout: tables.election_timeout,
-            partial_copies: self.partial.iter().map(partial_copy).collect(),
+            partial_transfers: self.partial.iter().map(partial_transfer).collect(),
         }
     }
 
@@ -338,11 +338,11 @@ impl Disk {
     ) -> Vec<Entry> {
         let mut bytes = 0;
         let mut taken = Vec::new();
-        for (place, (_, entry)) in
+        for (offset, (_, entry)) in
             self.visible.log.range((group, low.get())..(group, high.get())).enumerate()
         {
             bytes += entry.data.len() as u64;
-            if entry.index != low.get() + place as u64 || (bytes > bytes_max && place > 0) {
+            if entry.index != low.get() + offset as u64 || (bytes > bytes_max && offset > 0) {
                 break;
             }
             taken.push(entry.clone());
@@ -353,26 +353,26 @@ impl Disk {
     /// Returns a log entry, even if it was dropped since the last [`Disk::clear_dropped_entries`].
     #[must_use]
     pub fn entry(&self, group: GroupId, index: u64) -> Option<&Entry> {
-        self.visible.log.get(&(group, index)).or_else(|| self.attic.get(&(group, index)))
+        self.visible.log.get(&(group, index)).or_else(|| self.dropped_entries.get(&(group, index)))
     }
 
-    pub fn clear_attic(&mut self) {
-        self.attic.clear();
+    pub fn clear_dropped_entries(&mut self) {
+        self.dropped_entries.clear();
     }
 }
 
 /// Returns the client rows or the system rows, whichever `generation` addresses.
 fn rows_of(rows: &mut RecordMap, generation: Generation) -> &mut BTreeMap<Bytes, Bytes> {
-    match generation == generation.installation() {
+    match generation == generation.without_system() {
         true => &mut rows.records,
         false => &mut rows.system,
     }
 }
 
-fn partial_copy(
+fn partial_transfer(
     ((group, generation), (manifest, _)): (&(GroupId, Generation), &(SnapshotManifest, u32)),
-) -> PartialCopy {
-    PartialCopy { group: *group, generation: *generation, manifest: manifest.clone() }
+) -> PartialTransfer {
+    PartialTransfer { group: *group, generation: *generation, manifest: manifest.clone() }
 }
 
 impl Disk {
@@ -386,7 +386,7 @@ impl Disk {
         generation: Generation,
         key: &[u8],
     ) -> Result<Option<Bytes>, Unreadable> {
-        let installation = generation.installation();
+        let installation = generation.without_system();
         if self.damaged.contains(&(partition, installation)) {
             return Err(Unreadable { reason: "checksum mismatch".to_owned() });
         }
@@ -411,7 +411,7 @@ impl Store for Disk {
             return Err(ReadError::NotInMemory);
         }
         let row = self.read(partition, generation, key).map_err(ReadError::Unreadable)?;
-        Ok(row.map(|row| need.of(&row)))
+        Ok(row.map(|row| need.extract(&row)))
     }
 
     fn write(&mut self, batch: WriteBatch) -> Result<(), StoreError> {
@@ -419,7 +419,7 @@ impl Store for Disk {
         for op in &batch.ops {
             self.visible.apply(op, &mut dropped);
         }
-        self.attic.extend(dropped.into_iter().map(|(group, it)| ((group, it.index), it)));
+        self.dropped_entries.extend(dropped.into_iter().map(|(group, it)| ((group, it.index), it)));
         self.pending.push_back(batch);
         Ok(())
     }

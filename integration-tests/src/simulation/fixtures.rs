@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvcore::cluster::{ClusterState, Registration};
-use kvcore::decisions::bootstrap::{self, Candidate, FoundingOptions};
+use kvcore::decisions::bootstrap::{self, BootstrapOptions, Candidate};
 use kvcore::{ClusterId, GroupId, ReplicaId};
 use placement::{
     NodeId, NodeName, PartitionBits, PartitionId, ReplicationFactor, TokenPolicy, Weight, Zone,
@@ -42,7 +42,7 @@ pub fn registration(number: usize, id: NodeId, setup: &Setup) -> Registration {
 }
 
 /// Returns the cluster state that the initial nodes bootstrap with.
-pub fn found_cluster(setup: &Setup) -> Arc<ClusterState> {
+pub fn bootstrap_cluster(setup: &Setup) -> Arc<ClusterState> {
     let candidate = |number| {
         let registration = registration(number, node_id(number, 0), setup);
         Candidate {
@@ -52,17 +52,19 @@ pub fn found_cluster(setup: &Setup) -> Arc<ClusterState> {
             member: None,
         }
     };
-    let mut candidates: Vec<Candidate> = (0..setup.founders).map(candidate).collect();
+    let mut candidates: Vec<Candidate> = (0..setup.initial_nodes).map(candidate).collect();
     let accepted = bootstrap::resume(&mut candidates).expect("the nodes are distinct");
-    let options = FoundingOptions {
+    let options = BootstrapOptions {
         partition_bits: PartitionBits::new(setup.partition_bits).expect("few partitions"),
         replication_factor: ReplicationFactor::new(3).expect("three replicas"),
         vnodes_per_node: 4,
         policy: TokenPolicy::Balanced,
         election_timeout_ms: None,
     };
-    let state = accepted
-        .map_or_else(|| bootstrap::first_state(&candidates, &options, None, (ClusterId(7), 0)), Ok);
+    let state = accepted.map_or_else(
+        || bootstrap::initial_state(&candidates, &options, None, (ClusterId(7), 0)),
+        Ok,
+    );
     Arc::new(state.expect("empty nodes can form a cluster"))
 }
 
@@ -78,7 +80,9 @@ pub fn keys(count: usize, bits: u8) -> Vec<Key> {
 }
 
 /// Returns all replicas that a cluster state refers to, in any role.
-pub fn given_out(state: &ClusterState) -> impl Iterator<Item = (GroupId, ReplicaId, NodeId)> + '_ {
+pub fn allocated_replicas(
+    state: &ClusterState,
+) -> impl Iterator<Item = (GroupId, ReplicaId, NodeId)> + '_ {
     let members = state
         .groups()
         .flat_map(|group| state.members(group).iter().map(move |it| (group, it.replica, it.node)));

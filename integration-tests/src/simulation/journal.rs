@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use kvcore::GroupId;
-use kvcore::partition::{Action, Command, Condition, Lifetime, Once, Write, WriteResult};
+use kvcore::partition::{Action, Command, Condition, IdempotencyKey, Lifetime, Write, WriteResult};
 
-use super::clients::{Answer, Request, Wish};
+use super::clients::{ClientOperation, Request, Response};
 use super::report::Violation;
 use super::world::World;
 use crate::checker::journal::{COUNT, Call, Journal, Outcome, PARTS, key};
@@ -15,7 +15,12 @@ const MISSING: usize = PARTS;
 const BYTES_MAX: u32 = 1 << 20;
 
 /// Builds the atomic batch that appends an entry. With `must_fail`, the batch includes a condition that is false.
-pub fn entering(tag: &[u8], entry: &Bytes, once: &Once, is_doomed: bool) -> Command {
+pub fn append_command(
+    tag: &[u8],
+    entry: &Bytes,
+    idempotency_key: &IdempotencyKey,
+    must_fail: bool,
+) -> Command {
     let append =
         Action::Append { value: entry.clone(), content_type: None, value_bytes_max: BYTES_MAX };
     let count = Action::Increment { by: 1, lifetime: Lifetime::Unlimited };
@@ -24,22 +29,22 @@ pub fn entering(tag: &[u8], entry: &Bytes, once: &Once, is_doomed: bool) -> Comm
         (1, append, Condition::Always),
         (COUNT, count, Condition::Always),
     ];
-    if is_doomed {
+    if must_fail {
         actions.push((MISSING, Action::Delete, Condition::Present));
     }
-    let write = |(place, (part, action, condition))| Write {
+    let write = |(position, (part, action, condition))| Write {
         key: key(tag, part),
         action,
         condition,
-        once: Some(Once { place, ..once.clone() }),
+        idempotency_key: Some(IdempotencyKey { position, ..idempotency_key.clone() }),
     };
     Command::Batch((0..).zip(actions).map(write).collect())
 }
 
 /// Returns the position of the appended entry, from the results of its batch.
-pub fn place(results: &[WriteResult]) -> Option<u64> {
+pub fn position(results: &[WriteResult]) -> Option<u64> {
     match results {
-        [WriteResult::Put(_), WriteResult::Put(_), WriteResult::Counted { number, .. }] => {
+        [WriteResult::Put(_), WriteResult::Put(_), WriteResult::Incremented { number, .. }] => {
             u64::try_from(*number).ok()
         }
         _ => None,
@@ -55,18 +60,18 @@ impl World {
             let record = self.oracle.current(group, &key(&tag.bytes, part));
             record.map_or(Bytes::new(), |record| record.value)
         };
-        Journal::of(&[0, 1, COUNT].map(value)).map_err(|seen| Violation::new("journal", seen))
+        Journal::of(&[0, 1, COUNT].map(value)).map_err(|details| Violation::new("journal", details))
     }
 
     /// I1 for journals: an acknowledged entry is at the acknowledged position.
-    pub(super) fn i1_journal_has(&self, request: &Request, place: u64) -> Result<(), Violation> {
+    pub(super) fn i1_journal_has(&self, request: &Request, position: u64) -> Result<(), Violation> {
         let journal = self.journal(request.key)?;
-        if journal.place(&request.value) == Some(place) {
+        if journal.position(&request.value) == Some(position) {
             return Ok(());
         }
         Err(Violation::new(
             "I1",
-            format!("{request:?} was acknowledged at position {place} in {journal:?}"),
+            format!("{request:?} was acknowledged at position {position} in {journal:?}"),
         ))
     }
 
@@ -74,23 +79,23 @@ impl World {
     pub fn i2_journal_is_linearizable(&self, number: usize) -> Result<(), Violation> {
         let requests = self.requests.iter().filter(|request| request.key == number);
         let calls = requests.filter_map(|request| {
-            let call = match (request.wish, &request.answer) {
-                (Wish::Enter { .. }, answer) => {
-                    let outcome = match answer {
-                        Some(Answer::Entered(_)) => Outcome::Entered,
-                        Some(Answer::Unknown) => Outcome::Unknown,
-                        _ => Outcome::Refused,
+            let call = match (request.operation, &request.response) {
+                (ClientOperation::Append { .. }, response) => {
+                    let outcome = match response {
+                        Some(Response::Appended(_)) => Outcome::Appended,
+                        Some(Response::Unknown) => Outcome::Unknown,
+                        _ => Outcome::Rejected,
                     };
-                    Call::Enter(request.value.clone(), outcome)
+                    Call::Append(request.value.clone(), outcome)
                 }
-                (Wish::Read, Some(Answer::Saw(read))) => {
+                (ClientOperation::Read, Some(Response::Read(read))) => {
                     let value = read.as_ref().map(|found| found.value.clone());
-                    Call::Saw(request.part, value.unwrap_or_default())
+                    Call::Read(request.part, value.unwrap_or_default())
                 }
                 _ => return None,
             };
             Some((request.invoked, request.returned, call))
         });
-        self.journal(number)?.check(calls).map_err(|seen| Violation::new("journal", seen))
+        self.journal(number)?.check(calls).map_err(|details| Violation::new("journal", details))
     }
 }

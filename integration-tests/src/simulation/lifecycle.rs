@@ -11,7 +11,7 @@ use super::node::Process;
 use super::profile::SECONDS;
 use super::report::Violation;
 use super::rng::Rng;
-use super::world::{Happening, World};
+use super::world::{SimEvent, World};
 
 impl World {
     /// Pauses a process for `length`, as SIGSTOP does.
@@ -22,7 +22,7 @@ impl World {
         self.counters.pauses += 1;
         self.nodes[node].backlog = Some(VecDeque::new());
         let incarnation = self.nodes[node].incarnation;
-        self.after(length, Happening::Resume { node, incarnation, one_by_one });
+        self.after(length, SimEvent::Resume { node, incarnation, one_by_one });
     }
 
     pub(super) fn resume(
@@ -38,9 +38,9 @@ impl World {
         let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
         let shards = process.core.shards;
         shards.all().for_each(|shard| process.core.thread(shard).turn_at = None);
-        for happening in backlog {
+        for sim_event in backlog {
             // Turns that were due during the pause are skipped. The next turn sees all queued events.
-            self.happens(happening)?;
+            self.dispatch(sim_event)?;
             if one_by_one {
                 shards.all().try_for_each(|shard| self.turn(node, shard))?;
             }
@@ -61,24 +61,25 @@ impl World {
     /// If the state on its disk violates an invariant.
     pub fn start(&mut self, number: usize) -> Result<(), Violation> {
         let node = &mut self.nodes[number];
-        if node.process.is_some() || (node.lost && !node.returns) || self.now < node.down_until {
+        if node.process.is_some() || (node.lost && !node.has_returned) || self.now < node.down_until
+        {
             return Ok(());
         }
-        if node.disk.notes.fence.is_some() || node.disk.notes.is_outdated {
+        if node.disk.metadata.fence.is_some() || node.disk.metadata.is_outdated {
             return Ok(());
         }
         node.incarnation += 1;
         let mut rng =
             Rng::new(self.setup.seed ^ ((number as u64) << 48) ^ (node.incarnation << 32));
-        let provenance = node.disk.notes.start(rng.draw());
+        let identity = node.disk.metadata.start(rng.draw());
         let shards = u8::try_from(rng.within(&self.setup.shards)).ok();
         let shards = shards.and_then(|it| Shards::try_from(it).ok()).expect("a few shards");
-        let incarnation = provenance.incarnation;
+        let incarnation = identity.incarnation;
         node.backlog = None;
         let clock = Arc::<ClusterClock>::default();
         let config = CoreConfig {
             node: node.id,
-            provenance,
+            identity,
             settings: self.setup.settings.clone(),
             faults: self.setup.faults,
             now: node.clock.local(self.now),
@@ -93,32 +94,32 @@ impl World {
         node.process = Some(Process {
             core,
             incarnation,
-            met: BTreeMap::new(),
+            admitted_peers: BTreeMap::new(),
             clock,
             eviction: Default::default(),
             gates: BTreeMap::new(),
             sync_ends: self.now,
-            copying: BTreeMap::new(),
+            incoming_snapshots: BTreeMap::new(),
             epoch: 0,
-            seen: BTreeMap::new(),
+            observed: BTreeMap::new(),
         });
-        self.note(1, &[number as u64]);
-        self.carry_out_all(number, effects)?;
+        self.record_trace(1, &[number as u64]);
+        self.execute_effects(number, effects)?;
         match self.histories.is_some() {
-            true => self.note_holdings(number),
+            true => self.record_contents(number),
             false => self.audit_start(number)?,
         }
-        let returns = self.nodes[number].returns;
-        if !has_view || returns {
+        let has_returned = self.nodes[number].has_returned;
+        if !has_view || has_returned {
             // An initial node gets the bootstrap state until its view is durable. A spare or a returning lost node gets the current cluster state.
-            let is_founder =
-                bootstrap::check_offer(self.nodes[number].id, &self.founding, None).is_ok();
-            let view = if is_founder && !returns {
-                Arc::clone(&self.founding)
+            let is_initial_node =
+                bootstrap::check_offer(self.nodes[number].id, &self.initial_state, None).is_ok();
+            let view = if is_initial_node && !has_returned {
+                Arc::clone(&self.initial_state)
             } else {
-                self.oracle.cluster().cloned().unwrap_or_else(|| Arc::clone(&self.founding))
+                self.oracle.cluster().cloned().unwrap_or_else(|| Arc::clone(&self.initial_state))
             };
-            self.tell(number, Event::AdoptView(view));
+            self.deliver(number, Event::AdoptView(view));
         }
         self.read_wall_clock(number);
         shards.all().for_each(|shard| self.schedule_turn(number, shard, 0));
@@ -128,31 +129,35 @@ impl World {
     /// Delivers the wall clock time to a node's core and checks for evictions. Repeats every second.
     pub(super) fn read_wall_clock(&mut self, number: usize) {
         let unix_ms = self.nodes[number].wall_ms(self.now);
-        self.tell(number, Event::WallClock { unix_ms });
-        self.look_for_evictions(number);
+        self.deliver(number, Event::WallClock { unix_ms });
+        self.check_evictions(number);
         let incarnation = self.nodes[number].incarnation;
-        self.after(SECONDS, Happening::WallClock { node: number, incarnation });
+        self.after(SECONDS, SimEvent::WallClock { node: number, incarnation });
     }
 
     /// Crashes a process, keeping the first `kept` unsynced batches. The node restarts after `downtime`.
     pub fn crash(&mut self, number: usize, kept: usize, downtime: u64) {
         let node = &mut self.nodes[number];
         let Some(process) = node.process.take() else { return };
-        self.counters.snapshots_broken_off += process.copying.len() as u64;
+        self.counters.snapshots_broken_off += process.incoming_snapshots.len() as u64;
         node.backlog = None;
         node.incarnation += 1;
         self.counters.crashes += 1;
         if node.disk.crash(kept) {
             self.counters.crashes_with_loss += 1;
         }
-        let lost: Vec<u64> =
-            self.asked.iter().filter(|(_, it)| it.node == number).map(|(id, _)| *id).collect();
+        let lost: Vec<u64> = self
+            .pending_requests
+            .iter()
+            .filter(|(_, it)| it.node == number)
+            .map(|(id, _)| *id)
+            .collect();
         for request in lost {
-            let asked = self.asked.remove(&request).expect("it was found");
-            self.connection_lost(&asked);
+            let pending = self.pending_requests.remove(&request).expect("it was found");
+            self.connection_lost(&pending);
         }
-        self.note(2, &[number as u64, kept as u64]);
-        self.after(downtime, Happening::Start { node: number });
+        self.record_trace(2, &[number as u64, kept as u64]);
+        self.after(downtime, SimEvent::Start { node: number });
     }
 
     /// Kills a process. All its writes survive.

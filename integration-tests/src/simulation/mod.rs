@@ -16,13 +16,12 @@ pub mod copied_disks;
 mod cores;
 mod decisions;
 pub mod disk;
-pub mod ending;
 pub mod fixtures;
 pub mod followers;
+pub mod handshakes;
 pub mod invariants;
 pub mod journal;
 pub mod lifecycle;
-pub mod meetings;
 pub mod nemesis;
 pub mod network;
 pub mod node;
@@ -32,14 +31,15 @@ pub mod reads;
 pub mod recovery;
 pub mod report;
 pub mod rng;
+pub mod runner;
 pub mod turn;
 pub mod upgrade;
 pub mod watchers;
 pub mod world;
 
-pub use ending::run;
 pub use profile::{Profile, Setup};
 pub use report::{Counters, Outcome, Violation};
+pub use runner::run;
 pub use world::World;
 
 #[cfg(test)]

@@ -3,120 +3,120 @@
 use kvcore::flow::log_space::DiskHeadroom;
 use kvcore::flow::{Limit, Pressure};
 use kvcore::group::{GroupSummary, Role};
-use kvcore::message::DiskRoom;
+use kvcore::message::FreeSpace;
 use kvcore::{Event, GroupId};
 
 use migration::{Move, Step};
 use placement::PartitionId;
 
-use super::network::{Ambush, AmbushDeed, LateOrder};
+use super::network::{LateTimeoutNow, MessageTrigger, TriggeredFault};
 use super::node::SimNode;
-use super::profile::{Deeds, MILLIS, SECONDS};
-use super::world::{Asker, Happening, World};
+use super::profile::{FaultWeights, MILLIS, SECONDS};
+use super::world::{Requester, SimEvent, World};
 
 #[derive(Clone, Copy, Debug)]
-enum Deed {
+enum Fault {
     Kill,
     Power,
     PowerAll,
     Pause,
     PauseFollowers,
-    WakeSleeper,
+    ResumeFollower,
     Isolate,
     CutOneWay,
     Stall,
-    Transfer,
-    LateOrder,
-    ForgetfulFollower,
+    TransferLeader,
+    LateTimeoutNow,
+    RestartVoter,
     HandOver,
     LongAbsence,
-    BreakCopy,
+    InterruptTransfer,
     KillJointLeader,
     PauseLeader,
     KillLeaderUnsynced,
-    Lose,
+    LoseNode,
     LoseMajority,
-    StrikeMove,
-    Fill,
-    Press,
+    DisruptMove,
+    FillDisk,
+    WritePressure,
     Damage,
 }
 
-fn weights(deeds: &Deeds) -> [(u64, Deed); 24] {
+fn weights(fault_weights: &FaultWeights) -> [(u64, Fault); 24] {
     [
-        (deeds.kill, Deed::Kill),
-        (deeds.power, Deed::Power),
-        (deeds.power_all, Deed::PowerAll),
-        (deeds.pause, Deed::Pause),
-        (deeds.pause_followers, Deed::PauseFollowers),
-        (deeds.wake_sleeper, Deed::WakeSleeper),
-        (deeds.isolate, Deed::Isolate),
-        (deeds.cut_one_way, Deed::CutOneWay),
-        (deeds.stall, Deed::Stall),
-        (deeds.transfer, Deed::Transfer),
-        (deeds.late_order, Deed::LateOrder),
-        (deeds.forgetful_follower, Deed::ForgetfulFollower),
-        (deeds.hand_over, Deed::HandOver),
-        (deeds.long_absence, Deed::LongAbsence),
-        (deeds.break_copy, Deed::BreakCopy),
-        (deeds.kill_joint_leader, Deed::KillJointLeader),
-        (deeds.pause_leader, Deed::PauseLeader),
-        (deeds.kill_leader_unsynced, Deed::KillLeaderUnsynced),
-        (deeds.lose, Deed::Lose),
-        (deeds.lose_majority, Deed::LoseMajority),
-        (deeds.strike_move, Deed::StrikeMove),
-        (deeds.fill, Deed::Fill),
-        (deeds.fill, Deed::Press),
-        (deeds.damage, Deed::Damage),
+        (fault_weights.kill, Fault::Kill),
+        (fault_weights.power, Fault::Power),
+        (fault_weights.power_all, Fault::PowerAll),
+        (fault_weights.pause, Fault::Pause),
+        (fault_weights.pause_followers, Fault::PauseFollowers),
+        (fault_weights.resume_follower, Fault::ResumeFollower),
+        (fault_weights.isolate, Fault::Isolate),
+        (fault_weights.cut_one_way, Fault::CutOneWay),
+        (fault_weights.stall, Fault::Stall),
+        (fault_weights.transfer_leader, Fault::TransferLeader),
+        (fault_weights.late_timeout_now, Fault::LateTimeoutNow),
+        (fault_weights.restart_voter, Fault::RestartVoter),
+        (fault_weights.hand_over, Fault::HandOver),
+        (fault_weights.long_absence, Fault::LongAbsence),
+        (fault_weights.interrupt_transfer, Fault::InterruptTransfer),
+        (fault_weights.kill_joint_leader, Fault::KillJointLeader),
+        (fault_weights.pause_leader, Fault::PauseLeader),
+        (fault_weights.kill_leader_unsynced, Fault::KillLeaderUnsynced),
+        (fault_weights.lose_node, Fault::LoseNode),
+        (fault_weights.lose_majority, Fault::LoseMajority),
+        (fault_weights.disrupt_move, Fault::DisruptMove),
+        (fault_weights.fill_disk, Fault::FillDisk),
+        (fault_weights.fill_disk, Fault::WritePressure),
+        (fault_weights.damage, Fault::Damage),
     ]
 }
 
 impl World {
     pub(super) fn nemesis(&mut self) {
-        if self.clearing {
+        if self.is_healing {
             return;
         }
-        let wait = self.rng.within(&self.setup.profile.deed_every);
-        self.after(wait, Happening::Nemesis);
-        let weights = weights(&self.setup.profile.deeds);
+        let wait = self.rng.within(&self.setup.profile.fault_interval);
+        self.after(wait, SimEvent::Nemesis);
+        let weights = weights(&self.setup.profile.fault_weights);
         let total: u64 = weights.iter().map(|(weight, _)| weight).sum();
         if total == 0 {
             return;
         }
         let mut drawn = self.rng.within(&(0..total));
-        for (weight, deed) in weights {
+        for (weight, fault) in weights {
             if drawn < weight {
-                self.commit_deed(deed);
+                self.inject_fault(fault);
                 return;
             }
             drawn -= weight;
         }
     }
 
-    fn commit_deed(&mut self, deed: Deed) {
+    fn inject_fault(&mut self, fault: Fault) {
         let downtime = self.rng.within(&self.setup.profile.downtime.clone());
         let any = self.rng.index(self.nodes.len());
-        match deed {
-            Deed::Kill => self.kill(any, downtime),
-            Deed::Power => self.power_fails(any, downtime),
-            Deed::PowerAll => {
+        match fault {
+            Fault::Kill => self.kill(any, downtime),
+            Fault::Power => self.power_fails(any, downtime),
+            Fault::PowerAll => {
                 for node in 0..self.nodes.len() {
                     self.power_fails(node, downtime);
                 }
             }
-            Deed::Pause => {
+            Fault::Pause => {
                 let length = self.rng.within(&(50 * MILLIS..5 * SECONDS));
                 let one_by_one = self.rng.chance(500);
                 self.pause(any, length, one_by_one);
             }
-            Deed::PauseFollowers => self.pause_followers(),
-            Deed::WakeSleeper => self.wake_sleeper(),
-            Deed::Isolate => {
+            Fault::PauseFollowers => self.pause_followers(),
+            Fault::ResumeFollower => self.resume_follower(),
+            Fault::Isolate => {
                 let node = self.any_leader().map_or(any, |(node, _)| node);
                 let until = self.now + self.rng.within(&(100 * MILLIS..3 * SECONDS));
                 self.isolate(node, until);
             }
-            Deed::CutOneWay => {
+            Fault::CutOneWay => {
                 let other = self.rng.index(self.nodes.len());
                 let until = self.now + self.rng.within(&(100 * MILLIS..3 * SECONDS));
                 if other != any {
@@ -124,85 +124,86 @@ impl World {
                     self.network.cut(any, other, until);
                 }
             }
-            Deed::Stall => {
+            Fault::Stall => {
                 let length = self.rng.within(&(50 * MILLIS..3 * SECONDS));
                 self.stall(any, length);
             }
-            Deed::Transfer => self.transfer_somewhere(),
-            Deed::LateOrder => self.late_order(),
-            Deed::ForgetfulFollower => self.forgetful_follower(),
-            Deed::HandOver => {
-                self.tell(any, Event::HandOver);
+            Fault::TransferLeader => self.transfer_random_leader(),
+            Fault::LateTimeoutNow => self.late_timeout_now(),
+            Fault::RestartVoter => self.restart_voter(),
+            Fault::HandOver => {
+                self.deliver(any, Event::HandOver);
                 let at = self.rng.within(&(10 * MILLIS..500 * MILLIS));
-                self.after(at, Happening::PowerFails { node: any, downtime });
+                self.after(at, SimEvent::PowerFails { node: any, downtime });
             }
-            Deed::LongAbsence => {
-                let away = self.rng.within(&(2 * SECONDS..5 * SECONDS));
-                self.power_fails(any, away);
-                self.nodes[any].down_until = self.now + away;
+            Fault::LongAbsence => {
+                let absence = self.rng.within(&(2 * SECONDS..5 * SECONDS));
+                self.power_fails(any, absence);
+                self.nodes[any].down_until = self.now + absence;
             }
-            Deed::BreakCopy => self.break_copy(downtime),
-            Deed::KillJointLeader => self.kill_joint_leader(downtime),
-            Deed::PauseLeader => {
+            Fault::InterruptTransfer => self.interrupt_transfer(downtime),
+            Fault::KillJointLeader => self.kill_joint_leader(downtime),
+            Fault::PauseLeader => {
                 if let Some((leader, group)) = self.any_busy_leader() {
                     let length = self.rng.within(&(1600 * MILLIS..3 * SECONDS));
-                    let deed = AmbushDeed::PauseLeader { length };
-                    self.network.ambush =
-                        Some(Ambush { from: leader, group, not_before: self.now, deed });
+                    let fault = TriggeredFault::PauseLeader { length };
+                    self.network.trigger =
+                        Some(MessageTrigger { from: leader, group, not_before: self.now, fault });
                 }
             }
-            Deed::StrikeMove => {
+            Fault::DisruptMove => {
                 let step = self.rng.index(Step::ALL.len());
-                self.traps.step = Some(Step::ALL[step]);
+                self.triggers.step = Some(Step::ALL[step]);
             }
-            Deed::Fill => {
-                let room = if self.rng.chance(500) { DiskRoom::Full } else { DiskRoom::Low };
+            Fault::FillDisk => {
+                let free_space =
+                    if self.rng.chance(500) { FreeSpace::Full } else { FreeSpace::Low };
                 let length = self.rng.within(&(100 * MILLIS..5 * SECONDS));
-                self.fill(any, room, length);
+                self.fill_disk(any, free_space, length);
             }
-            Deed::Press => {
+            Fault::WritePressure => {
                 let pressure = Pressure::of(Limit::Level0, self.rng.within(&(600..2000)), 1000);
-                self.tell(any, Event::StorePressure(pressure));
+                self.deliver(any, Event::StorePressure(pressure));
                 let length = self.rng.within(&(100 * MILLIS..5 * SECONDS));
                 let incarnation = self.nodes[any].incarnation;
                 let event = Event::StorePressure(Pressure::default());
-                self.after(length, Happening::Tell { node: any, incarnation, event });
+                self.after(length, SimEvent::Deliver { node: any, incarnation, event });
             }
-            Deed::Damage => {
-                let place = self.rng.index(self.keys.len());
-                self.damage(any, self.keys[place].partition);
+            Fault::Damage => {
+                let index = self.rng.index(self.keys.len());
+                self.damage(any, self.keys[index].partition);
             }
-            Deed::Lose => {
+            Fault::LoseNode => {
                 if !self.nodes[any].lost && self.may_lose(any) {
                     self.counters.nodes_lost += 1;
                     self.kill(any, downtime);
                     self.nodes[any].lost = true;
                 }
             }
-            Deed::LoseMajority => self.lose_majority(),
-            Deed::KillLeaderUnsynced => {
+            Fault::LoseMajority => self.lose_majority(),
+            Fault::KillLeaderUnsynced => {
                 // Stall the leader's syncs while its followers continue, then cut its power.
                 if let Some((leader, _)) = self.any_leader() {
                     self.stall(leader, SECONDS);
                     let at = self.rng.within(&(MILLIS..100 * MILLIS));
-                    self.after(at, Happening::PowerFails { node: leader, downtime });
+                    self.after(at, SimEvent::PowerFails { node: leader, downtime });
                 }
             }
         }
     }
 
     /// Reduces the free space of a node's disk for `length`.
-    pub fn fill(&mut self, node: usize, room: DiskRoom, length: u64) {
+    pub fn fill_disk(&mut self, node: usize, free_space: FreeSpace, length: u64) {
         self.counters.disks_filled += 1;
-        self.tell(node, Event::DiskRoom(room));
+        self.deliver(node, Event::FreeSpace(free_space));
         let incarnation = self.nodes[node].incarnation;
-        let event = Event::DiskRoom(DiskRoom::Enough);
-        self.after(length, Happening::Tell { node, incarnation, event });
+        let event = Event::FreeSpace(FreeSpace::Enough);
+        self.after(length, SimEvent::Deliver { node, incarnation, event });
         let headroom = |spare_bytes| {
             Event::DiskHeadroom(DiskHeadroom { spare_bytes, reserve_bytes: 256 << 10 })
         };
-        self.tell(node, headroom(0));
-        self.after(length, Happening::Tell { node, incarnation, event: headroom(u64::MAX) });
+        self.deliver(node, headroom(0));
+        self.after(length, SimEvent::Deliver { node, incarnation, event: headroom(u64::MAX) });
     }
 
     /// Damages a partition's records on one node, unless a replica of the partition is already damaged.
@@ -218,7 +219,7 @@ impl World {
         let mut led = Vec::new();
         for (number, node) in self.nodes.iter().enumerate().filter(|(_, node)| node.is_running()) {
             let Some(process) = &node.process else { continue };
-            for (group, seen) in &process.seen {
+            for (group, seen) in &process.observed {
                 if seen.role == Role::Leader {
                     led.push((number, *group));
                 }
@@ -242,7 +243,7 @@ impl World {
                 let process = self.nodes[*node].process.as_ref();
                 *node != leader
                     && self.nodes[*node].is_running()
-                    && process.is_some_and(|it| it.seen.contains_key(&group))
+                    && process.is_some_and(|it| it.observed.contains_key(&group))
             })
             .collect()
     }
@@ -255,7 +256,7 @@ impl World {
         }
     }
 
-    fn transfer_somewhere(&mut self) {
+    fn transfer_random_leader(&mut self) {
         let Some((leader, group)) = self.any_leader() else { return };
         let followers = self.followers(leader, group);
         let Some(to) = self.rng.pick(&followers).copied() else { return };
@@ -265,7 +266,7 @@ impl World {
     /// Requests a leadership transfer.
     pub fn transfer(&mut self, leader: usize, group: GroupId, to: usize) {
         let to = self.nodes[to].id;
-        self.ask(leader, group, Asker::Transfer, |reply| Event::TransferLeadership {
+        self.submit(leader, group, Requester::Transfer, |reply| Event::TransferLeadership {
             group,
             to,
             reply,
@@ -273,22 +274,22 @@ impl World {
     }
 
     /// Delays `MsgTimeoutNow` until the leader has aborted the transfer and resumed serving. When the message arrives, all links to the old leader are cut.
-    fn late_order(&mut self) {
+    fn late_timeout_now(&mut self) {
         let Some((leader, group)) = self.any_busy_leader() else { return };
         let followers = self.followers(leader, group);
         let Some(to) = self.rng.pick(&followers).copied() else { return };
         let delay = self.rng.within(&(150 * MILLIS..500 * MILLIS));
-        self.network.late_order = Some(LateOrder { from: leader, delay });
+        self.network.late_timeout_now = Some(LateTimeoutNow { from: leader, delay });
         self.transfer(leader, group, to);
-        let deaf_from = self.now + delay + self.rng.within(&(0..4 * MILLIS));
-        let until = deaf_from + self.rng.within(&(300 * MILLIS..900 * MILLIS));
+        let cut_at = self.now + delay + self.rng.within(&(0..4 * MILLIS));
+        let until = cut_at + self.rng.within(&(300 * MILLIS..900 * MILLIS));
         for node in (0..self.nodes.len()).filter(|node| *node != leader) {
-            self.at(deaf_from, Happening::Cut { from: node, to: leader, until });
+            self.at(cut_at, SimEvent::Cut { from: node, to: leader, until });
         }
     }
 
     /// Cuts one follower off from the leader so that it campaigns. When it requests pre-votes, the other follower restarts, cut off from the leader, and so loses its promise not to vote.
-    fn forgetful_follower(&mut self) {
+    fn restart_voter(&mut self) {
         let Some((leader, group)) = self.any_busy_leader() else { return };
         let mut followers = self.followers(leader, group);
         if followers.len() < 2 {
@@ -297,72 +298,72 @@ impl World {
         let chosen = self.rng.index(followers.len());
         let voter = followers.swap_remove(chosen);
         let until = self.now + 3 * SECONDS;
-        self.network.no_appends = Some((leader, until));
+        self.network.drop_appends = Some((leader, until));
         self.counters.cuts += 1;
-        for eager in &followers {
-            self.network.cut(leader, *eager, until);
-            self.network.cut(*eager, leader, until);
+        for candidate in &followers {
+            self.network.cut(leader, *candidate, until);
+            self.network.cut(*candidate, leader, until);
         }
-        let deed = AmbushDeed::RestartVoter { leader, voter };
-        self.network.ambush =
-            Some(Ambush { from: followers[0], group, not_before: self.now, deed });
+        let fault = TriggeredFault::RestartVoter { leader, voter };
+        self.network.trigger =
+            Some(MessageTrigger { from: followers[0], group, not_before: self.now, fault });
     }
 
     /// Pauses one follower while the other confirms the leader's heartbeat rounds, then cuts the other off. The paused follower resumes with a queued round just when the other would vote for it.
-    fn wake_sleeper(&mut self) {
+    fn resume_follower(&mut self) {
         let Some((leader, group)) = self.any_busy_leader() else { return };
         let mut followers = self.followers(leader, group);
         if followers.len() < 2 {
             return;
         }
         let chosen = self.rng.index(followers.len());
-        let sleeper = followers.swap_remove(chosen);
+        let paused = followers.swap_remove(chosen);
         // Long enough that the missed ticks add up to the election timeout of any replica.
         let not_before = self.now + 800 * MILLIS;
-        self.network.no_appends = Some((leader, self.now + 3 * SECONDS));
-        self.pause(sleeper, 3 * SECONDS, false);
+        self.network.drop_appends = Some((leader, self.now + 3 * SECONDS));
+        self.pause(paused, 3 * SECONDS, false);
         let delay = self.rng.within(&(720 * MILLIS..860 * MILLIS));
-        let deed = AmbushDeed::WakeSleeper { deaf: followers[0], sleeper, delay };
-        self.network.ambush = Some(Ambush { from: leader, group, not_before, deed });
+        let fault = TriggeredFault::ResumeFollower { cut_off: followers[0], paused, delay };
+        self.network.trigger = Some(MessageTrigger { from: leader, group, not_before, fault });
     }
 
     /// Injects a trigger's fault, after its message was sent.
-    pub(super) fn ambush(&mut self, ambush: Ambush) {
+    pub(super) fn fire_trigger(&mut self, trigger: MessageTrigger) {
         let now = self.now;
         let others = |world: &Self, node: usize| -> Vec<usize> {
             (0..world.nodes.len()).filter(|other| *other != node).collect()
         };
-        match ambush.deed {
-            AmbushDeed::PauseLeader { length } => {
-                let leader = ambush.from;
-                let deaf_from = now + self.rng.within(&(5 * MILLIS..60 * MILLIS));
+        match trigger.fault {
+            TriggeredFault::PauseLeader { length } => {
+                let leader = trigger.from;
+                let cut_at = now + self.rng.within(&(5 * MILLIS..60 * MILLIS));
                 let until = now + length + self.rng.within(&(100 * MILLIS..800 * MILLIS));
                 self.pause(leader, length, true);
                 for node in others(self, leader) {
-                    self.at(deaf_from, Happening::Cut { from: node, to: leader, until });
+                    self.at(cut_at, SimEvent::Cut { from: node, to: leader, until });
                 }
             }
-            AmbushDeed::WakeSleeper { deaf, sleeper, delay } => {
-                let leader = ambush.from;
-                let wakes = now + delay;
-                let deaf_from = now + self.rng.within(&(4 * MILLIS..12 * MILLIS));
-                let until = wakes + 600 * MILLIS;
-                self.at(deaf_from, Happening::Cut { from: leader, to: deaf, until });
-                self.at(deaf_from, Happening::Cut { from: deaf, to: leader, until });
-                let incarnation = self.nodes[sleeper].incarnation;
-                let node = sleeper;
-                self.at(wakes, Happening::Resume { node, incarnation, one_by_one: false });
-                self.at(wakes, Happening::Cut { from: leader, to: sleeper, until });
-                let silent_from = wakes + self.rng.within(&(2 * MILLIS..6 * MILLIS));
-                self.at(silent_from, Happening::Cut { from: sleeper, to: leader, until });
+            TriggeredFault::ResumeFollower { cut_off, paused, delay } => {
+                let leader = trigger.from;
+                let resume_at = now + delay;
+                let cut_at = now + self.rng.within(&(4 * MILLIS..12 * MILLIS));
+                let until = resume_at + 600 * MILLIS;
+                self.at(cut_at, SimEvent::Cut { from: leader, to: cut_off, until });
+                self.at(cut_at, SimEvent::Cut { from: cut_off, to: leader, until });
+                let incarnation = self.nodes[paused].incarnation;
+                let node = paused;
+                self.at(resume_at, SimEvent::Resume { node, incarnation, one_by_one: false });
+                self.at(resume_at, SimEvent::Cut { from: leader, to: paused, until });
+                let silent_from = resume_at + self.rng.within(&(2 * MILLIS..6 * MILLIS));
+                self.at(silent_from, SimEvent::Cut { from: paused, to: leader, until });
             }
-            AmbushDeed::RestartVoter { leader, voter } => {
+            TriggeredFault::RestartVoter { leader, voter } => {
                 let until = now + SECONDS;
                 self.network.cut(leader, voter, until);
                 self.network.cut(voter, leader, until);
                 self.network.hold_votes = Some((voter, now + 8 * MILLIS));
                 let downtime = self.rng.within(&(MILLIS..4 * MILLIS));
-                self.at(now, Happening::PowerFails { node: voter, downtime });
+                self.at(now, SimEvent::PowerFails { node: voter, downtime });
             }
         }
     }
@@ -377,75 +378,79 @@ impl World {
             self.pause(follower, length, false);
         }
         for node in (0..self.nodes.len()).filter(|node| *node != leader) {
-            self.at(from, Happening::Cut { from: node, to: leader, until });
+            self.at(from, SimEvent::Cut { from: node, to: leader, until });
         }
     }
 
-    fn break_copy(&mut self, downtime: u64) {
-        let mut ends = Vec::new();
+    fn interrupt_transfer(&mut self, downtime: u64) {
+        let mut endpoints = Vec::new();
         for (number, node) in self.nodes.iter().enumerate() {
             let Some(process) = &node.process else { continue };
-            for copying in process.copying.values() {
-                ends.push(number);
-                ends.extend(self.nodes.iter().position(|it| it.id == copying.manifest.source));
+            for incoming in process.incoming_snapshots.values() {
+                endpoints.push(number);
+                endpoints
+                    .extend(self.nodes.iter().position(|it| it.id == incoming.manifest.source));
             }
         }
-        match self.rng.pick(&ends).copied() {
+        match self.rng.pick(&endpoints).copied() {
             Some(node) => self.power_fails(node, downtime),
-            None => self.traps.copy = true,
+            None => self.triggers.transfer = true,
         }
     }
 
     /// If the transfer trigger is armed, schedules a power failure of the snapshot's source or target.
-    pub(super) fn copy_began(&mut self, number: usize, source: placement::NodeId) {
-        if self.clearing || !std::mem::take(&mut self.traps.copy) {
+    pub(super) fn on_transfer_started(&mut self, number: usize, source: placement::NodeId) {
+        if self.is_healing || !std::mem::take(&mut self.triggers.transfer) {
             return;
         }
         let source = self.number_of(source).unwrap_or(number);
         let node = if self.rng.chance(500) { source } else { number };
         let delay = self.rng.within(&self.setup.profile.chunk) * (1 + self.rng.index(6) as u64);
         let downtime = self.rng.within(&(10 * MILLIS..800 * MILLIS));
-        self.after(delay, Happening::PowerFails { node, downtime });
+        self.after(delay, SimEvent::PowerFails { node, downtime });
     }
 
     /// If the joint trigger is armed, schedules a power failure of this leader, whose configuration is joint.
-    pub(super) fn joint_leader_seen(&mut self, number: usize, summary: &GroupSummary) {
-        if self.clearing || !std::mem::take(&mut self.traps.joint) {
+    pub(super) fn on_joint_leader(&mut self, number: usize, summary: &GroupSummary) {
+        if self.is_healing || !std::mem::take(&mut self.triggers.joint) {
             return;
         }
         self.counters.joint_leaders_killed += 1;
         let now = &summary.configuration;
-        let going: Vec<usize> = now
+        let outgoing: Vec<usize> = now
             .learners_next
             .iter()
             .filter_map(|id| self.number_of(now.node_of(*id)?))
             .filter(|node| *node != number)
             .collect();
-        let last_words = self.rng.pick(&going).copied().filter(|_| self.rng.chance(600));
-        let delay = match last_words {
+        let only_receiver = self.rng.pick(&outgoing).copied().filter(|_| self.rng.chance(600));
+        let delay = match only_receiver {
             // Only an outgoing voter receives the entry that leaves the joint configuration. No other replica can be elected, so it briefly leads from outside its configuration.
-            Some(hearer) => {
+            Some(receiver) => {
                 let until = self.now + SECONDS;
-                for other in (0..self.nodes.len()).filter(|it| ![number, hearer].contains(it)) {
+                for other in (0..self.nodes.len()).filter(|it| ![number, receiver].contains(it)) {
                     self.network.cut(number, other, until);
                 }
                 self.rng.within(&(110 * MILLIS..250 * MILLIS))
             }
             None => self.rng.within(&(0..60 * MILLIS)),
         };
-        let downtime = match last_words {
+        let downtime = match only_receiver {
             Some(_) => 4 * SECONDS,
             None => self.rng.within(&(10 * MILLIS..2 * SECONDS)),
         };
-        self.after(delay, Happening::PowerFails { node: number, downtime });
+        self.after(delay, SimEvent::PowerFails { node: number, downtime });
     }
 
     /// If the trigger for the move's step is armed, schedules power failures of some of the nodes that the move depends on.
-    pub(super) fn step_seen(&mut self, moved: &Move) {
-        if self.clearing || self.traps.step.is_none() || self.traps.step != moved.stage.step() {
+    pub(super) fn on_move_step(&mut self, moved: &Move) {
+        if self.is_healing
+            || self.triggers.step.is_none()
+            || self.triggers.step != moved.stage.step()
+        {
             return;
         }
-        self.traps.step = None;
+        self.triggers.step = None;
         self.counters.moves_struck += 1;
         let group = GroupId::of_partition(moved.partition);
         let member = |member: Option<migration::Member>| member.map(|member| member.node);
@@ -459,7 +464,7 @@ impl World {
             if self.rng.chance(450) {
                 let delay = self.rng.within(&(0..150 * MILLIS));
                 let downtime = self.rng.within(&(10 * MILLIS..4 * SECONDS));
-                self.after(delay, Happening::PowerFails { node, downtime });
+                self.after(delay, SimEvent::PowerFails { node, downtime });
             }
         }
     }
@@ -479,16 +484,16 @@ impl World {
                 self.counters.joint_leaders_killed += 1;
                 self.power_fails(node, downtime);
             }
-            None => self.traps.joint = true,
+            None => self.triggers.joint = true,
         }
     }
 }
 
 /// Faults that are armed and fire on the next matching event.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Traps {
+pub struct Triggers {
     /// Fires when the next snapshot transfer starts.
-    pub copy: bool,
+    pub transfer: bool,
     /// Fires on the next leader with a joint configuration.
     pub joint: bool,
     /// Fires when the next move reaches this step.

@@ -13,45 +13,45 @@ use super::rng::Rng;
 
 /// A message in flight.
 #[derive(Clone, Debug)]
-pub struct Parcel {
+pub struct Envelope {
     pub from: usize,
     /// The incarnation of the sending process.
     pub incarnation: Incarnation,
     pub to: usize,
     /// The sequence number on this link.
     pub sequence: u64,
-    pub copy: bool,
+    pub is_duplicate: bool,
     pub message: PeerMessage,
 }
 
 /// A delay for the next `MsgTimeoutNow` that a leader sends.
 #[derive(Clone, Copy, Debug)]
-pub struct LateOrder {
+pub struct LateTimeoutNow {
     pub from: usize,
     pub delay: u64,
 }
 
 /// A fault that fires when a node next sends a certain type of message in a group.
 #[derive(Clone, Copy, Debug)]
-pub struct Ambush {
+pub struct MessageTrigger {
     pub from: usize,
     pub group: GroupId,
     /// Messages sent before this time are ignored.
     pub not_before: u64,
-    pub deed: AmbushDeed,
+    pub fault: TriggeredFault,
 }
 
 /// The fault of a `MessageTrigger`.
 #[derive(Clone, Copy, Debug)]
-pub enum AmbushDeed {
+pub enum TriggeredFault {
     /// Pauses a leader that has just sent a heartbeat round. It resumes with the responses and client reads queued, and receives no later messages.
     PauseLeader { length: u64 },
     /// Cuts off a follower that has just confirmed a heartbeat round. The other follower is paused, and resumes with the next round queued when the first is ready to vote.
-    WakeSleeper {
+    ResumeFollower {
         /// The follower that is cut off from the leader.
-        deaf: usize,
+        cut_off: usize,
         /// The paused follower.
-        sleeper: usize,
+        paused: usize,
         /// The time from the round until the paused follower resumes.
         delay: u64,
     },
@@ -63,19 +63,19 @@ pub enum AmbushDeed {
     },
 }
 
-impl Ambush {
+impl MessageTrigger {
     /// Returns whether this message fires the trigger.
     #[must_use]
-    pub fn is_met_by(&self, from: usize, message: &PeerMessage, now: u64) -> bool {
+    pub fn matches(&self, from: usize, message: &PeerMessage, now: u64) -> bool {
         let PeerMessage::Raft { group, message } = message else { return false };
         if *group != self.group || from != self.from || now < self.not_before {
             return false;
         }
-        match self.deed {
-            AmbushDeed::PauseLeader { .. } | AmbushDeed::WakeSleeper { .. } => {
+        match self.fault {
+            TriggeredFault::PauseLeader { .. } | TriggeredFault::ResumeFollower { .. } => {
                 message.get_msg_type() == MessageType::MsgHeartbeat && !message.context.is_empty()
             }
-            AmbushDeed::RestartVoter { .. } => {
+            TriggeredFault::RestartVoter { .. } => {
                 message.get_msg_type() == MessageType::MsgRequestPreVote
             }
         }
@@ -89,15 +89,15 @@ pub struct Network {
     sent: BTreeMap<(usize, usize), u64>,
     arrived: BTreeMap<(usize, usize), u64>,
     /// Set by the nemesis.
-    pub late_order: Option<LateOrder>,
+    pub late_timeout_now: Option<LateTimeoutNow>,
     /// Set by the nemesis.
-    pub ambush: Option<Ambush>,
+    pub trigger: Option<MessageTrigger>,
     /// A node, and the time until which pre-vote requests to it are held back.
     pub hold_votes: Option<(usize, u64)>,
     /// A leader, and the time until which its appends are dropped. Its heartbeats still arrive, so it remains leader and its followers' logs stay equal.
-    pub no_appends: Option<(usize, u64)>,
+    pub drop_appends: Option<(usize, u64)>,
     /// Disables message loss, duplication and extra delays.
-    pub whole: bool,
+    pub is_reliable: bool,
 }
 
 impl Network {
@@ -108,7 +108,7 @@ impl Network {
     }
 
     /// Heals all cut links.
-    pub fn mend(&mut self) {
+    pub fn heal(&mut self) {
         self.cut_until.clear();
     }
 
@@ -127,35 +127,36 @@ impl Network {
         profile: &Profile,
         rng: &mut Rng,
         counters: &mut Counters,
-    ) -> Vec<(u64, Parcel)> {
+    ) -> Vec<(u64, Envelope)> {
         if self.is_cut(from, to, now) {
             counters.messages_lost += 1;
             return Vec::new();
         }
         let sequence = self.sent.entry((from, to)).or_insert(0);
         *sequence += 1;
-        let parcel = Parcel { from, incarnation, to, sequence: *sequence, copy: false, message };
-        if self.whole {
-            return vec![(now + rng.within(&profile.delay), parcel)];
+        let envelope =
+            Envelope { from, incarnation, to, sequence: *sequence, is_duplicate: false, message };
+        if self.is_reliable {
+            return vec![(now + rng.within(&profile.delay), envelope)];
         }
-        if let Some(late) = self.late_order
+        if let Some(late) = self.late_timeout_now
             && late.from == from
-            && raft_type(&parcel.message) == Some(MessageType::MsgTimeoutNow)
+            && raft_type(&envelope.message) == Some(MessageType::MsgTimeoutNow)
         {
-            self.late_order = None;
-            return vec![(now + late.delay, parcel)];
+            self.late_timeout_now = None;
+            return vec![(now + late.delay, envelope)];
         }
         if let Some((voter, until)) = self.hold_votes
             && voter == to
             && now < until
-            && raft_type(&parcel.message) == Some(MessageType::MsgRequestPreVote)
+            && raft_type(&envelope.message) == Some(MessageType::MsgRequestPreVote)
         {
-            return vec![(until, parcel)];
+            return vec![(until, envelope)];
         }
-        if let Some((leader, until)) = self.no_appends
+        if let Some((leader, until)) = self.drop_appends
             && leader == from
             && now < until
-            && raft_type(&parcel.message) == Some(MessageType::MsgAppend)
+            && raft_type(&envelope.message) == Some(MessageType::MsgAppend)
         {
             counters.messages_lost += 1;
             return Vec::new();
@@ -163,11 +164,11 @@ impl Network {
         let mut arrivals = Vec::new();
         if rng.chance(profile.duplicate_per_mille) {
             let at = now + rng.within(&profile.delay) + rng.within(&(0..20 * MILLIS));
-            arrivals.push((at, Parcel { copy: true, ..parcel.clone() }));
+            arrivals.push((at, Envelope { is_duplicate: true, ..envelope.clone() }));
         }
         if rng.chance(profile.late_per_mille) {
             let at = now + rng.within(&(SECONDS / 2..4 * SECONDS));
-            arrivals.push((at, Parcel { copy: true, ..parcel.clone() }));
+            arrivals.push((at, Envelope { is_duplicate: true, ..envelope.clone() }));
         }
         if rng.chance(profile.loss_per_mille) {
             counters.messages_lost += 1;
@@ -175,25 +176,25 @@ impl Network {
         }
         let slow = rng.chance(profile.slow_per_mille);
         let range = if slow { &profile.slow } else { &profile.delay };
-        arrivals.push((now + rng.within(range), parcel));
+        arrivals.push((now + rng.within(range), envelope));
         arrivals
     }
 
     /// Records an arrival. Returns false if the link was cut while the message was in flight.
-    pub fn arrives(&mut self, parcel: &Parcel, now: u64, counters: &mut Counters) -> bool {
-        if self.is_cut(parcel.from, parcel.to, now) {
+    pub fn arrives(&mut self, envelope: &Envelope, now: u64, counters: &mut Counters) -> bool {
+        if self.is_cut(envelope.from, envelope.to, now) {
             counters.messages_lost += 1;
             return false;
         }
         counters.messages += 1;
-        let latest = self.arrived.entry((parcel.from, parcel.to)).or_insert(0);
-        if parcel.copy {
+        let latest = self.arrived.entry((envelope.from, envelope.to)).or_insert(0);
+        if envelope.is_duplicate {
             counters.messages_duplicated += 1;
-            counters.messages_late += u64::from(*latest > parcel.sequence + 50);
-        } else if parcel.sequence < *latest {
+            counters.messages_late += u64::from(*latest > envelope.sequence + 50);
+        } else if envelope.sequence < *latest {
             counters.messages_reordered += 1;
         }
-        *latest = parcel.sequence.max(*latest);
+        *latest = envelope.sequence.max(*latest);
         true
     }
 }
@@ -204,7 +205,7 @@ fn raft_type(message: &PeerMessage) -> Option<MessageType> {
         PeerMessage::GroupHeartbeats { .. } | PeerMessage::SleepHeartbeat(_) => {
             Some(MessageType::MsgHeartbeat)
         }
-        PeerMessage::GroupHeartbeatAnswers { .. } | PeerMessage::SleepResponse(_) => {
+        PeerMessage::GroupHeartbeatResponses { .. } | PeerMessage::SleepResponse(_) => {
             Some(MessageType::MsgHeartbeatResponse)
         }
         PeerMessage::Heartbeat(_)
@@ -212,8 +213,8 @@ fn raft_type(message: &PeerMessage) -> Option<MessageType> {
         | PeerMessage::ViewRequest { .. }
         | PeerMessage::ViewChanges { .. }
         | PeerMessage::Report(_)
-        | PeerMessage::OutlineRequest { .. }
-        | PeerMessage::Outline { .. }
+        | PeerMessage::LogSummaryRequest { .. }
+        | PeerMessage::LogSummary { .. }
         | PeerMessage::Digest { .. }
         | PeerMessage::Destroy { .. }
         | PeerMessage::Destroyed { .. }
@@ -221,6 +222,6 @@ fn raft_type(message: &PeerMessage) -> Option<MessageType> {
         | PeerMessage::Installation { .. }
         | PeerMessage::Orphan { .. }
         | PeerMessage::SnapshotFailed { .. }
-        | PeerMessage::SnapshotTaking { .. } => None,
+        | PeerMessage::ReceivingSnapshot { .. } => None,
     }
 }

@@ -14,7 +14,7 @@ use placement::NodeId;
 use super::cores::Cores;
 use super::disk::Disk;
 use super::profile::MILLIS;
-use super::world::Happening;
+use super::world::SimEvent;
 
 /// The wall clock time at which every simulation starts, in Unix milliseconds.
 pub const EPOCH_MS: u64 = 1_800_000_000_000;
@@ -33,22 +33,22 @@ impl Clock {
     #[must_use]
     pub fn local(&self, now: u64) -> Time {
         let gained = i128::from(now) * i128::from(self.rate_per_mille) / 1000;
-        let shown = i128::from(now) + gained + i128::from(self.offset);
-        Time::from_nanos(u64::try_from(shown).expect("clocks start far enough from zero"))
+        let reading = i128::from(now) + gained + i128::from(self.offset);
+        Time::from_nanos(u64::try_from(reading).expect("clocks start far enough from zero"))
     }
 
     /// Returns the first simulated time, not before `now`, at which the clock shows `reading`.
     #[must_use]
-    pub fn moment(&self, shown: Time, now: u64) -> u64 {
-        let elapsed = i128::from(shown.as_nanos()) - i128::from(self.offset);
-        let moment = elapsed * 1000 / i128::from(1000 + self.rate_per_mille) + 1;
-        u64::try_from(moment.max(i128::from(now))).unwrap_or(u64::MAX)
+    pub fn sim_time(&self, reading: Time, now: u64) -> u64 {
+        let elapsed = i128::from(reading.as_nanos()) - i128::from(self.offset);
+        let sim_time = elapsed * 1000 / i128::from(1000 + self.rate_per_mille) + 1;
+        u64::try_from(sim_time.max(i128::from(now))).unwrap_or(u64::MAX)
     }
 }
 
 /// A snapshot that this node is receiving.
 #[derive(Clone, Debug)]
-pub struct Copying {
+pub struct IncomingSnapshot {
     pub manifest: SnapshotManifest,
     /// The number of chunks received.
     pub chunks: u32,
@@ -58,7 +58,7 @@ pub struct Copying {
 
 /// A replica's state at the last audit. The next audit checks the changes since then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct ObservedReplica {
     pub replica: ReplicaId,
     pub applied: LogIndex,
     pub commit: LogIndex,
@@ -78,7 +78,7 @@ pub struct Process {
     /// Identifies this start of the data directory.
     pub incarnation: Incarnation,
     /// The peer processes that this process has admitted.
-    pub met: BTreeMap<NodeId, Incarnation>,
+    pub admitted_peers: BTreeMap<NodeId, Incarnation>,
     /// The cluster's clock, as this process sees it.
     pub clock: Arc<ClusterClock>,
     /// Tracks how long other nodes have been down.
@@ -87,11 +87,11 @@ pub struct Process {
     pub gates: BTreeMap<GroupId, Arc<ReadGate>>,
     /// The time at which the last requested sync completes.
     pub sync_ends: u64,
-    pub copying: BTreeMap<(GroupId, Generation), Copying>,
+    pub incoming_snapshots: BTreeMap<(GroupId, Generation), IncomingSnapshot>,
     /// The epoch of the view at the last audit.
     pub epoch: u64,
     /// The state of each replica at the last audit.
-    pub seen: BTreeMap<GroupId, Seen>,
+    pub observed: BTreeMap<GroupId, ObservedReplica>,
 }
 
 /// A simulated machine.
@@ -105,7 +105,7 @@ pub struct SimNode {
     /// Incremented on every start and crash. Events for an earlier incarnation are dropped.
     pub incarnation: u64,
     /// The events queued while the process is paused, in order. `None` if it is not paused.
-    pub(crate) backlog: Option<VecDeque<Happening>>,
+    pub(crate) backlog: Option<VecDeque<SimEvent>>,
     /// Syncs hang until this time.
     pub stalled_until: u64,
     /// The node cannot start before this time.
@@ -113,7 +113,7 @@ pub struct SimNode {
     /// Whether the node and its disk are permanently lost.
     pub lost: bool,
     /// Whether a lost node runs again with its old disk, after its eviction.
-    pub returns: bool,
+    pub has_returned: bool,
     /// The number of times that the disk was wiped.
     pub wipes: u64,
     /// The error of the wall clock.

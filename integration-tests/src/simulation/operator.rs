@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use kvcore::cluster::{
     ClusterCommand, ClusterState, CommandId, PlanProposal, SettingsChange, is_repair,
-    rollback_order,
+    rollback_proposal,
 };
 use kvcore::decisions::maintenance;
 use kvcore::partition::Command;
@@ -15,17 +15,17 @@ use placement::{Change, NodeId, NodeSpec, NodeState, RingPlan, Weight};
 
 use super::fixtures::registration;
 use super::profile::{MILLIS, SECONDS};
-use super::world::{Asker, Happening, World};
+use super::world::{Requester, SimEvent, World};
 
 /// The kind of a pending operator command, which determines how its reply is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Errand {
+pub enum CommandKind {
     /// Registers this node.
     Register(usize),
     /// Applies a plan.
     Apply,
     /// Applies one of two racing plans. Both have the same race number.
-    Duel(u64),
+    Race(u64),
     Other,
 }
 
@@ -39,25 +39,25 @@ const THROTTLES: [u64; 4] = [0, 1 << 10, 1 << 20, 32 << 20];
 const TIMEOUTS_MS: [u64; 4] = [800, 800, 1200, 2000];
 
 impl World {
-    pub(super) fn operator_acts(&mut self) {
-        if self.clearing {
+    pub(super) fn operator_step(&mut self) {
+        if self.is_healing {
             return;
         }
-        let wait = self.rng.within(&self.setup.profile.order_every);
-        self.after(wait, Happening::Operator);
+        let wait = self.rng.within(&self.setup.profile.operator_interval);
+        self.after(wait, SimEvent::Operator);
         self.recover();
         let Some((leader, view)) = self.group0_leader() else { return };
         self.register_missing(leader, &view);
         match self.rng.index(20) {
-            0..9 => self.go_on(leader, &view),
+            0..9 => self.stage_or_apply(leader, &view),
             9..11 => self.repair(leader, &view),
-            11 => self.stop_plan(leader, &view),
+            11 => self.cancel_plan(leader, &view),
             12..14 => self.roll_back(leader, &view),
-            14..16 => self.end_graces(leader, &view),
+            14..16 => self.end_grace_periods(leader, &view),
             16 => self.pause_plans(leader, &view),
             17 => self.configure(leader, view.as_ref()),
-            18 => self.duel(leader, &view),
-            _ => self.wipe_somebody(&view),
+            18 => self.race_plans(leader, &view),
+            _ => self.wipe_evicted_node(&view),
         }
         if self.rng.chance(50) {
             self.finish_upgrade(leader, &view);
@@ -68,10 +68,10 @@ impl World {
         if view.level >= Level::REPAIRS && view.settings.repair_after_ms.is_none() {
             let repair_after_ms = Some(self.rng.within(&(1..3000)));
             let change = SettingsChange { repair_after_ms, ..SettingsChange::default() };
-            self.order(leader, ClusterCommand::Configure(change));
+            self.send_command(leader, ClusterCommand::Configure(change));
         }
         if view.level >= Level::TTL_AND_BATCHES && self.rng.chance(100) {
-            self.order(leader, ClusterCommand::Scrub { at_ms: 0 });
+            self.send_command(leader, ClusterCommand::Scrub { at_ms: 0 });
         }
         if view.level >= Level::WATCHES_AND_TOKENS && self.rng.chance(300) {
             self.watch();
@@ -83,8 +83,8 @@ impl World {
 
     /// Makes a random partition read-only for a short time.
     fn stop_writes(&mut self) {
-        let place = self.rng.index(self.keys.len());
-        let partition = self.keys[place].partition;
+        let index = self.rng.index(self.keys.len());
+        let partition = self.keys[index].partition;
         if let Some(leader) = self.leader(GroupId::of_partition(partition)) {
             let millis = self.rng.within(&(0..500));
             self.write(leader, partition, Command::SetReadOnly { millis });
@@ -93,8 +93,8 @@ impl World {
 
     /// Makes a random partition retain its events for a short time.
     fn watch(&mut self) {
-        let place = self.rng.index(self.keys.len());
-        let partition = self.keys[place].partition;
+        let index = self.rng.index(self.keys.len());
+        let partition = self.keys[index].partition;
         if let Some(leader) = self.leader(GroupId::of_partition(partition)) {
             let millis = self.rng.within(&(0..5000));
             self.write(leader, partition, Command::KeepEvents { millis, with_touches: false });
@@ -106,18 +106,18 @@ impl World {
         self.recover();
         let Some((leader, view)) = self.group0_leader() else { return };
         self.register_missing(leader, &view);
-        self.end_graces(leader, &view);
+        self.end_grace_periods(leader, &view);
         let paused: Vec<_> =
             view.plans.iter().filter(|plan| plan.paused && !plan.is_over()).collect();
         for plan in paused {
-            self.order(leader, ClusterCommand::Pause { plan: plan.id, paused: false });
+            self.send_command(leader, ClusterCommand::Pause { plan: plan.id, paused: false });
         }
-        if view.settings.copy.bytes_per_second < THROTTLES[3] {
+        if view.settings.transfer.bytes_per_second < THROTTLES[3] {
             let change = SettingsChange {
                 copy_bytes_per_second: Some(THROTTLES[3]),
                 ..SettingsChange::default()
             };
-            self.order(leader, ClusterCommand::Configure(change));
+            self.send_command(leader, ClusterCommand::Configure(change));
         }
         self.repair(leader, &view);
     }
@@ -142,13 +142,13 @@ impl World {
     }
 
     /// Sends a command to group 0's leader. The result is observed through the cluster state.
-    pub fn order(&mut self, leader: usize, command: ClusterCommand) -> u64 {
-        self.errand(leader, Errand::Other, command)
+    pub fn send_command(&mut self, leader: usize, command: ClusterCommand) -> u64 {
+        self.submit_command(leader, CommandKind::Other, command)
     }
 
-    fn errand(&mut self, leader: usize, errand: Errand, command: ClusterCommand) -> u64 {
+    fn submit_command(&mut self, leader: usize, kind: CommandKind, command: ClusterCommand) -> u64 {
         let command = self.duplicate_sometimes(leader, command);
-        self.ask(leader, GroupId::CLUSTER, Asker::Operator(errand), |reply| Event::Cluster {
+        self.submit(leader, GroupId::CLUSTER, Requester::Operator(kind), |reply| Event::Cluster {
             command,
             reply,
         })
@@ -164,19 +164,20 @@ impl World {
                 | ClusterCommand::Configure(_)
         );
         let view = self.view_of(leader).filter(|it| it.level >= Level::FAILURE_ISOLATION);
-        let Some(view) = view.filter(|_| can_undo && !self.clearing && self.rng.chance(250)) else {
+        let Some(view) = view.filter(|_| can_undo && !self.is_healing && self.rng.chance(250))
+        else {
             return command;
         };
-        let command = command.once(CommandId(self.rng.draw()), view.revision);
+        let command = command.idempotent(CommandId(self.rng.draw()), view.revision);
         let delay = self.rng.within(&(0..3 * SECONDS));
-        self.after(delay, Happening::DuplicateCommand(command.clone()));
+        self.after(delay, SimEvent::DuplicateCommand(command.clone()));
         command
     }
 
     /// Sends a delayed duplicate of a command to the current leader of group 0.
     pub(super) fn duplicate_arrives(&mut self, command: ClusterCommand) {
-        if let Some((leader, _)) = self.group0_leader().filter(|_| !self.clearing) {
-            self.order(leader, command);
+        if let Some((leader, _)) = self.group0_leader().filter(|_| !self.is_healing) {
+            self.send_command(leader, command);
         }
     }
 
@@ -184,10 +185,10 @@ impl World {
     fn register_missing(&mut self, leader: usize, view: &ClusterState) {
         for number in 0..self.nodes.len() {
             let node = &self.nodes[number];
-            let barred = view.departed.get(&node.id).is_some_and(|it| it.is_lost);
-            if node.is_running() && !barred && !view.nodes.contains_key(&node.id) {
+            let evicted = view.departed.get(&node.id).is_some_and(|it| it.is_evicted);
+            if node.is_running() && !evicted && !view.nodes.contains_key(&node.id) {
                 let command = ClusterCommand::Register(registration(number, node.id, &self.setup));
-                self.errand(leader, Errand::Register(number), command);
+                self.submit_command(leader, CommandKind::Register(number), command);
             }
         }
     }
@@ -205,21 +206,22 @@ impl World {
         let Some(number) = self.rng.pick(&spares).copied() else { return };
         let mut entry = registration(number, self.nodes[number].id, &self.setup);
         entry.name = old.name.clone();
-        self.errand(leader, Errand::Register(number), ClusterCommand::Register(entry));
+        self.submit_command(leader, CommandKind::Register(number), ClusterCommand::Register(entry));
     }
 
     /// Stages random changes, or applies the draft if there is one.
-    fn go_on(&mut self, leader: usize, view: &ClusterState) {
+    fn stage_or_apply(&mut self, leader: usize, view: &ClusterState) {
         if view.draft.is_empty() {
             let changes = self.draw_changes(view);
             for change in &changes {
-                self.order(leader, ClusterCommand::Stage(change.clone()));
+                self.send_command(leader, ClusterCommand::Stage(change.clone()));
             }
             if self.rng.chance(500) {
-                self.apply(leader, view, &changes, Errand::Apply);
+                self.apply(leader, view, &changes, CommandKind::Apply);
             }
-        } else if !self.apply(leader, view, &view.draft, Errand::Apply) || self.rng.chance(50) {
-            self.order(leader, ClusterCommand::ClearDraft);
+        } else if !self.apply(leader, view, &view.draft, CommandKind::Apply) || self.rng.chance(50)
+        {
+            self.send_command(leader, ClusterCommand::ClearDraft);
         }
     }
 
@@ -229,24 +231,28 @@ impl World {
         leader: usize,
         view: &ClusterState,
         changes: &[Change],
-        errand: Errand,
+        kind: CommandKind,
     ) -> bool {
         match placement::plan(&view.ring, changes, &view.settings.rules()) {
             // Skip the plan: with fewer than three owners, one of them lost, a group would have no majority.
-            Ok(plan) if self.names_lost(&plan) && plan.target.owners_per_partition() < 3 => true,
+            Ok(plan)
+                if self.includes_lost_node(&plan) && plan.target.owners_per_partition() < 3 =>
+            {
+                true
+            }
             Ok(plan) => {
-                let order = PlanProposal::of(&plan, self.now / MILLIS);
-                self.errand(leader, errand, ClusterCommand::Apply(Box::new(order)));
+                let proposal = PlanProposal::of(&plan, self.now / MILLIS);
+                self.submit_command(leader, kind, ClusterCommand::Apply(Box::new(proposal)));
                 true
             }
             Err(_) => {
-                self.counters.plans_refused_by_the_planner += 1;
+                self.counters.plans_rejected_by_the_planner += 1;
                 false
             }
         }
     }
 
-    fn names_lost(&self, plan: &RingPlan) -> bool {
+    fn includes_lost_node(&self, plan: &RingPlan) -> bool {
         let target = plan.target.snapshot().topology();
         self.nodes.iter().any(|node| node.lost && target.get(node.id).is_some())
     }
@@ -297,7 +303,7 @@ impl World {
     /// Removes a lost node, or replaces it with the spare that has its name. This takes priority over other changes.
     fn repair(&mut self, leader: usize, view: &ClusterState) {
         let in_ring = |id: NodeId| view.ring.topology().get(id).is_some();
-        let coming = |id: NodeId| {
+        let is_joining = |id: NodeId| {
             view.plans.iter().any(|plan| plan.is_moving() && plan.topology.get(id).is_some())
         };
         let lost: Vec<NodeId> = self.nodes.iter().filter(|it| it.lost).map(|it| it.id).collect();
@@ -305,19 +311,19 @@ impl World {
             view.plans.iter().any(|plan| plan.is_moving() && plan.lost().any(|it| it == *id))
         };
         let open: Vec<NodeId> = lost.into_iter().filter(|id| !removed(id)).collect();
-        let barred = view.barred_members();
-        let are_all_barred = barred.len() == view.ring.nodes().len();
-        if (barred.len() > 1 || are_all_barred) && open.iter().any(|id| barred.contains(id)) {
+        let evicted = view.evicted_members();
+        let are_all_evicted = evicted.len() == view.ring.nodes().len();
+        if (evicted.len() > 1 || are_all_evicted) && open.iter().any(|id| evicted.contains(id)) {
             // Remove the evicted nodes together. If that would empty the ring, all other nodes join.
-            let joins = |id: &&NodeId| are_all_barred && !view.is_barred(**id);
+            let joins = |id: &&NodeId| are_all_evicted && !view.is_evicted(**id);
             let joining = view.nodes.keys().filter(joins).map(|id| Change::Join(spec(view, *id)));
             let changes: Vec<Change> =
-                barred.iter().copied().map(Change::Remove).chain(joining).collect();
-            self.order(leader, ClusterCommand::ClearDraft);
+                evicted.iter().copied().map(Change::Remove).chain(joining).collect();
+            self.send_command(leader, ClusterCommand::ClearDraft);
             for change in &changes {
-                self.order(leader, ClusterCommand::Stage(change.clone()));
+                self.send_command(leader, ClusterCommand::Stage(change.clone()));
             }
-            self.apply(leader, view, &changes, Errand::Apply);
+            self.apply(leader, view, &changes, CommandKind::Apply);
         } else if let Some(id) = open.iter().copied().find(|id| in_ring(*id)) {
             if view.successor(id).is_none() && self.rng.chance(700) {
                 return self.register_successor(leader, view, id);
@@ -326,7 +332,7 @@ impl World {
                 Some(new) => Change::ReplaceLost { old: id, new: spec(view, new) },
                 None => Change::Remove(id),
             };
-            if view.level >= Level::REPAIRS && !self.clearing && self.rng.chance(500) {
+            if view.level >= Level::REPAIRS && !self.is_healing && self.rng.chance(500) {
                 // Leave the repair to automatic eviction.
                 return;
             }
@@ -334,18 +340,18 @@ impl World {
             changes.retain(|other| other.nodes().all(|node| change.nodes().all(|it| it != node)));
             changes.push(change);
             if view.draft != changes {
-                self.order(leader, ClusterCommand::ClearDraft);
+                self.send_command(leader, ClusterCommand::ClearDraft);
                 for change in &changes {
-                    self.order(leader, ClusterCommand::Stage(change.clone()));
+                    self.send_command(leader, ClusterCommand::Stage(change.clone()));
                 }
             }
-            self.apply(leader, view, &changes, Errand::Apply);
-        } else if open.iter().any(|id| coming(*id)) {
-            self.stop_plan(leader, view);
+            self.apply(leader, view, &changes, CommandKind::Apply);
+        } else if open.iter().any(|id| is_joining(*id)) {
+            self.cancel_plan(leader, view);
         } else if let Some(id) = open.into_iter().find(|id| view.nodes.contains_key(id)) {
-            self.order(leader, ClusterCommand::GiveUp(id));
-        } else if self.clearing && !view.draft.is_empty() {
-            self.order(leader, ClusterCommand::ClearDraft);
+            self.send_command(leader, ClusterCommand::Evict(id));
+        } else if self.is_healing && !view.draft.is_empty() {
+            self.send_command(leader, ClusterCommand::ClearDraft);
         }
     }
 
@@ -356,35 +362,42 @@ impl World {
         let on = view.maintenance.is_empty();
         let reports = self.reports();
         if !on || maintenance::check(view, node, &reports, &reports).is_ok() {
-            self.order(leader, ClusterCommand::SetMaintenance { node, on });
+            self.send_command(leader, ClusterCommand::SetMaintenance { node, on });
         }
     }
 
-    fn stop_plan(&mut self, leader: usize, view: &ClusterState) {
+    fn cancel_plan(&mut self, leader: usize, view: &ClusterState) {
         if let Some(plan) = view.plans.iter().find(|plan| plan.is_moving()) {
             let at_ms = self.now / MILLIS;
-            self.order(leader, ClusterCommand::Cancel { plan: plan.id, at_ms });
+            self.send_command(leader, ClusterCommand::Cancel { plan: plan.id, at_ms });
         }
     }
 
     fn roll_back(&mut self, leader: usize, view: &ClusterState) {
         let Some(last) = view.current_plan() else { return };
-        if let Ok(order) = rollback_order(view, last.id, self.now / MILLIS) {
-            self.errand(leader, Errand::Apply, ClusterCommand::Apply(Box::new(order)));
+        if let Ok(proposal) = rollback_proposal(view, last.id, self.now / MILLIS) {
+            self.submit_command(
+                leader,
+                CommandKind::Apply,
+                ClusterCommand::Apply(Box::new(proposal)),
+            );
         }
     }
 
-    fn end_graces(&mut self, leader: usize, view: &ClusterState) {
+    fn end_grace_periods(&mut self, leader: usize, view: &ClusterState) {
         let open = |plan: &&migration::Plan| !plan.is_over() && !plan.is_moving();
         let plans: Vec<_> = view.plans.iter().filter(open).filter(|it| !it.grace_ended).collect();
         for plan in plans {
-            self.order(leader, ClusterCommand::EndGrace { plan: plan.id });
+            self.send_command(leader, ClusterCommand::EndGrace { plan: plan.id });
         }
     }
 
     fn pause_plans(&mut self, leader: usize, view: &ClusterState) {
         if let Some(plan) = view.plans.iter().find(|plan| !plan.is_over()) {
-            self.order(leader, ClusterCommand::Pause { plan: plan.id, paused: !plan.paused });
+            self.send_command(
+                leader,
+                ClusterCommand::Pause { plan: plan.id, paused: !plan.paused },
+            );
         }
     }
 
@@ -398,41 +411,46 @@ impl World {
                 .then(|| *self.rng.pick(&TIMEOUTS_MS).unwrap_or(&0)),
             ..SettingsChange::default()
         };
-        self.order(leader, ClusterCommand::Configure(change));
+        self.send_command(leader, ClusterCommand::Configure(change));
     }
 
     /// Applies two plans to the same ring concurrently, as two operators might.
-    fn duel(&mut self, leader: usize, view: &ClusterState) {
+    fn race_plans(&mut self, leader: usize, view: &ClusterState) {
         let one = if view.draft.is_empty() { self.draw_changes(view) } else { view.draft.clone() };
         if view.draft.is_empty() {
             for change in &one {
-                self.order(leader, ClusterCommand::Stage(change.clone()));
+                self.send_command(leader, ClusterCommand::Stage(change.clone()));
             }
         }
-        self.duels += 1;
-        let duel = Errand::Duel(self.duels);
-        self.apply(leader, view, &one, duel);
+        self.plan_races += 1;
+        let race = CommandKind::Race(self.plan_races);
+        self.apply(leader, view, &one, race);
         let other = self.draw_changes(view);
         if self.rng.chance(500) {
-            self.order(leader, ClusterCommand::ClearDraft);
+            self.send_command(leader, ClusterCommand::ClearDraft);
             for change in &other {
-                self.order(leader, ClusterCommand::Stage(change.clone()));
+                self.send_command(leader, ClusterCommand::Stage(change.clone()));
             }
         }
         let second = if self.rng.chance(500) { other } else { one };
         // A repair supersedes the plan that was just accepted, so it does not count as a race.
-        self.apply(leader, view, &second, if is_repair(&second) { Errand::Apply } else { duel });
+        self.apply(
+            leader,
+            view,
+            &second,
+            if is_repair(&second) { CommandKind::Apply } else { race },
+        );
     }
 
     /// Wipes the disk of an evicted node, which restarts with a new identity.
-    fn wipe_somebody(&mut self, view: &ClusterState) {
-        let barred = |number: &usize| {
+    fn wipe_evicted_node(&mut self, view: &ClusterState) {
+        let evicted = |number: &usize| {
             let id = self.nodes[*number].id;
-            view.departed.get(&id).is_some_and(|it| it.is_lost) && !view.nodes.contains_key(&id)
+            view.departed.get(&id).is_some_and(|it| it.is_evicted) && !view.nodes.contains_key(&id)
         };
-        let barred: Vec<usize> = (0..self.nodes.len()).filter(barred).collect();
-        let Some(number) = self.rng.pick(&barred).copied() else { return };
-        if self.still_names(self.nodes[number].id) {
+        let evicted: Vec<usize> = (0..self.nodes.len()).filter(evicted).collect();
+        let Some(number) = self.rng.pick(&evicted).copied() else { return };
+        if self.is_in_any_configuration(self.nodes[number].id) {
             return;
         }
         self.kill(number, MILLIS);
@@ -442,7 +460,7 @@ impl World {
         node.lost = false;
         node.wipes += 1;
         node.id = super::fixtures::node_id(number, node.wipes);
-        self.after(MILLIS, Happening::Start { node: number });
+        self.after(MILLIS, SimEvent::Start { node: number });
     }
 
     /// Returns whether a node may be lost permanently: earlier losses are repaired, and every group keeps a majority in its current and future configurations.
@@ -450,18 +468,18 @@ impl World {
         let Some(state) = self.oracle.cluster() else { return false };
         let id = self.nodes[number].id;
         let kept = |members: &[NodeId]| {
-            let left = members.iter().filter(|node| **node != id).count();
-            members.is_empty() || 2 * left > members.len()
+            let remaining = members.iter().filter(|node| **node != id).count();
+            members.is_empty() || 2 * remaining > members.len()
         };
         // A running plan can shrink a group, if its moves remove owners without adding any.
         let will_be_kept = |group: GroupId| {
             let moves = state.open_moves().filter(|it| Some(it.partition) == group.partition());
-            let (mut owners, mut going) = (state.members(group).to_vec(), Vec::new());
+            let (mut owners, mut leaving) = (state.members(group).to_vec(), Vec::new());
             for moved in moves {
                 owners.extend(moved.gain);
-                going.extend(moved.lose);
+                leaving.extend(moved.lose);
             }
-            owners.retain(|owner| !going.contains(owner));
+            owners.retain(|owner| !leaving.contains(owner));
             kept(&owners.iter().map(|owner| owner.node).collect::<Vec<_>>())
         };
         self.losses_are_repaired()
@@ -469,11 +487,15 @@ impl World {
             && state.groups().all(|group| {
                 let owners: Vec<NodeId> =
                     state.members(group).iter().map(|member| member.node).collect();
-                let Some(now) = self.oracle.configuration(group) else { return kept(&owners) };
-                let nodes = |ids: &[kvcore::ReplicaId]| -> Vec<NodeId> {
-                    ids.iter().filter_map(|id| now.node_of(*id)).collect()
+                let Some(configuration) = self.oracle.configuration(group) else {
+                    return kept(&owners);
                 };
-                kept(&owners) && kept(&nodes(&now.voters)) && kept(&nodes(&now.voters_outgoing))
+                let nodes = |ids: &[kvcore::ReplicaId]| -> Vec<NodeId> {
+                    ids.iter().filter_map(|id| configuration.node_of(*id)).collect()
+                };
+                kept(&owners)
+                    && kept(&nodes(&configuration.voters))
+                    && kept(&nodes(&configuration.voters_outgoing))
             })
     }
 
@@ -481,12 +503,13 @@ impl World {
     pub(super) fn losses_are_repaired(&self) -> bool {
         let Some(state) = self.oracle.cluster() else { return false };
         let lost = self.nodes.iter().filter(|node| node.lost).map(|node| node.id);
-        lost.into_iter().all(|id| !state.nodes.contains_key(&id) && !self.still_names(id))
+        lost.into_iter()
+            .all(|id| !state.nodes.contains_key(&id) && !self.is_in_any_configuration(id))
     }
 
     /// Returns whether any group's last committed configuration includes the node.
-    fn still_names(&self, id: NodeId) -> bool {
-        self.founding.groups().any(|group| {
+    fn is_in_any_configuration(&self, id: NodeId) -> bool {
+        self.initial_state.groups().any(|group| {
             let last = self.oracle.configuration(group);
             last.is_some_and(|last| last.members.iter().any(|member| member.node == id))
         })

@@ -20,7 +20,7 @@ pub(super) const PROFILES: u64 = 12;
 
 /// The relative frequency of each fault that the nemesis injects.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Deeds {
+pub struct FaultWeights {
     /// Kill a process. Its writes survive.
     pub kill: u64,
     /// Cut a node's power, which loses a random suffix of its unsynced writes.
@@ -32,7 +32,7 @@ pub struct Deeds {
     /// Pause a group's followers together, then cut off their leader as they resume.
     pub pause_followers: u64,
     /// Pause one follower. It resumes with a queued heartbeat round just when the other follower, which is cut off, may vote.
-    pub wake_sleeper: u64,
+    pub resume_follower: u64,
     /// Cut a node off from all others; clients still reach it.
     pub isolate: u64,
     /// Cut one link, in one direction.
@@ -40,17 +40,17 @@ pub struct Deeds {
     /// Stall a node's syncs.
     pub stall: u64,
     /// Request a leadership transfer.
-    pub transfer: u64,
+    pub transfer_leader: u64,
     /// Request a leadership transfer whose `MsgTimeoutNow` arrives after the transfer was aborted, while the old leader is cut off.
-    pub late_order: u64,
+    pub late_timeout_now: u64,
     /// Restart a follower, cut off from its leader, while another follower campaigns.
-    pub forgetful_follower: u64,
+    pub restart_voter: u64,
     /// Make a node transfer all its leaderships, then cut its power.
     pub hand_over: u64,
     /// Keep a node down until the entries that it needs are truncated.
     pub long_absence: u64,
     /// Cut the power of the source or target of a snapshot transfer.
-    pub break_copy: u64,
+    pub interrupt_transfer: u64,
     /// Kill a leader whose configuration is joint.
     pub kill_joint_leader: u64,
     /// Pause a leader that has just sent a heartbeat round. It resumes and handles the responses one by one.
@@ -58,13 +58,13 @@ pub struct Deeds {
     /// Cut the power of a leader that has not synced entries that its followers have synced.
     pub kill_leader_unsynced: u64,
     /// Lose a node and its disk permanently, if every group keeps a majority.
-    pub lose: u64,
+    pub lose_node: u64,
     /// Lose enough nodes permanently that groups have no majority.
     pub lose_majority: u64,
     /// Cut the power of nodes that a move depends on, when the move reaches a given step.
-    pub strike_move: u64,
+    pub disrupt_move: u64,
     /// Fill a disk temporarily. Write pressure on a store has the same weight.
-    pub fill: u64,
+    pub fill_disk: u64,
     /// Damage a partition's records on one node, so that commands that read them cannot be applied there.
     pub damage: u64,
 }
@@ -90,16 +90,16 @@ pub struct Profile {
     /// Maximum clock drift, in either direction.
     pub drift_per_mille: u64,
     /// Time between faults. An empty range disables the nemesis.
-    pub deed_every: Range<u64>,
-    pub deeds: Deeds,
+    pub fault_interval: Range<u64>,
+    pub fault_weights: FaultWeights,
     /// How long a node that was killed stays down.
     pub downtime: Range<u64>,
     /// Time between operator actions. An empty range disables the operator.
-    pub order_every: Range<u64>,
+    pub operator_interval: Range<u64>,
     /// Number of clients.
     pub clients: usize,
     /// How long a client waits between two requests.
-    pub think: Range<u64>,
+    pub think_time: Range<u64>,
     /// Time per chunk of a snapshot.
     pub chunk: Range<u64>,
     /// Duration of the run before the faults are healed.
@@ -120,18 +120,18 @@ impl Profile {
             late_per_mille: 0,
             sync: 100 * MICROS..2 * MILLIS,
             drift_per_mille: 0,
-            deed_every: 0..0,
-            deeds: Deeds::default(),
+            fault_interval: 0..0,
+            fault_weights: FaultWeights::default(),
             downtime: 50 * MILLIS..2 * SECONDS,
-            order_every: 0..0,
+            operator_interval: 0..0,
             clients: 6,
-            think: 2 * MILLIS..20 * MILLIS,
+            think_time: 2 * MILLIS..20 * MILLIS,
             chunk: MILLIS..5 * MILLIS,
             length: 6 * SECONDS,
         }
     }
 
-    fn rough() -> Self {
+    fn lossy() -> Self {
         Self {
             slow_per_mille: 20,
             slow: 5 * MILLIS..300 * MILLIS,
@@ -139,7 +139,7 @@ impl Profile {
             duplicate_per_mille: 20,
             late_per_mille: 2,
             drift_per_mille: 60,
-            deed_every: 50 * MILLIS..900 * MILLIS,
+            fault_interval: 50 * MILLIS..900 * MILLIS,
             length: 12 * SECONDS,
             ..Self::calm()
         }
@@ -151,32 +151,32 @@ impl Profile {
         Self {
             name: "storm",
             loss_per_mille: 50,
-            order_every: 100 * MILLIS..600 * MILLIS,
-            deeds: Deeds {
+            operator_interval: 100 * MILLIS..600 * MILLIS,
+            fault_weights: FaultWeights {
                 kill: 3,
                 power: 5,
                 power_all: 1,
                 pause: 4,
                 pause_followers: 1,
-                wake_sleeper: 1,
+                resume_follower: 1,
                 isolate: 3,
                 cut_one_way: 4,
                 stall: 3,
-                transfer: 4,
-                late_order: 1,
-                forgetful_follower: 1,
+                transfer_leader: 4,
+                late_timeout_now: 1,
+                restart_voter: 1,
                 hand_over: 1,
                 long_absence: 1,
-                break_copy: 3,
+                interrupt_transfer: 3,
                 kill_joint_leader: 2,
                 pause_leader: 2,
                 kill_leader_unsynced: 1,
-                lose: 1,
-                strike_move: 3,
-                fill: 2,
-                ..Deeds::default()
+                lose_node: 1,
+                disrupt_move: 3,
+                fill_disk: 2,
+                ..FaultWeights::default()
             },
-            ..Self::rough()
+            ..Self::lossy()
         }
     }
 
@@ -185,15 +185,15 @@ impl Profile {
             name: "power",
             sync: MILLIS..30 * MILLIS,
             downtime: 5 * MILLIS..600 * MILLIS,
-            deeds: Deeds {
+            fault_weights: FaultWeights {
                 power: 8,
                 power_all: 1,
                 kill: 1,
                 kill_leader_unsynced: 4,
                 stall: 2,
-                ..Deeds::default()
+                ..FaultWeights::default()
             },
-            ..Self::rough()
+            ..Self::lossy()
         }
     }
 
@@ -201,29 +201,40 @@ impl Profile {
         Self {
             name: "pauses",
             // Space the faults out, so that the followers can elect a new leader during a pause.
-            deed_every: 2500 * MILLIS..4 * SECONDS,
-            deeds: Deeds { pause: 1, pause_leader: 6, pause_followers: 1, ..Deeds::default() },
+            fault_interval: 2500 * MILLIS..4 * SECONDS,
+            fault_weights: FaultWeights {
+                pause: 1,
+                pause_leader: 6,
+                pause_followers: 1,
+                ..FaultWeights::default()
+            },
             slow_per_mille: 0,
-            think: MILLIS..10 * MILLIS,
-            ..Self::rough()
+            think_time: MILLIS..10 * MILLIS,
+            ..Self::lossy()
         }
     }
 
     fn sleepers() -> Self {
         Self {
             name: "sleepers",
-            deed_every: 1500 * MILLIS..3 * SECONDS,
-            deeds: Deeds { wake_sleeper: 1, ..Deeds::default() },
-            think: MILLIS..10 * MILLIS,
-            ..Self::rough()
+            fault_interval: 1500 * MILLIS..3 * SECONDS,
+            fault_weights: FaultWeights { resume_follower: 1, ..FaultWeights::default() },
+            think_time: MILLIS..10 * MILLIS,
+            ..Self::lossy()
         }
     }
 
     fn cuts() -> Self {
         Self {
             name: "cuts",
-            deeds: Deeds { isolate: 4, cut_one_way: 6, power: 1, transfer: 1, ..Deeds::default() },
-            ..Self::rough()
+            fault_weights: FaultWeights {
+                isolate: 4,
+                cut_one_way: 6,
+                power: 1,
+                transfer_leader: 1,
+                ..FaultWeights::default()
+            },
+            ..Self::lossy()
         }
     }
 
@@ -231,47 +242,54 @@ impl Profile {
         Self {
             name: "disks",
             sync: MILLIS..60 * MILLIS,
-            deeds: Deeds { stall: 6, power: 3, isolate: 1, fill: 5, damage: 4, ..Deeds::default() },
-            ..Self::rough()
+            fault_weights: FaultWeights {
+                stall: 6,
+                power: 3,
+                isolate: 1,
+                fill_disk: 5,
+                damage: 4,
+                ..FaultWeights::default()
+            },
+            ..Self::lossy()
         }
     }
 
     fn moves() -> Self {
         Self {
             name: "moves",
-            order_every: 20 * MILLIS..300 * MILLIS,
-            deeds: Deeds {
-                strike_move: 4,
+            operator_interval: 20 * MILLIS..300 * MILLIS,
+            fault_weights: FaultWeights {
+                disrupt_move: 4,
                 kill_joint_leader: 45,
                 power: 2,
-                break_copy: 8,
+                interrupt_transfer: 8,
                 cut_one_way: 2,
-                transfer: 2,
-                ..Deeds::default()
+                transfer_leader: 2,
+                ..FaultWeights::default()
             },
             downtime: 20 * MILLIS..900 * MILLIS,
-            ..Self::rough()
+            ..Self::lossy()
         }
     }
 
     fn copies() -> Self {
         Self {
             name: "copies",
-            order_every: 100 * MILLIS..700 * MILLIS,
+            operator_interval: 100 * MILLIS..700 * MILLIS,
             chunk: 10 * MILLIS..100 * MILLIS,
-            deed_every: 50 * MILLIS..400 * MILLIS,
+            fault_interval: 50 * MILLIS..400 * MILLIS,
             downtime: 10 * MILLIS..500 * MILLIS,
-            deeds: Deeds {
+            fault_weights: FaultWeights {
                 long_absence: 2,
-                break_copy: 12,
+                interrupt_transfer: 12,
                 isolate: 1,
                 power: 1,
-                fill: 2,
+                fill_disk: 2,
                 damage: 2,
-                ..Deeds::default()
+                ..FaultWeights::default()
             },
-            think: MILLIS..8 * MILLIS,
-            ..Self::rough()
+            think_time: MILLIS..8 * MILLIS,
+            ..Self::lossy()
         }
     }
 
@@ -280,10 +298,10 @@ impl Profile {
     pub fn plans() -> Self {
         Self {
             name: "plans",
-            order_every: 100 * MILLIS..900 * MILLIS,
-            deed_every: 300 * MILLIS..3 * SECONDS,
+            operator_interval: 100 * MILLIS..900 * MILLIS,
+            fault_interval: 300 * MILLIS..3 * SECONDS,
             downtime: 20 * MILLIS..4 * SECONDS,
-            deeds: Deeds {
+            fault_weights: FaultWeights {
                 kill: 2,
                 power: 4,
                 power_all: 1,
@@ -291,13 +309,13 @@ impl Profile {
                 isolate: 2,
                 cut_one_way: 3,
                 stall: 2,
-                break_copy: 6,
+                interrupt_transfer: 6,
                 kill_joint_leader: 24,
-                strike_move: 12,
-                ..Deeds::default()
+                disrupt_move: 12,
+                ..FaultWeights::default()
             },
             length: 20 * SECONDS,
-            ..Self::rough()
+            ..Self::lossy()
         }
     }
 
@@ -305,14 +323,14 @@ impl Profile {
     fn losses() -> Self {
         Self {
             name: "losses",
-            deeds: Deeds {
-                lose: 4,
+            fault_weights: FaultWeights {
+                lose_node: 4,
                 lose_majority: 2,
-                strike_move: 3,
+                disrupt_move: 3,
                 kill: 1,
                 power: 2,
                 cut_one_way: 2,
-                ..Deeds::default()
+                ..FaultWeights::default()
             },
             ..Self::plans()
         }
@@ -321,15 +339,15 @@ impl Profile {
     fn handovers() -> Self {
         Self {
             name: "handovers",
-            deeds: Deeds {
-                transfer: 4,
-                late_order: 8,
+            fault_weights: FaultWeights {
+                transfer_leader: 4,
+                late_timeout_now: 8,
                 hand_over: 1,
                 cut_one_way: 1,
-                ..Deeds::default()
+                ..FaultWeights::default()
             },
-            think: MILLIS..10 * MILLIS,
-            ..Self::rough()
+            think_time: MILLIS..10 * MILLIS,
+            ..Self::lossy()
         }
     }
 
@@ -337,9 +355,14 @@ impl Profile {
         Self {
             name: "restarts",
             downtime: MILLIS..100 * MILLIS,
-            deeds: Deeds { forgetful_follower: 8, kill: 2, power: 1, ..Deeds::default() },
-            think: MILLIS..10 * MILLIS,
-            ..Self::rough()
+            fault_weights: FaultWeights {
+                restart_voter: 8,
+                kill: 2,
+                power: 1,
+                ..FaultWeights::default()
+            },
+            think_time: MILLIS..10 * MILLIS,
+            ..Self::lossy()
         }
     }
 
@@ -370,7 +393,7 @@ pub struct Setup {
     /// The seed for all random choices.
     pub seed: u64,
     /// Number of nodes that bootstrap the cluster.
-    pub founders: usize,
+    pub initial_nodes: usize,
     /// Number of nodes that register as spares.
     pub spares: usize,
     /// Number of zones. Nodes are assigned round-robin.
@@ -396,13 +419,13 @@ impl Setup {
     pub fn of_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed ^ 0x0005_e70f_5eed);
         let profile = Profile::of_seed(seed);
-        let moving = !profile.order_every.is_empty();
-        let founders = 3 + rng.index(if moving { 2 } else { 3 });
+        let moving = !profile.operator_interval.is_empty();
+        let initial_nodes = 3 + rng.index(if moving { 2 } else { 3 });
         let spares = if moving { 2 + rng.index(2) } else { 0 };
-        let zones = if moving { 2 + rng.index(3) } else { founders };
+        let zones = if moving { 2 + rng.index(3) } else { initial_nodes };
         Self {
             seed,
-            founders,
+            initial_nodes,
             spares,
             zones,
             partition_bits: if rng.chance(500) { 1 } else { 2 },
@@ -419,7 +442,7 @@ impl Setup {
     #[must_use]
     pub fn scripted(seed: u64) -> Self {
         Self {
-            founders: 3,
+            initial_nodes: 3,
             spares: 0,
             zones: 1,
             partition_bits: 1,
@@ -444,11 +467,11 @@ pub fn small_limits() -> Settings {
         turn_bytes_max: 1 << 10,
         append_inflight_max: 8,
         snapshot_stall: Duration::from_secs(1),
-        copy_retry_min: Duration::from_millis(200),
-        copy_retry_max: Duration::from_secs(2),
-        copy_retry_blocked: Duration::from_secs(3),
-        log_copy_bytes_max: 80 << 10,
-        copy_keep: Duration::from_secs(10),
+        snapshot_retry_min: Duration::from_millis(200),
+        snapshot_retry_max: Duration::from_secs(2),
+        snapshot_retry_blocked: Duration::from_secs(3),
+        log_transfer_bytes_max: 80 << 10,
+        snapshot_retention: Duration::from_secs(10),
         ..Settings::default()
     }
 }

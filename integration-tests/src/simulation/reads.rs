@@ -6,10 +6,10 @@ use kvcore::partition::{Command, Record};
 use kvcore::read_gate::ReadTicket;
 use kvcore::{Event, GroupId};
 
-use super::clients::{Answer, Attempt};
+use super::clients::{Attempt, Response};
 use super::profile::MICROS;
 use super::report::Violation;
-use super::world::{Asker, Found, Happening, Read, World};
+use super::world::{Found, Read, Requester, SimEvent, World};
 use crate::checker::journal as journals;
 
 /// A read renews the lease if less than this time remains.
@@ -27,7 +27,7 @@ impl World {
         match gate.and_then(|gate| gate.arrive(local, RENEW_WITHIN)) {
             Some(ticket) => {
                 if ticket.renew {
-                    self.tell(number, Event::RenewLease { partition });
+                    self.deliver(number, Event::RenewLease { partition });
                 }
                 self.gate_step(number, attempt, ticket, None);
             }
@@ -38,13 +38,16 @@ impl World {
     fn gate_step(&mut self, node: usize, attempt: Attempt, ticket: ReadTicket, read: Option<Read>) {
         let delay = self.rng.within(&(MICROS..500 * MICROS));
         let incarnation = self.nodes[node].incarnation;
-        self.after(delay, Happening::GateRead { node, incarnation, attempt, ticket, read });
+        self.after(delay, SimEvent::GateRead { node, incarnation, attempt, ticket, read });
     }
 
-    pub(super) fn ask_for_round(&mut self, node: usize, attempt: Attempt) {
+    pub(super) fn request_quorum_read(&mut self, node: usize, attempt: Attempt) {
         let partition = self.keys[self.requests[attempt.request].key].partition;
         let group = GroupId::of_partition(partition);
-        self.ask(node, group, Asker::Client(attempt), |reply| Event::Read { partition, reply });
+        self.submit(node, group, Requester::Client(attempt), |reply| Event::Read {
+            partition,
+            reply,
+        });
     }
 
     pub(super) fn gate_read(
@@ -67,9 +70,9 @@ impl World {
             && !self.has_expired(number, attempt, &read)
         {
             self.counters.lease_reads += 1;
-            self.answer(attempt, Answer::Saw(read));
+            self.respond(attempt, Response::Read(read));
         } else {
-            self.ask_for_round(number, attempt);
+            self.request_quorum_read(number, attempt);
         }
         Ok(())
     }
@@ -92,9 +95,9 @@ impl World {
         let Some(bytes) = bytes else { return Ok(None) };
         let record = Record::decode(bytes.clone())
             .map_err(|error| Violation::new("codec", error.to_string()))?;
-        let ends_ms = record.expires_at_ms.unwrap_or(u64::MAX);
-        let is_live = ends_ms > gate.applied_clock_ms();
-        Ok(is_live.then_some(Found { version: record.version, value: record.value, ends_ms }))
+        let expires_at_ms = record.expires_at_ms.unwrap_or(u64::MAX);
+        let is_live = expires_at_ms > gate.applied_clock_ms();
+        Ok(is_live.then_some(Found { version: record.version, value: record.value, expires_at_ms }))
     }
 
     /// Returns whether the value has expired by the leader's clock. Clients must not see the expiry before the log records it.
@@ -104,15 +107,15 @@ impl World {
         let gates = node.process.as_ref().map(|process| &process.gates);
         let gate = gates.and_then(|gates| gates.get(&GroupId::of_partition(partition)));
         let clock_ms = gate.map_or(0, |gate| gate.clock_ms(node.clock.local(self.now)));
-        let is_timed = self.requests[attempt.request].is_timed;
-        read.as_ref().is_some_and(|found| !is_timed && found.ends_ms <= clock_ms)
+        let has_ticked = self.requests[attempt.request].has_ticked;
+        read.as_ref().is_some_and(|found| !has_ticked && found.expires_at_ms <= clock_ms)
     }
 
     /// Advances the partition's clock through the log, for a read that found an expired value.
     pub(super) fn tick_clock(&mut self, node: usize, attempt: Attempt) {
         let partition = self.keys[self.requests[attempt.request].key].partition;
         let (group, command) = (GroupId::of_partition(partition), Command::Tick);
-        self.ask(node, group, Asker::Client(attempt), |reply| Event::Write {
+        self.submit(node, group, Requester::Client(attempt), |reply| Event::Write {
             partition,
             command,
             reply,

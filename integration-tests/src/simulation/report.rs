@@ -10,18 +10,18 @@ use migration::Plan;
 pub struct Violation {
     /// The invariant's number in ARCHITECTURE.md, or the name of another check.
     pub invariant: &'static str,
-    pub seen: String,
+    pub details: String,
 }
 
 impl Violation {
-    pub fn new(invariant: &'static str, seen: impl Into<String>) -> Self {
-        Self { invariant, seen: seen.into() }
+    pub fn new(invariant: &'static str, details: impl Into<String>) -> Self {
+        Self { invariant, details: details.into() }
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}: {}", self.invariant, self.seen)
+        write!(formatter, "{}: {}", self.invariant, self.details)
     }
 }
 
@@ -116,7 +116,7 @@ counters! {
     /// Watches that restarted because their history was lost.
     watches_begun_anew,
     /// Writes rejected because their partition was read-only.
-    read_only_refusals,
+    read_only_rejections,
     /// Writes acknowledged.
     writes_acknowledged,
     /// Atomic batches acknowledged.
@@ -124,17 +124,17 @@ counters! {
     /// Reads that found an expired value.
     expiries_met,
     /// Writes whose condition failed.
-    conditions_refused,
+    conditions_rejected,
     /// Requests rejected as not applied.
-    requests_refused,
+    requests_rejected,
     /// Requests with an unknown outcome.
     outcomes_unknown,
     /// Nodes registered with group 0.
     registrations,
     /// Operator commands that group 0 rejected.
-    orders_refused,
+    orders_rejected,
     /// Changes that the planner rejected.
-    plans_refused_by_the_planner,
+    plans_rejected_by_the_planner,
     /// Pairs of racing plans of which one was accepted.
     duels_decided,
     /// Plans applied.

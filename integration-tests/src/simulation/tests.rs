@@ -1,7 +1,6 @@
 //! Simulator tests: randomized runs, deliberate bugs that must be detected, and scripted scenarios.
 
 mod advice;
-mod copies;
 mod disks;
 mod faults;
 mod histories;
@@ -13,5 +12,6 @@ mod reviews;
 mod seeds;
 mod shards;
 mod sleep;
-mod stage;
+mod test_cluster;
 mod timeouts;
+mod transfers;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use kvcore::cluster::ClusterState;
 use kvcore::event::Alarm;
-use kvcore::message::{CopyFailure, PeerMessage};
+use kvcore::message::{PeerMessage, TransferFailure};
 use kvcore::partition::RecordMap;
 use kvcore::snapshot::BuiltSnapshot;
 use kvcore::snapshot::SnapshotManifest;
@@ -15,13 +15,13 @@ use kvcore::{Effect, Event, Generation, GroupId, Reply, ShardId, Shards, Snapsho
 use placement::{NodeId, PartitionBits, PartitionId};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::clients::Answer;
-use super::fixtures::given_out;
-use super::network::Parcel;
-use super::node::Copying;
+use super::clients::Response;
+use super::fixtures::allocated_replicas;
+use super::network::Envelope;
+use super::node::IncomingSnapshot;
 use super::profile::{MICROS, MILLIS};
 use super::report::Violation;
-use super::world::{Asked, Asker, Happening, REACTION, World};
+use super::world::{PendingRequest, Requester, SimEvent, TURN_DELAY, World};
 
 /// The maximum number of expired rows per scan. It is small so that scans are often incomplete.
 const EXPIRED_ROWS_MAX: usize = 4;
@@ -38,16 +38,16 @@ const CHUNK_FAILURES_MAX: u32 = 5;
 
 impl World {
     /// Queues an event for the core's next turn.
-    pub fn tell(&mut self, node: usize, event: Event<u64>) {
+    pub fn deliver(&mut self, node: usize, event: Event<u64>) {
         let Some(process) = &mut self.nodes[node].process else { return };
-        let mut told = Vec::new();
+        let mut notified = Vec::new();
         process.core.shards.route(event, |shard, event| {
             process.core.thread(shard).inbox.push(event);
-            told.push(shard);
+            notified.push(shard);
         });
-        for shard in told {
-            let reaction = self.rng.within(&REACTION);
-            self.schedule_turn(node, shard, reaction);
+        for shard in notified {
+            let delay = self.rng.within(&TURN_DELAY);
+            self.schedule_turn(node, shard, delay);
         }
     }
 
@@ -59,7 +59,7 @@ impl World {
         let at = thread.busy_until.max(self.now + delay);
         if thread.turn_at.is_none_or(|due| at < due) {
             thread.turn_at = Some(at);
-            self.at(at, Happening::Turn { node: number, incarnation, shard });
+            self.at(at, SimEvent::Turn { node: number, incarnation, shard });
         }
     }
 
@@ -68,7 +68,7 @@ impl World {
         let now = self.now;
         let node = &mut self.nodes[number];
         let Some(process) = &mut node.process else { return Ok(()) };
-        let may_lag = process.core.shards != Shards::ONE && !self.clearing;
+        let may_lag = process.core.shards != Shards::ONE && !self.is_healing;
         let thread = process.core.thread(shard);
         thread.turn_at = None;
         if may_lag && self.rng.chance(self.setup.profile.slow_per_mille / 4) {
@@ -77,13 +77,13 @@ impl World {
         let installing = installing(&thread.inbox);
         let mut effects = Vec::new();
         let local = node.clock.local(now);
-        node.disk.clear_attic();
+        node.disk.clear_dropped_entries();
         if let Err(error) = thread.core.turn(local, &mut thread.inbox, &mut node.disk, &mut effects)
         {
             return self.store_failed(number, &error);
         }
-        let wake = node.clock.moment(thread.core.next_wake(), now);
-        self.note(3, &[number as u64, effects.len() as u64]);
+        let wake = node.clock.sim_time(thread.core.next_wake(), now);
+        self.record_trace(3, &[number as u64, effects.len() as u64]);
         for effect in &effects {
             if let Effect::ReplicaCreated { group, gate } = effect {
                 let process =
@@ -91,45 +91,45 @@ impl World {
                 process.gates.insert(*group, Arc::clone(gate));
             }
             if let Effect::ViewChanged(view) = effect {
-                self.note_refounding(view);
+                self.record_group0_recovery(view);
             }
         }
         match self.histories.is_some() {
             true => self.audit_histories(number)?,
             false => self.audit(number, &installing)?,
         }
-        self.carry_out_all(number, effects)?;
+        self.execute_effects(number, effects)?;
         self.schedule_turn(number, shard, wake - now);
         Ok(())
     }
 
     /// Resets the oracle's group 0 if this view contains a new recovery of group 0.
-    fn note_refounding(&mut self, view: &Arc<ClusterState>) {
+    fn record_group0_recovery(&mut self, view: &Arc<ClusterState>) {
         let known = self.oracle.cluster().map_or(0, |state| state.recoveries.len());
-        let is_refounded = view.recoveries.last().is_some_and(|last| last.group0.is_some());
-        if self.histories.is_none() && is_refounded && view.recoveries.len() > known {
+        let is_group0_recovery = view.recoveries.last().is_some_and(|last| last.group0.is_some());
+        if self.histories.is_none() && is_group0_recovery && view.recoveries.len() > known {
             self.counters.group0_recoveries += 1;
-            self.oracle.refounded(view);
-            self.given_out.extend(given_out(view));
+            self.oracle.group0_recovered(view);
+            self.allocated_replicas.extend(allocated_replicas(view));
         }
     }
 
-    pub(super) fn carry_out(
+    pub(super) fn execute_effect(
         &mut self,
         number: usize,
         effect: Effect<u64>,
     ) -> Result<(), Violation> {
         match effect {
             Effect::Send { to, message } => {
-                an_append_starts_where_it_says(number, &message)?;
-                self.an_older_program_could_read_it(number, &message)?;
+                appends_are_contiguous(number, &message)?;
+                self.check_message_level(number, &message)?;
                 self.send(number, to, message);
             }
             // An earlier effect of this turn stopped the process and closed its connections.
             Effect::Reply { .. } if self.nodes[number].process.is_none() => {}
-            Effect::Reply { to, reply, steps: _ } => self.reply(number, to, reply)?,
+            Effect::Reply { to, reply, commit_times: _ } => self.reply(number, to, reply)?,
             Effect::ShardMessage { shard, message } => {
-                self.tell(number, Event::ShardMessage { shard, message })
+                self.deliver(number, Event::ShardMessage { shard, message })
             }
             Effect::Sync { sync } => self.start_sync(number, sync),
             Effect::FetchEntries { group, low, high, bytes_max } => {
@@ -141,13 +141,13 @@ impl World {
                     let entries = self.nodes[number].disk.entries(group, low, high, bytes_max);
                     let event = Event::EntriesFetched { group, low, entries };
                     let delay = self.rng.within(&(100 * MILLIS..4000 * MILLIS));
-                    self.after(delay, Happening::Tell { node: number, incarnation, event });
+                    self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
                     return Ok(());
                 }
                 let delay = self.rng.within(&(50 * MICROS..3 * MILLIS));
                 self.after(
                     delay,
-                    Happening::Fetch {
+                    SimEvent::Fetch {
                         node: number,
                         incarnation,
                         group,
@@ -158,22 +158,24 @@ impl World {
             }
             Effect::Prefetch(request) => self.prefetch(number, request),
             Effect::LoadChanged(load) => {
-                self.counters.nodes_behind += u64::from(load.refuses_entries());
+                self.counters.nodes_behind += u64::from(load.rejects_entries());
             }
-            Effect::BuildSnapshot { group } => self.build(number, group),
+            Effect::BuildSnapshot { group } => self.build_snapshot(number, group),
             Effect::DropSnapshot { group: _, manifest } => {
-                self.nodes[number].disk.files.remove(&manifest.id);
+                self.nodes[number].disk.snapshot_files.remove(&manifest.id);
             }
             Effect::ReceiveSnapshot { group, manifest, generation } => {
-                self.start_copy(number, group, manifest, generation);
+                self.start_transfer(number, group, manifest, generation);
             }
             Effect::SweepGeneration { partition, generation } => {
                 if let Some(process) = &mut self.nodes[number].process {
-                    process.copying.remove(&(GroupId::of_partition(partition), generation));
+                    process
+                        .incoming_snapshots
+                        .remove(&(GroupId::of_partition(partition), generation));
                 }
                 if !self.nodes[number].disk.sweep(partition, generation) {
-                    let seen = format!("n{number} sweeps {partition:?} {generation} in use");
-                    return Err(Violation::new("I9", seen));
+                    let details = format!("n{number} sweeps {partition:?} {generation} in use");
+                    return Err(Violation::new("I9", details));
                 }
             }
             Effect::FindExpired { group, generation, from_ms, through_ms } => {
@@ -184,10 +186,16 @@ impl World {
                 let delay = self.rng.within(&(MILLIS..20 * MILLIS));
                 let incarnation = self.nodes[number].incarnation;
                 let event = Event::ExpiredFound { group, due, next_ms };
-                self.after(delay, Happening::Tell { node: number, incarnation, event });
+                self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
             }
-            Effect::ComputeDigest { group, index, generation, state, at_leisure } => {
-                self.counters.scrubs += u64::from(at_leisure);
+            Effect::ComputeDigest {
+                group,
+                index,
+                generation,
+                state,
+                is_background: is_deferred,
+            } => {
+                self.counters.scrubs += u64::from(is_deferred);
                 let partition = group.partition().expect("group 0 has no digest");
                 let bits = PartitionBits::new(self.setup.partition_bits).expect("few partitions");
                 let disk = &self.nodes[number].disk;
@@ -199,13 +207,13 @@ impl World {
                 let is_damaged = disk.is_damaged(partition);
                 if is_damaged {
                     let reason = "checksum mismatch".to_owned();
-                    self.tell(number, Event::DataUnreadable { group, reason });
+                    self.deliver(number, Event::DataUnreadable { group, reason });
                 }
                 let digest = (!is_damaged).then_some(digest);
                 let delay = self.rng.within(&(MILLIS..20 * MILLIS));
                 let incarnation = self.nodes[number].incarnation;
                 let event = Event::DigestComputed { group, index, digest };
-                self.after(delay, Happening::Tell { node: number, incarnation, event });
+                self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
             }
             Effect::ReplicaCreated { group, gate } => {
                 if let Some(process) = &mut self.nodes[number].process {
@@ -216,19 +224,19 @@ impl World {
                 self.counters.replicas_removed += 1;
                 if let Some(process) = &mut self.nodes[number].process {
                     process.gates.remove(&group);
-                    process.copying.retain(|(of, _), _| *of != group);
+                    process.incoming_snapshots.retain(|(of, _), _| *of != group);
                 }
             }
             Effect::LeaderChanged { .. } | Effect::Warm { .. } => {}
             Effect::ViewChanged(_) => self.counters.views_changed += 1,
             Effect::DataReplaced { group: _ } => self.counters.damage_mended += 1,
-            Effect::DifferenceOver { group: _ } | Effect::Applied { partition: _ } => {}
+            Effect::DifferenceCleared { group: _ } | Effect::Applied { partition: _ } => {}
             Effect::Fenced(fence) => self.fence(number, fence)?,
             Effect::SetAside { .. } if self.histories.is_some() => {
                 self.counters.replicas_set_aside += 1
             }
             Effect::RecoveryIgnored(_)
-            | Effect::MessageRefused { .. }
+            | Effect::MessageRejected { .. }
             | Effect::Alarm(Alarm::ForkedEpoch { .. } | Alarm::BadView { .. })
                 if self.histories.is_some() => {}
             effect @ (Effect::SetAside { .. } | Effect::RecoveryIgnored(_)) => {
@@ -244,10 +252,10 @@ impl World {
             {
                 self.counters.damage_compared += 1;
             }
-            Effect::MessageRefused { from, group, why } => {
-                let seen =
-                    format!("n{number} rejected a message from {from} in group {group}: {why}");
-                return Err(Violation::new("refused", seen));
+            Effect::MessageRejected { from, group, reason } => {
+                let details =
+                    format!("n{number} rejected a message from {from} in group {group}: {reason}");
+                return Err(Violation::new("refused", details));
             }
             Effect::Alarm(alarm) => {
                 return Err(Violation::new("alarm", format!("n{number}: {alarm}")));
@@ -270,7 +278,7 @@ impl World {
         let delay = if is_slow { 100 * MILLIS..2000 * MILLIS } else { 50 * MICROS..2 * MILLIS };
         let (delay, incarnation) = (self.rng.within(&delay), node.incarnation);
         let event = Event::Prefetched { ticket, rows };
-        self.after(delay, Happening::Tell { node: number, incarnation, event });
+        self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
     }
 
     fn was_damaged(&self, node: NodeId, partition: PartitionId) -> bool {
@@ -291,15 +299,15 @@ impl World {
                 message.commit,
                 message.entries.len() as u64,
             ];
-            self.note(4, &facts);
+            self.record_trace(4, &facts);
         }
         self.counters.views_sent_whole += u64::from(matches!(message, PeerMessage::View(_)));
         let is_change = matches!(message, PeerMessage::ViewChanges { .. });
         self.counters.views_sent_as_changes += u64::from(is_change);
         let now = self.now;
-        let ambush = &mut self.network.ambush;
-        if let Some(ambush) = ambush.take_if(|it| it.is_met_by(from, &message, now)) {
-            self.ambush(ambush);
+        let trigger = &mut self.network.trigger;
+        if let Some(trigger) = trigger.take_if(|it| it.matches(from, &message, now)) {
+            self.fire_trigger(trigger);
         }
         let arrivals = self.network.send(
             (from, incarnation, to),
@@ -309,50 +317,53 @@ impl World {
             &mut self.rng,
             &mut self.counters,
         );
-        for (at, parcel) in arrivals {
-            self.at(at, Happening::Arrival(parcel));
+        for (at, envelope) in arrivals {
+            self.at(at, SimEvent::Arrival(envelope));
         }
     }
 
     /// Delivers a message. A paused process receives it on resume, even if the link is cut by then.
-    pub(super) fn arrival(&mut self, parcel: Parcel) -> Result<(), Violation> {
-        if self.nodes[parcel.to].process.is_some()
-            && self.network.arrives(&parcel, self.now, &mut self.counters)
-            && self.is_admitted(&parcel)?
+    pub(super) fn arrival(&mut self, envelope: Envelope) -> Result<(), Violation> {
+        if self.nodes[envelope.to].process.is_some()
+            && self.network.arrives(&envelope, self.now, &mut self.counters)
+            && self.is_admitted(&envelope)?
         {
-            let from = self.nodes[parcel.from].id;
-            self.tell_in_order(parcel.to, Event::Peer { from, messages: vec![parcel.message] });
+            let from = self.nodes[envelope.from].id;
+            self.deliver_in_order(
+                envelope.to,
+                Event::Peer { from, messages: vec![envelope.message] },
+            );
         }
         Ok(())
     }
 
     fn reply(&mut self, number: usize, to: u64, reply: Reply) -> Result<(), Violation> {
-        let Some(asked) = self.asked.remove(&to) else {
+        let Some(pending) = self.pending_requests.remove(&to) else {
             return Err(Violation::new("answers", format!("request {to} got two replies")));
         };
-        self.note(5, &[to, number as u64]);
-        i8_a_leader_outside_serves_nothing(&asked, &reply)?;
-        match asked.by {
-            Asker::Client(attempt) => self.answered(number, attempt, reply),
-            Asker::Transfer => match reply {
+        self.record_trace(5, &[to, number as u64]);
+        i8_a_leader_outside_serves_nothing(&pending, &reply)?;
+        match pending.requester {
+            Requester::Client(attempt) => self.handle_client_reply(number, attempt, reply),
+            Requester::Transfer => match reply {
                 Reply::Done => self.counters.transfers += 1,
                 _ => self.counters.transfers_given_up += 1,
             },
-            Asker::Follower(read) => self.leader_confirmed(read, &reply),
-            Asker::Watcher(watcher) => self.events_kept(watcher, &reply),
-            Asker::Operator(errand) => self.errand_done(errand, &reply)?,
-            Asker::Script => {
-                self.answers.insert(to, reply);
+            Requester::Follower(read) => self.leader_confirmed(read, &reply),
+            Requester::Watcher(watcher) => self.handle_retention_reply(watcher, &reply),
+            Requester::Operator(kind) => self.handle_operator_reply(kind, &reply)?,
+            Requester::Script => {
+                self.responses.insert(to, reply);
             }
         }
         Ok(())
     }
 
     /// Reports an unknown outcome to a client whose connection to a node broke.
-    pub(super) fn connection_lost(&mut self, asked: &Asked) {
-        if let Asker::Client(attempt) = asked.by {
+    pub(super) fn connection_lost(&mut self, pending: &PendingRequest) {
+        if let Requester::Client(attempt) = pending.requester {
             let delay = self.rng.within(&(100 * MICROS..5 * MILLIS));
-            self.after(delay, Happening::ClientHears { attempt, answer: Answer::Unknown });
+            self.after(delay, SimEvent::ResponseArrives { attempt, response: Response::Unknown });
         }
     }
 
@@ -365,18 +376,18 @@ impl World {
         let Some(process) = &mut node.process else { return };
         process.sync_ends = process.sync_ends.max(begins + takes);
         let at = process.sync_ends;
-        self.at(at, Happening::Synced { node: number, incarnation, sync, through });
+        self.at(at, SimEvent::Synced { node: number, incarnation, sync, through });
     }
 
     pub(super) fn synced(&mut self, number: usize, sync: SyncId, through: u64) {
         let stalled_until = self.nodes[number].stalled_until;
         if self.now < stalled_until {
             let incarnation = self.nodes[number].incarnation;
-            self.at(stalled_until, Happening::Synced { node: number, incarnation, sync, through });
+            self.at(stalled_until, SimEvent::Synced { node: number, incarnation, sync, through });
             return;
         }
         self.nodes[number].disk.synced(through);
-        self.tell(number, Event::Synced { sync });
+        self.deliver(number, Event::Synced { sync });
     }
 
     /// Stalls a node's syncs for `length`.
@@ -387,7 +398,7 @@ impl World {
         node.stalled_until = node.stalled_until.max(until);
     }
 
-    fn build(&mut self, number: usize, group: GroupId) {
+    fn build_snapshot(&mut self, number: usize, group: GroupId) {
         self.snapshots += 1;
         let id = SnapshotId(self.snapshots);
         let source = self.nodes[number].id;
@@ -412,26 +423,26 @@ impl World {
                 bytes: content.len() as u64,
                 checksum: xxh3_128(&content),
                 system_chunks: 0,
-                tenures: table.record.tenures.clone(),
+                term_ranges: table.record.term_ranges.clone(),
                 is_streamed: false,
             };
             (BuiltSnapshot { position: table.progress.applied, manifest }, rows)
         });
         if is_damaged {
             let reason = "checksum mismatch".to_owned();
-            self.tell(number, Event::DataUnreadable { group, reason });
+            self.deliver(number, Event::DataUnreadable { group, reason });
         }
         let built = snapshot.map(|(built, rows)| {
-            self.nodes[number].disk.files.insert(id, rows);
+            self.nodes[number].disk.snapshot_files.insert(id, rows);
             built
         });
         let delay = self.rng.within(&(MILLIS..20 * MILLIS));
         let incarnation = self.nodes[number].incarnation;
         let event = Event::SnapshotBuilt { group, snapshot: built };
-        self.after(delay, Happening::Tell { node: number, incarnation, event });
+        self.after(delay, SimEvent::Deliver { node: number, incarnation, event });
     }
 
-    fn start_copy(
+    fn start_transfer(
         &mut self,
         number: usize,
         group: GroupId,
@@ -446,42 +457,45 @@ impl World {
         self.counters.snapshots_resumed += u64::from(chunks > 0);
         let source = manifest.source;
         if let Some(process) = &mut node.process {
-            process.copying.retain(|(of, _), _| *of != group);
-            let copying = Copying { manifest, chunks, failures: 0 };
-            process.copying.insert((group, generation), copying);
+            process.incoming_snapshots.retain(|(of, _), _| *of != group);
+            let incoming = IncomingSnapshot { manifest, chunks, failures: 0 };
+            process.incoming_snapshots.insert((group, generation), incoming);
         }
-        self.copy_began(number, source);
+        self.on_transfer_started(number, source);
         self.next_chunk(number, group, generation);
     }
 
     fn next_chunk(&mut self, number: usize, group: GroupId, generation: Generation) {
         // Slow transfers are a fault too, and are healed with the others so that large partitions transfer in time.
-        let pace = if self.clearing { QUICK_CHUNK } else { self.setup.profile.chunk.clone() };
+        let pace = if self.is_healing { QUICK_CHUNK } else { self.setup.profile.chunk.clone() };
         let delay = self.rng.within(&pace);
         let incarnation = self.nodes[number].incarnation;
-        self.after(delay, Happening::Chunk { node: number, incarnation, group, generation });
+        self.after(delay, SimEvent::Chunk { node: number, incarnation, group, generation });
     }
 
     /// Fetches the next chunk of a snapshot, if its source is reachable.
     pub(super) fn chunk(&mut self, number: usize, group: GroupId, generation: Generation) {
         let Some(process) = &mut self.nodes[number].process else { return };
-        let Some(mut copying) = process.copying.remove(&(group, generation)) else { return };
+        let Some(mut incoming) = process.incoming_snapshots.remove(&(group, generation)) else {
+            return;
+        };
         let partition = group.partition().expect("group 0 carries its state in the message");
-        let source = self.address_of(number, copying.manifest.source);
+        let source = self.address_of(number, incoming.manifest.source);
         let reachable = source.filter(|source| {
             self.nodes[*source].is_running()
                 && !self.network.is_cut(number, *source, self.now)
                 && !self.network.is_cut(*source, number, self.now)
         });
-        let file = reachable
-            .and_then(|source| self.nodes[source].disk.files.get(&copying.manifest.id).cloned());
+        let file = reachable.and_then(|source| {
+            self.nodes[source].disk.snapshot_files.get(&incoming.manifest.id).cloned()
+        });
         let event = match (reachable, file) {
             (Some(source), Some(file)) => {
-                let bytes = bytes_until(&copying, copying.chunks + 1);
+                let bytes = bytes_until(&incoming, incoming.chunks + 1);
                 let to = self.nodes[number].id;
-                self.tell(source, Event::SnapshotProgress { group, to });
-                self.tell(number, Event::SnapshotTaken { group, generation, bytes });
-                let skip = copying.chunks as usize * CHUNK_RECORDS;
+                self.deliver(source, Event::SnapshotChunkSent { group, to });
+                self.deliver(number, Event::SnapshotChunkReceived { group, generation, bytes });
+                let skip = incoming.chunks as usize * CHUNK_RECORDS;
                 let RecordMap { records, system } = file;
                 let system_skip = skip.saturating_sub(records.len());
                 let records: BTreeMap<_, _> =
@@ -490,17 +504,17 @@ impl World {
                     system.into_iter().skip(system_skip).take(CHUNK_RECORDS - records.len());
                 let rows = RecordMap { system: system.collect(), records };
                 self.nodes[number].disk.ingest(partition, generation, &rows);
-                copying.chunks += 1;
+                incoming.chunks += 1;
                 let partial = &mut self.nodes[number].disk.partial;
                 if let Some((_, chunks)) = partial.get_mut(&(group, generation)) {
-                    *chunks = copying.chunks;
+                    *chunks = incoming.chunks;
                 }
-                (copying.chunks >= copying.manifest.chunks).then_some(Ok(()))
+                (incoming.chunks >= incoming.manifest.chunks).then_some(Ok(()))
             }
-            (Some(_), None) => Some(Err(CopyFailure::SourceGone)),
+            (Some(_), None) => Some(Err(TransferFailure::SnapshotMissing)),
             (None, _) => {
-                copying.failures += 1;
-                (copying.failures == CHUNK_FAILURES_MAX).then_some(Err(CopyFailure::Stalled))
+                incoming.failures += 1;
+                (incoming.failures == CHUNK_FAILURES_MAX).then_some(Err(TransferFailure::Stalled))
             }
         };
         match event {
@@ -510,11 +524,11 @@ impl World {
                     // The generation is complete, but no replica record refers to it yet.
                     self.nodes[number].disk.partial.remove(&(group, generation));
                 }
-                self.tell(number, Event::SnapshotReceived { group, generation, outcome });
+                self.deliver(number, Event::SnapshotReceived { group, generation, outcome });
             }
             None => {
                 if let Some(process) = &mut self.nodes[number].process {
-                    process.copying.insert((group, generation), copying);
+                    process.incoming_snapshots.insert((group, generation), incoming);
                 }
                 self.next_chunk(number, group, generation);
             }
@@ -523,8 +537,8 @@ impl World {
 }
 
 /// Returns the size of a snapshot's first `chunks` chunks, assuming that all chunks have the same size.
-fn bytes_until(copying: &Copying, chunks: u32) -> u64 {
-    copying.manifest.bytes * u64::from(chunks) / u64::from(copying.manifest.chunks.max(1))
+fn bytes_until(incoming: &IncomingSnapshot, chunks: u32) -> u64 {
+    incoming.manifest.bytes * u64::from(chunks) / u64::from(incoming.manifest.chunks.max(1))
 }
 
 /// Returns the groups that may install a snapshot in the next turn.
@@ -546,28 +560,32 @@ fn installing(inbox: &[Event<u64>]) -> Vec<GroupId> {
 }
 
 /// Checks that the entries of an append directly follow its `index`, because the receiver counts from there.
-fn an_append_starts_where_it_says(number: usize, message: &PeerMessage) -> Result<(), Violation> {
+fn appends_are_contiguous(number: usize, message: &PeerMessage) -> Result<(), Violation> {
     let PeerMessage::Raft { group, message } = message else { return Ok(()) };
     let follows =
-        |(place, entry): (u64, &raft::eraftpb::Entry)| entry.index == message.index + 1 + place;
+        |(offset, entry): (u64, &raft::eraftpb::Entry)| entry.index == message.index + 1 + offset;
     if message.get_msg_type() != raft::eraftpb::MessageType::MsgAppend
         || (0..).zip(message.entries.iter()).all(follows)
     {
         return Ok(());
     }
-    let seen = format!("n{number} sends an append of group {group} with a gap: {message:?}");
-    Err(Violation::new("appends", seen))
+    let details = format!("n{number} sends an append of group {group} with a gap: {message:?}");
+    Err(Violation::new("appends", details))
 }
 
 /// I8: a leader outside its configuration serves nothing.
-fn i8_a_leader_outside_serves_nothing(asked: &Asked, reply: &Reply) -> Result<(), Violation> {
+fn i8_a_leader_outside_serves_nothing(
+    pending: &PendingRequest,
+    reply: &Reply,
+) -> Result<(), Violation> {
     let served = match reply {
         Reply::Written(_) | Reply::Readable | Reply::Cluster(_) => true,
-        Reply::Done | Reply::Refused(_) | Reply::Unknown => false,
+        Reply::Done | Reply::Rejected(_) | Reply::Unknown => false,
     };
-    if !asked.outside || !served {
+    if !pending.outside || !served {
         return Ok(());
     }
-    let seen = format!("n{} served group {} from outside: {reply:?}", asked.node, asked.group);
-    Err(Violation::new("I8", seen))
+    let details =
+        format!("n{} served group {} from outside: {reply:?}", pending.node, pending.group);
+    Err(Violation::new("I8", details))
 }

@@ -38,11 +38,11 @@ impl World {
         self.is_upgraded = true;
         self.counters.upgrades_finished += 1;
         let supported_by = view.nodes.keys().copied().collect();
-        self.order(leader, ClusterCommand::RaiseLevel { to: Level::NEWEST, supported_by });
+        self.send_command(leader, ClusterCommand::RaiseLevel { to: Level::NEWEST, supported_by });
     }
 
     /// Checks that no message exceeds the cluster's initial level before the upgrade is finished.
-    pub(super) fn an_older_program_could_read_it(
+    pub(super) fn check_message_level(
         &self,
         from: usize,
         message: &PeerMessage,
@@ -50,8 +50,8 @@ impl World {
         if self.is_upgraded || level_of(message) <= self.setup.level.get() {
             return Ok(());
         }
-        let seen = format!("n{from} sends what an older program cannot read: {message:?}");
-        Err(Violation::new("levels", seen))
+        let details = format!("n{from} sends what an older program cannot read: {message:?}");
+        Err(Violation::new("levels", details))
     }
 }
 
@@ -67,12 +67,16 @@ fn level_of(message: &PeerMessage) -> u8 {
         PeerMessage::ViewRequest { known } => of(known),
         PeerMessage::ViewChanges { .. }
         | PeerMessage::GroupHeartbeats { .. }
-        | PeerMessage::GroupHeartbeatAnswers { .. } => Level::TTL_AND_BATCHES.get(),
-        PeerMessage::OutlineRequest { .. } | PeerMessage::Outline { .. } => Level::FENCING.get(),
+        | PeerMessage::GroupHeartbeatResponses { .. } => Level::TTL_AND_BATCHES.get(),
+        PeerMessage::LogSummaryRequest { .. } | PeerMessage::LogSummary { .. } => {
+            Level::FENCING.get()
+        }
         PeerMessage::SleepHeartbeat(beat) => of(beat).max(Level::SLEEPING_PARTITIONS.get()),
         PeerMessage::SleepResponse(response) => of(response).max(Level::SLEEPING_PARTITIONS.get()),
         PeerMessage::SnapshotFailed { group, replica, reason } => of(&(group, replica, reason)),
-        PeerMessage::SnapshotTaking { group, replica, progress } => of(&(group, replica, progress)),
+        PeerMessage::ReceivingSnapshot { group, replica, progress } => {
+            of(&(group, replica, progress))
+        }
         PeerMessage::Report(reports) => of(reports),
         PeerMessage::Digest { group, replica, index, digest, generation } => {
             of(&(group, replica, index, digest, generation))

@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use kvcore::partition::{
-    Change, Command, KeyEvent, Outlook, PartitionState, RecordMap, WriteOutcome,
+    Change, Command, EventAvailability, KeyEvent, PartitionState, RecordMap, WriteOutcome,
 };
 use kvcore::{Event, GroupId, Level, Reply, Version};
 use placement::PartitionId;
 
-use super::invariants::oracle::Changed;
+use super::invariants::oracle::KeyChange;
 use super::profile::{MILLIS, SECONDS};
 use super::report::Violation;
-use super::world::{Asker, Happening, World};
+use super::world::{Requester, SimEvent, World};
 
 /// How long a watcher asks the partition to retain events.
-const KEPT_FOR: u64 = 3 * SECONDS;
+const RETENTION: u64 = 3 * SECONDS;
 /// How often a watcher renews the retention.
-const KEEP_EVERY: u64 = SECONDS;
+const RENEW_INTERVAL: u64 = SECONDS;
 /// A replica serves no events if its leader has been silent for longer than this.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
@@ -39,51 +39,55 @@ struct Cursor {
 
 impl World {
     /// Starts one watcher for each partition.
-    pub(super) fn begin_to_watch(&mut self) {
-        let partitions = self.founding.groups().filter_map(GroupId::partition);
+    pub(super) fn start_watchers(&mut self) {
+        let partitions = self.initial_state.groups().filter_map(GroupId::partition);
         self.watchers = partitions.map(|partition| Watcher { partition, cursor: None }).collect();
         for watcher in 0..self.watchers.len() {
-            self.at(SECONDS, Happening::WatcherAsks { watcher });
+            self.at(SECONDS, SimEvent::WatcherPolls { watcher });
         }
     }
 
-    pub(super) fn watcher_asks(&mut self, number: usize) -> Result<(), Violation> {
-        if self.clearing {
+    pub(super) fn watcher_polls(&mut self, number: usize) -> Result<(), Violation> {
+        if self.is_healing {
             return Ok(());
         }
         let Watcher { partition, cursor } = self.watchers[number].clone();
         let recoveries = self.oracle.cluster().map_or(0, |state| state.recoveries.len());
         let cursor = cursor.filter(|cursor| cursor.recoveries == recoveries);
         self.watchers[number].cursor = cursor;
-        if cursor.is_none_or(|cursor| cursor.kept_at + KEEP_EVERY <= self.now) {
-            self.have_events_kept(number, partition);
+        if cursor.is_none_or(|cursor| cursor.kept_at + RENEW_INTERVAL <= self.now) {
+            self.request_retention(number, partition);
         }
         if let Some(cursor) = cursor {
-            let teller = self.rng.index(self.nodes.len());
-            let told = self.tell_watcher(teller, partition, cursor);
-            self.hear(number, cursor, told)?;
+            let source = self.rng.index(self.nodes.len());
+            let polled = self.read_events(source, partition, cursor);
+            self.receive_events(number, cursor, polled)?;
         }
-        let naps = if self.rng.chance(20) { SECONDS..6 * SECONDS } else { MILLIS..100 * MILLIS };
-        let nap = self.rng.within(&naps);
-        self.after(nap, Happening::WatcherAsks { watcher: number });
+        let delays = if self.rng.chance(20) { SECONDS..6 * SECONDS } else { MILLIS..100 * MILLIS };
+        let delay = self.rng.within(&delays);
+        self.after(delay, SimEvent::WatcherPolls { watcher: number });
         Ok(())
     }
 
-    fn have_events_kept(&mut self, watcher: usize, partition: PartitionId) {
+    fn request_retention(&mut self, watcher: usize, partition: PartitionId) {
         let group = GroupId::of_partition(partition);
         let Some(leader) = self.leader(group) else { return };
         let process = self.nodes[leader].process.as_ref();
         let level = process.and_then(|process| process.core.view()).map(|view| view.level);
         if let Some(level) = level.filter(|level| *level >= Level::WATCHES_AND_TOKENS) {
             let with_touches = level >= Level::BACKUPS_AND_MIRRORS;
-            let command = Command::KeepEvents { millis: KEPT_FOR / MILLIS, with_touches };
-            let by = Asker::Watcher(watcher);
-            self.ask(leader, group, by, |reply| Event::Write { partition, command, reply });
+            let command = Command::KeepEvents { millis: RETENTION / MILLIS, with_touches };
+            let requester = Requester::Watcher(watcher);
+            self.submit(leader, group, requester, |reply| Event::Write {
+                partition,
+                command,
+                reply,
+            });
         }
     }
 
     /// Handles the reply to a watcher's `KeepEvents` command.
-    pub(super) fn events_kept(&mut self, watcher: usize, reply: &Reply) {
+    pub(super) fn handle_retention_reply(&mut self, watcher: usize, reply: &Reply) {
         let Reply::Written(WriteOutcome::EventsKept { after: _, version }) = reply else { return };
         let (now, version) = (self.now, *version);
         let recoveries = self.oracle.cluster().map_or(0, |state| state.recoveries.len());
@@ -93,13 +97,13 @@ impl World {
     }
 
     /// Returns a node's events after the cursor, and the version up to which they are complete. Returns `None` if the node cannot serve the watch.
-    fn tell_watcher(
+    fn read_events(
         &self,
-        teller: usize,
+        source: usize,
         partition: PartitionId,
         cursor: Cursor,
-    ) -> Option<(Outlook, Vec<KeyEvent>, Version)> {
-        let node = &self.nodes[teller];
+    ) -> Option<(EventAvailability, Vec<KeyEvent>, Version)> {
+        let node = &self.nodes[source];
         let group = GroupId::of_partition(partition);
         let process = node.process.as_ref().filter(|_| node.is_running())?;
         let gate = process.gates.get(&group)?;
@@ -109,34 +113,34 @@ impl World {
         let tables = node.disk.visible();
         let state = tables.replicas.get(&group)?.progress.state;
         let rows = tables.data.get(&(partition, gate.generation()))?;
-        let mut outlook = state.outlook(cursor.after, cursor.kept_since);
-        if outlook == Outlook::Gone && self.setup.faults.events_incomplete {
-            outlook = Outlook::Events;
+        let mut outlook = state.event_availability(cursor.after, cursor.kept_since);
+        if outlook == EventAvailability::Lost && self.setup.faults.events_incomplete {
+            outlook = EventAvailability::Available;
         }
         Some((outlook, events(rows, &state, cursor.after), state.version))
     }
 
-    fn hear(
+    fn receive_events(
         &mut self,
         number: usize,
         cursor: Cursor,
-        told: Option<(Outlook, Vec<KeyEvent>, Version)>,
+        polled: Option<(EventAvailability, Vec<KeyEvent>, Version)>,
     ) -> Result<(), Violation> {
-        let Some((outlook, events, through)) = told else { return Ok(()) };
+        let Some((outlook, events, through)) = polled else { return Ok(()) };
         let watcher = &mut self.watchers[number];
         match outlook {
-            Outlook::Nothing => {}
-            Outlook::Gone => {
+            EventAvailability::NoChanges => {}
+            EventAvailability::Lost => {
                 self.counters.watches_begun_anew += 1;
                 watcher.cursor = None;
             }
-            Outlook::Events => {
+            EventAvailability::Available => {
                 self.counters.events_told += events.len() as u64;
                 let group = GroupId::of_partition(watcher.partition);
                 watcher.cursor = Some(Cursor { after: through, ..cursor });
                 let changes = self.oracle.changes(group, cursor.after, through);
-                i13_each_change_is_told_once(&changes, &events)
-                    .map_err(|seen| Violation::new("I13", format!("{cursor:?}: {seen}")))?;
+                i13_each_change_is_delivered_once(&changes, &events)
+                    .map_err(|details| Violation::new("I13", format!("{cursor:?}: {details}")))?;
             }
         }
         Ok(())
@@ -148,31 +152,34 @@ fn events(rows: &RecordMap, state: &PartitionState, after: Version) -> Vec<KeyEv
     let rows = rows.system.range(from..to);
     let events = rows.filter_map(|(row, value)| KeyEvent::parse(row, value));
     // Skip touches, which change only the TTL.
-    let is_told = |change| matches!(change, Change::Put | Change::Deleted | Change::Expired);
-    events.filter(|event| event.version <= state.version && is_told(event.change)).collect()
+    let is_reported = |change| matches!(change, Change::Put | Change::Deleted | Change::Expired);
+    events.filter(|event| event.version <= state.version && is_reported(event.change)).collect()
 }
 
 /// I13: the events match the committed changes, in order and exactly once.
-fn i13_each_change_is_told_once(changes: &[&Changed], events: &[KeyEvent]) -> Result<(), String> {
-    let mut left = changes.to_vec();
+fn i13_each_change_is_delivered_once(
+    changes: &[&KeyChange],
+    events: &[KeyEvent],
+) -> Result<(), String> {
+    let mut remaining = changes.to_vec();
     let mut last = Version(0);
     for event in events {
-        let tells = |change: &&Changed| {
+        let is_match = |change: &&KeyChange| {
             change.key == event.key
                 && change.after < event.version
                 && event.version <= change.through
                 && change.stored.is_none_or(|version| version == event.version)
                 && change.stored.is_some() == (event.change == Change::Put)
         };
-        match left.iter().position(tells) {
-            Some(place) if last < event.version => drop(left.swap_remove(place)),
+        match remaining.iter().position(is_match) {
+            Some(index) if last < event.version => drop(remaining.swap_remove(index)),
             Some(_) | None => {
                 return Err(format!("{event:?} is unexpected or out of order, given {changes:?}"));
             }
         }
         last = event.version;
     }
-    match left.first() {
+    match remaining.first() {
         None => Ok(()),
         Some(missed) => Err(format!("{missed:?} is not told: {events:?}")),
     }

@@ -16,16 +16,16 @@ use kvcore::{
 use placement::NodeId;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::clients::{Answer, Attempt, Client, Request};
+use super::clients::{Attempt, Client, Request, Response};
 use super::disk::Disk;
-use super::fixtures::{Key, found_cluster, given_out, keys, node_id};
+use super::fixtures::{Key, allocated_replicas, bootstrap_cluster, keys, node_id};
 use super::followers::{FollowerRead, Step};
 use super::invariants::histories::Histories;
 use super::invariants::oracle::Oracle;
-use super::nemesis::Traps;
-use super::network::{Network, Parcel};
+use super::nemesis::Triggers;
+use super::network::{Envelope, Network};
 use super::node::{Clock, SimNode};
-use super::operator::Errand;
+use super::operator::CommandKind;
 use super::profile::{MICROS, MILLIS, SECONDS, Setup};
 use super::report::{Counters, Violation, describe};
 use super::rng::Rng;
@@ -36,15 +36,15 @@ const CACHE_MISSES: [u64; 3] = [300, 1000, 0];
 
 /// A scheduled event of the simulation.
 #[derive(Debug)]
-pub(crate) enum Happening {
+pub(crate) enum SimEvent {
     /// A shard of a process runs a turn.
     Turn { node: usize, incarnation: u64, shard: ShardId },
     /// A message arrives.
-    Arrival(Parcel),
+    Arrival(Envelope),
     /// A sync completes.
     Synced { node: usize, incarnation: u64, sync: SyncId, through: u64 },
     /// The driver delivers an event to the core.
-    Tell { node: usize, incarnation: u64, event: Event<u64> },
+    Deliver { node: usize, incarnation: u64, event: Event<u64> },
     /// The driver reads log entries for a follower.
     Fetch { node: usize, incarnation: u64, group: GroupId, range: (LogIndex, LogIndex), bytes: u64 },
     /// The next chunk of a snapshot is due.
@@ -52,15 +52,15 @@ pub(crate) enum Happening {
     /// The driver reads the wall clock, once a second.
     WallClock { node: usize, incarnation: u64 },
     /// A client starts its next request.
-    ClientActs { client: usize },
+    ClientStartsRequest { client: usize },
     /// A request reaches a node.
     RequestArrives { node: usize, attempt: Attempt },
     /// A client retries a request.
-    ClientTriesAgain { request: usize },
+    ClientRetries { request: usize },
     /// A client's request times out.
-    ClientGivesUp { request: usize },
+    ClientTimesOut { request: usize },
     /// A response reaches its client.
-    ClientHears { attempt: Attempt, answer: Answer },
+    ResponseArrives { attempt: Attempt, response: Response },
     /// The next step of a lease read: read the value, then check the lease again.
     GateRead {
         node: usize,
@@ -72,7 +72,7 @@ pub(crate) enum Happening {
     /// The next step of a follower read, on the follower or its leader.
     FollowerRead { node: usize, incarnation: u64, read: FollowerRead, step: Step },
     /// A watcher polls for new events.
-    WatcherAsks { watcher: usize },
+    WatcherPolls { watcher: usize },
     /// A paused process resumes. It handles its backlog in one turn, or with one turn per event.
     Resume { node: usize, incarnation: u64, one_by_one: bool },
     /// A node starts.
@@ -95,7 +95,7 @@ pub struct Found {
     pub version: kvcore::Version,
     pub value: Bytes,
     /// The expiry time in Unix milliseconds, by the partition's clock. `u64::MAX` if the value does not expire.
-    pub ends_ms: u64,
+    pub expires_at_ms: u64,
 }
 
 /// The result of a read. `None` if the key is absent.
@@ -103,9 +103,9 @@ pub type Read = Option<Found>;
 
 /// A request that a core has not replied to yet.
 #[derive(Clone, Debug)]
-pub(crate) struct Asked {
+pub(crate) struct PendingRequest {
     pub node: usize,
-    pub by: Asker,
+    pub requester: Requester,
     pub group: GroupId,
     /// Whether the replica was leading from outside its configuration when the request was submitted.
     pub outside: bool,
@@ -113,13 +113,13 @@ pub(crate) struct Asked {
 
 /// The sender of a request, which receives the reply.
 #[derive(Clone, Debug)]
-pub(crate) enum Asker {
+pub(crate) enum Requester {
     Client(Attempt),
     /// A follower that needs a read index.
     Follower(FollowerRead),
     /// A watcher that requests event retention.
     Watcher(usize),
-    Operator(Errand),
+    Operator(CommandKind),
     /// The nemesis, for a leadership transfer.
     Transfer,
     /// A scripted test. The reply is stored in `World::responses`.
@@ -137,35 +137,35 @@ pub struct World {
     pub oracle: Oracle,
     pub counters: Counters,
     /// The cluster state at bootstrap.
-    pub founding: Arc<ClusterState>,
+    pub initial_state: Arc<ClusterState>,
     /// The keys that clients use.
     pub keys: Vec<Key>,
     /// The replies to scripted requests, by request ID.
-    pub answers: BTreeMap<u64, Reply>,
+    pub responses: BTreeMap<u64, Reply>,
     pub(super) rng: Rng,
     pub(super) clients: Vec<Client>,
     pub(super) requests: Vec<Request>,
     pub(super) watchers: Vec<Watcher>,
-    pub(super) asked: BTreeMap<u64, Asked>,
+    pub(super) pending_requests: BTreeMap<u64, PendingRequest>,
     /// The number of plan races started. `plan_races_won` holds the races in which a plan was accepted.
-    pub(super) duels: u64,
-    pub(super) duels_won: BTreeSet<u64>,
+    pub(super) plan_races: u64,
+    pub(super) plan_races_won: BTreeSet<u64>,
     /// The replicas that group 0 has allocated, with their nodes.
-    pub(super) given_out: BTreeSet<(GroupId, ReplicaId, NodeId)>,
+    pub(super) allocated_replicas: BTreeSet<(GroupId, ReplicaId, NodeId)>,
     /// Replicas that were owners in some epoch.
     pub(super) ever_owned: BTreeSet<ReplicaId>,
     pub(super) leaders: BTreeMap<GroupId, ReplicaId>,
     pub(super) terms: BTreeMap<(GroupId, usize, Term), ReplicaId>,
     pub(super) values: u64,
     pub(super) snapshots: u64,
-    pub(super) clearing: bool,
+    pub(super) is_healing: bool,
     /// Whether all nodes run the newest binary, with no way back.
     pub(super) is_upgraded: bool,
-    pub(super) traps: Traps,
+    pub(super) triggers: Triggers,
     /// Set in runs with copied disks, which have no single history for the oracle to track.
     pub(super) histories: Option<Histories>,
-    queue: BTreeMap<(u64, u64), Happening>,
-    happenings: u64,
+    queue: BTreeMap<(u64, u64), SimEvent>,
+    events_scheduled: u64,
     next_request: u64,
     trace: Xxh3,
 }
@@ -175,10 +175,10 @@ impl World {
     #[must_use]
     pub fn new(setup: Setup) -> Self {
         let mut rng = Rng::new(setup.seed);
-        let founding = found_cluster(&setup);
+        let initial_state = bootstrap_cluster(&setup);
         let keys = keys(setup.keys, setup.partition_bits);
         let drift = setup.profile.drift_per_mille;
-        let nodes = (0..setup.founders + setup.spares).map(|number| SimNode {
+        let nodes = (0..setup.initial_nodes + setup.spares).map(|number| SimNode {
             id: node_id(number, 0),
             disk: Disk::with_cache_misses(CACHE_MISSES[number % 3], setup.seed ^ number as u64),
             clock: Clock {
@@ -192,7 +192,7 @@ impl World {
             stalled_until: 0,
             down_until: 0,
             lost: false,
-            returns: false,
+            has_returned: false,
             wipes: 0,
             wall_error_ms: 0,
         });
@@ -207,72 +207,72 @@ impl World {
         let mut world = Self {
             now: 0,
             network: Network::default(),
-            oracle: Oracle::new(&founding),
+            oracle: Oracle::new(&initial_state),
             counters: Counters::default(),
             clients: Client::all(setup.profile.clients),
             setup,
             nodes,
-            given_out: given_out(&founding).collect(),
-            ever_owned: founding.replicas.iter().flatten().map(|it| it.replica).collect(),
-            founding,
+            allocated_replicas: allocated_replicas(&initial_state).collect(),
+            ever_owned: initial_state.replicas.iter().flatten().map(|it| it.replica).collect(),
+            initial_state,
             keys,
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             rng,
             requests: Vec::new(),
             watchers: Vec::new(),
-            asked: BTreeMap::new(),
-            duels: 0,
-            duels_won: BTreeSet::new(),
+            pending_requests: BTreeMap::new(),
+            plan_races: 0,
+            plan_races_won: BTreeSet::new(),
             leaders: BTreeMap::new(),
             terms: BTreeMap::new(),
             values: 0,
             snapshots: 0,
-            clearing: false,
+            is_healing: false,
             is_upgraded,
-            traps: Traps::default(),
+            triggers: Triggers::default(),
             histories: None,
             queue: BTreeMap::new(),
-            happenings: 0,
+            events_scheduled: 0,
             next_request: 0,
             trace: Xxh3::new(),
         };
         for node in 0..world.nodes.len() {
             let at = world.rng.within(&(0..50 * MILLIS));
-            world.at(at, Happening::Start { node });
+            world.at(at, SimEvent::Start { node });
         }
         for client in 0..world.clients.len() {
             let at = SECONDS + world.rng.within(&(0..100 * MILLIS));
-            world.at(at, Happening::ClientActs { client });
+            world.at(at, SimEvent::ClientStartsRequest { client });
         }
         if world.setup.profile.clients > 0 {
-            world.begin_to_watch();
+            world.start_watchers();
         }
-        if !world.setup.profile.deed_every.is_empty() {
-            world.at(2 * SECONDS, Happening::Nemesis);
+        if !world.setup.profile.fault_interval.is_empty() {
+            world.at(2 * SECONDS, SimEvent::Nemesis);
         }
-        if !world.setup.profile.order_every.is_empty() {
-            world.at(1500 * MILLIS, Happening::Operator);
+        if !world.setup.profile.operator_interval.is_empty() {
+            world.at(1500 * MILLIS, SimEvent::Operator);
         }
         world
     }
 
     /// Schedules an event at an absolute time.
-    pub(crate) fn at(&mut self, at: u64, happening: Happening) {
-        self.happenings += 1;
-        self.queue.insert((at.max(self.now), self.happenings), happening);
+    pub(crate) fn at(&mut self, at: u64, sim_event: SimEvent) {
+        self.events_scheduled += 1;
+        self.queue.insert((at.max(self.now), self.events_scheduled), sim_event);
     }
 
     /// Schedules an event after a delay.
-    pub(crate) fn after(&mut self, delay: u64, happening: Happening) {
-        self.at(self.now + delay, happening);
+    pub(crate) fn after(&mut self, delay: u64, sim_event: SimEvent) {
+        self.at(self.now + delay, sim_event);
     }
 
     /// Executes the next event. Returns false if the queue is empty.
     pub fn step(&mut self) -> Result<bool, Violation> {
-        let Some(((at, _), happening)) = self.queue.pop_first() else { return Ok(false) };
+        let Some(((at, _), sim_event)) = self.queue.pop_first() else { return Ok(false) };
         self.now = at;
         self.counters.events += 1;
-        self.happens(happening)?;
+        self.dispatch(sim_event)?;
         Ok(true)
     }
 
@@ -299,7 +299,7 @@ impl World {
         let until = self.now + within;
         while !holds(self) {
             if self.now >= until {
-                let seen = format!("within {} ms: {}", within / MILLIS, self.picture());
+                let seen = format!("within {} ms: {}", within / MILLIS, self.dump_state());
                 return Err(Violation::new("liveness", format!("{what} did not happen {seen}")));
             }
             self.run_for(MILLIS)?;
@@ -313,7 +313,7 @@ impl World {
         self.trace.finish()
     }
 
-    pub(super) fn note(&mut self, what: u8, facts: &[u64]) {
+    pub(super) fn record_trace(&mut self, what: u8, facts: &[u64]) {
         self.trace.write_u8(what);
         self.trace.write_u64(self.now);
         for fact in facts {
@@ -321,130 +321,132 @@ impl World {
         }
     }
 
-    pub(super) fn happens(&mut self, happening: Happening) -> Result<(), Violation> {
-        let Some(happening) = self.unless_stopped(happening) else { return Ok(()) };
-        match happening {
-            Happening::Turn { node, incarnation, shard } => {
+    pub(super) fn dispatch(&mut self, sim_event: SimEvent) -> Result<(), Violation> {
+        let Some(sim_event) = self.unless_paused(sim_event) else { return Ok(()) };
+        match sim_event {
+            SimEvent::Turn { node, incarnation, shard } => {
                 let due =
                     self.process(node, incarnation).and_then(|it| it.core.thread(shard).turn_at);
                 if due.is_some_and(|at| at <= self.now) {
                     self.turn(node, shard)?;
                 }
             }
-            Happening::Arrival(parcel) => self.arrival(parcel)?,
-            Happening::Synced { node, incarnation, sync, through } => {
+            SimEvent::Arrival(envelope) => self.arrival(envelope)?,
+            SimEvent::Synced { node, incarnation, sync, through } => {
                 if self.process(node, incarnation).is_some() {
                     self.synced(node, sync, through);
                 }
             }
-            Happening::Tell { node, incarnation, event } => {
+            SimEvent::Deliver { node, incarnation, event } => {
                 if self.process(node, incarnation).is_some() {
-                    self.tell(node, event);
+                    self.deliver(node, event);
                 }
             }
-            Happening::Fetch { node, incarnation, group, range: (low, high), bytes } => {
+            SimEvent::Fetch { node, incarnation, group, range: (low, high), bytes } => {
                 if self.process(node, incarnation).is_some() {
                     let entries = self.nodes[node].disk.entries(group, low, high, bytes);
-                    self.tell(node, Event::EntriesFetched { group, low, entries });
+                    self.deliver(node, Event::EntriesFetched { group, low, entries });
                 }
             }
-            Happening::Chunk { node, incarnation, group, generation } => {
+            SimEvent::Chunk { node, incarnation, group, generation } => {
                 if self.process(node, incarnation).is_some() {
                     self.chunk(node, group, generation);
                 }
             }
-            Happening::WallClock { node, incarnation } => {
+            SimEvent::WallClock { node, incarnation } => {
                 if self.process(node, incarnation).is_some() {
                     self.read_wall_clock(node);
                 }
             }
-            Happening::ClientActs { client } => self.client_acts(client),
-            Happening::RequestArrives { node, attempt } => self.request_arrives(node, attempt),
-            Happening::ClientTriesAgain { request } => self.client_tries_again(request),
-            Happening::ClientGivesUp { request } => self.client_gives_up(request),
-            Happening::ClientHears { attempt, answer } => self.client_hears(attempt, answer)?,
-            Happening::GateRead { node, incarnation, attempt, ticket, read } => {
+            SimEvent::ClientStartsRequest { client } => self.start_request(client),
+            SimEvent::RequestArrives { node, attempt } => self.request_arrives(node, attempt),
+            SimEvent::ClientRetries { request } => self.retry_request(request),
+            SimEvent::ClientTimesOut { request } => self.time_out_request(request),
+            SimEvent::ResponseArrives { attempt, response } => {
+                self.response_arrives(attempt, response)?
+            }
+            SimEvent::GateRead { node, incarnation, attempt, ticket, read } => {
                 if self.process(node, incarnation).is_some() {
                     self.gate_read(node, attempt, ticket, read)?;
                 }
             }
-            Happening::FollowerRead { node, incarnation, read, step } => {
+            SimEvent::FollowerRead { node, incarnation, read, step } => {
                 if self.process(node, incarnation).is_some() {
                     self.follower_read(node, read, step)?;
                 }
             }
-            Happening::WatcherAsks { watcher } => self.watcher_asks(watcher)?,
-            Happening::Resume { node, incarnation, one_by_one } => {
+            SimEvent::WatcherPolls { watcher } => self.watcher_polls(watcher)?,
+            SimEvent::Resume { node, incarnation, one_by_one } => {
                 self.resume(node, incarnation, one_by_one)?;
             }
-            Happening::Start { node } => self.start(node)?,
-            Happening::Cut { from, to, until } => self.network.cut(from, to, until),
-            Happening::PowerFails { node, downtime } => self.power_fails(node, downtime),
-            Happening::Nemesis => self.nemesis(),
-            Happening::DuplicateCommand(command) => self.duplicate_arrives(command),
-            Happening::Operator => self.operator_acts(),
+            SimEvent::Start { node } => self.start(node)?,
+            SimEvent::Cut { from, to, until } => self.network.cut(from, to, until),
+            SimEvent::PowerFails { node, downtime } => self.power_fails(node, downtime),
+            SimEvent::Nemesis => self.nemesis(),
+            SimEvent::DuplicateCommand(command) => self.duplicate_arrives(command),
+            SimEvent::Operator => self.operator_step(),
         }
         Ok(())
     }
 
     /// Appends the event to the backlog if its process is paused. Otherwise returns it.
-    fn unless_stopped(&mut self, happening: Happening) -> Option<Happening> {
-        let node = match &happening {
-            Happening::Turn { node, .. }
-            | Happening::Tell { node, .. }
-            | Happening::Fetch { node, .. }
-            | Happening::Chunk { node, .. }
-            | Happening::WallClock { node, .. }
-            | Happening::RequestArrives { node, .. }
-            | Happening::GateRead { node, .. }
-            | Happening::FollowerRead { node, .. } => *node,
-            Happening::Synced { node, incarnation, sync, through } => {
+    fn unless_paused(&mut self, sim_event: SimEvent) -> Option<SimEvent> {
+        let node = match &sim_event {
+            SimEvent::Turn { node, .. }
+            | SimEvent::Deliver { node, .. }
+            | SimEvent::Fetch { node, .. }
+            | SimEvent::Chunk { node, .. }
+            | SimEvent::WallClock { node, .. }
+            | SimEvent::RequestArrives { node, .. }
+            | SimEvent::GateRead { node, .. }
+            | SimEvent::FollowerRead { node, .. } => *node,
+            SimEvent::Synced { node, incarnation, sync, through } => {
                 // The kernel completes a sync even while the process is paused.
                 if let Some(backlog) = &mut self.nodes[*node].backlog {
                     let (incarnation, sync) = (*incarnation, *sync);
                     let event = Event::Synced { sync };
-                    backlog.push_back(Happening::Tell { node: *node, incarnation, event });
+                    backlog.push_back(SimEvent::Deliver { node: *node, incarnation, event });
                     self.nodes[*node].disk.synced(*through);
                     return None;
                 }
                 *node
             }
-            Happening::Arrival(_)
-            | Happening::ClientActs { .. }
-            | Happening::ClientTriesAgain { .. }
-            | Happening::ClientGivesUp { .. }
-            | Happening::ClientHears { .. }
-            | Happening::WatcherAsks { .. }
-            | Happening::Resume { .. }
-            | Happening::Start { .. }
-            | Happening::Cut { .. }
-            | Happening::PowerFails { .. }
-            | Happening::Nemesis
-            | Happening::DuplicateCommand(_)
-            | Happening::Operator => return Some(happening),
+            SimEvent::Arrival(_)
+            | SimEvent::ClientStartsRequest { .. }
+            | SimEvent::ClientRetries { .. }
+            | SimEvent::ClientTimesOut { .. }
+            | SimEvent::ResponseArrives { .. }
+            | SimEvent::WatcherPolls { .. }
+            | SimEvent::Resume { .. }
+            | SimEvent::Start { .. }
+            | SimEvent::Cut { .. }
+            | SimEvent::PowerFails { .. }
+            | SimEvent::Nemesis
+            | SimEvent::DuplicateCommand(_)
+            | SimEvent::Operator => return Some(sim_event),
         };
         match &mut self.nodes[node].backlog {
             Some(backlog) => {
-                backlog.push_back(happening);
+                backlog.push_back(sim_event);
                 None
             }
-            None => Some(happening),
+            None => Some(sim_event),
         }
     }
 
     /// Submits a request to a core. Returns the request ID, by which the reply is routed to the requester.
-    pub(crate) fn ask(
+    pub(crate) fn submit(
         &mut self,
         node: usize,
         group: GroupId,
-        by: Asker,
+        requester: Requester,
         event: impl FnOnce(u64) -> Event<u64>,
     ) -> u64 {
         self.next_request += 1;
         let request = self.next_request;
         let outside = self.leads_from_outside(node, group);
-        self.asked.insert(request, Asked { node, by, group, outside });
-        self.tell(node, event(request));
+        self.pending_requests.insert(request, PendingRequest { node, requester, group, outside });
+        self.deliver(node, event(request));
         request
     }
 
@@ -452,7 +454,7 @@ impl World {
     #[must_use]
     pub fn leader(&self, group: GroupId) -> Option<usize> {
         let seen = self.nodes.iter().enumerate().filter_map(|(number, node)| {
-            let seen = node.process.as_ref()?.seen.get(&group)?;
+            let seen = node.process.as_ref()?.observed.get(&group)?;
             (seen.role == Role::Leader).then_some((seen.term, number))
         });
         seen.max().map(|(_, number)| number)
@@ -475,20 +477,20 @@ impl World {
     }
 
     /// Executes a core's effects in order.
-    pub(super) fn carry_out_all(
+    pub(super) fn execute_effects(
         &mut self,
         node: usize,
         effects: Vec<Effect<u64>>,
     ) -> Result<(), Violation> {
         for effect in effects {
-            self.carry_out(node, effect)?;
+            self.execute_effect(node, effect)?;
         }
         Ok(())
     }
 
     /// Formats the state of all replicas and unfinished plans for a failure message.
     #[must_use]
-    pub fn picture(&self) -> String {
+    pub fn dump_state(&self) -> String {
         let mut lines = vec![format!("at {} ms", self.now / MILLIS)];
         for (number, node) in self.nodes.iter().enumerate() {
             let Some(process) = &node.process else {
@@ -521,4 +523,4 @@ impl World {
 }
 
 /// The delay between an event's delivery and the turn that handles it.
-pub(super) const REACTION: std::ops::Range<u64> = 10 * MICROS..300 * MICROS;
+pub(super) const TURN_DELAY: std::ops::Range<u64> = 10 * MICROS..300 * MICROS;

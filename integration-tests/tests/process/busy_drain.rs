@@ -30,8 +30,7 @@ fn threads_by_niceness(node: &Node) -> anyhow::Result<BTreeMap<i32, Vec<String>>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_threads_of_a_drain_have_the_priority_of_those_that_serve_clients() -> anyhow::Result<()>
-{
+async fn all_threads_have_the_same_priority_during_a_drain() -> anyhow::Result<()> {
     let options = ClusterOptions { nodes: 4, zones: 4, ..ClusterOptions::default() };
     let cluster = Cluster::start(options).await?;
     let ledger = Arc::new(Ledger::default());

@@ -4,7 +4,7 @@ use anyhow::{Context, bail, ensure};
 use integration_tests::caller::Caller;
 use integration_tests::cluster::{Cluster, READY_DEADLINE};
 use integration_tests::history::{Call, Outcome};
-use integration_tests::matrix::Place;
+use integration_tests::matrix::KillPoint;
 use integration_tests::measure::key_in;
 use integration_tests::plans::{
     HoldFile, PLAN_DEADLINE, kvctl_ok, newest_plan, wait_check, wait_plan,
@@ -13,36 +13,37 @@ use kvapi::plans::{PlanPhase, PlanRecord};
 use placement::PartitionId;
 
 /// Stages in which the source is killed and restarted.
-const DEADLY: [Place; 4] = [Place::Copying, Place::CatchingUp, Place::AfterPublish, Place::Grace];
+const KILL_STAGES: [KillPoint; 4] =
+    [KillPoint::Copying, KillPoint::CatchingUp, KillPoint::AfterPublish, KillPoint::Grace];
 
 /// Two keys of one partition for one stage. Both are deleted in that stage, and the second is written again.
 #[derive(Debug)]
 struct Pair {
-    doomed: String,
-    reborn: String,
+    deleted: String,
+    recreated: String,
     /// The expected value of `recreated`. `version` is its last observed version.
     value: u64,
     version: u64,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_deleted_in_any_stage_of_a_join_stays_deleted_and_versions_go_on()
+async fn keys_deleted_in_any_stage_of_a_join_stay_deleted_and_versions_keep_increasing()
 -> anyhow::Result<()> {
     let hold = HoldFile::new("pending")?;
     let mut cluster = Cluster::start(hold.options()?).await?;
-    let guest = cluster.add_spare("z1").await?;
+    let spare = cluster.add_spare("z1").await?;
     let mut caller = Caller::new(&cluster.addresses());
     let mut pairs = Vec::new();
-    for place in Place::ALL {
-        pairs.push((place, prepare(&cluster, &mut caller, place).await?));
+    for stage in KillPoint::ALL {
+        pairs.push((stage, prepare(&cluster, &mut caller, stage).await?));
     }
-    kvctl_ok(&cluster, &["join", &cluster.node(guest).name]).await?;
+    kvctl_ok(&cluster, &["join", &cluster.node(spare).name]).await?;
     kvctl_ok(&cluster, &["plan", "apply", "--yes"]).await?;
     for number in 0..pairs.len() {
-        let place = pairs[number].0;
-        reach(&cluster, &hold, place).await?;
-        let source = match DEADLY.contains(&place) {
-            true => Some(source(&cluster, place).await?),
+        let stage = pairs[number].0;
+        reach(&cluster, &hold, stage).await?;
+        let source = match KILL_STAGES.contains(&stage) {
+            true => Some(source(&cluster, stage).await?),
             false => None,
         };
         if let Some(source) = source {
@@ -59,7 +60,7 @@ async fn what_is_deleted_in_any_stage_of_a_join_stays_deleted_and_versions_go_on
             check(&mut caller, pairs, source.unwrap_or(number % 4)).await?;
         }
         let reached = newest_plan(&cluster).await?;
-        println!("{place:?}: {}; source killed: {}", reached.stages(), source.is_some());
+        println!("{stage:?}: {}; source killed: {}", reached.stages(), source.is_some());
     }
     hold.release()?;
     let finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
@@ -77,42 +78,42 @@ async fn what_is_deleted_in_any_stage_of_a_join_stays_deleted_and_versions_go_on
 async fn prepare(
     cluster: &Cluster,
     caller: &mut Caller,
-    place: Place,
+    stage: KillPoint,
 ) -> anyhow::Result<Vec<Pair>> {
     let mut pairs = Vec::new();
     for number in 0..cluster.partitions() {
         let key = |what: &str| {
-            let stem = format!("{what}-{place:?}");
+            let stem = format!("{what}-{stage:?}");
             key_in(PartitionId::new(number), cluster.partitions(), &stem)
         };
-        let (doomed, reborn) = (key("doomed"), key("reborn"));
-        caller.put_surely(doomed.as_bytes(), 1).await?;
-        let version = caller.put_surely(reborn.as_bytes(), 1).await?;
-        pairs.push(Pair { doomed, reborn, version, value: 1 });
+        let (deleted, recreated) = (key("doomed"), key("reborn"));
+        caller.put_with_retries(deleted.as_bytes(), 1).await?;
+        let version = caller.put_with_retries(recreated.as_bytes(), 1).await?;
+        pairs.push(Pair { deleted, recreated, version, value: 1 });
     }
     Ok(pairs)
 }
 
 /// Advances the plan to a stage and holds it there.
-async fn reach(cluster: &Cluster, hold: &HoldFile, place: Place) -> anyhow::Result<()> {
-    match place {
+async fn reach(cluster: &Cluster, hold: &HoldFile, stage: KillPoint) -> anyhow::Result<()> {
+    match stage {
         // The plan stays in the grace period until `kvctl migrate finish`.
-        Place::Grace => hold.release()?,
-        Place::Retiring => {
-            hold.set(place.held())?;
+        KillPoint::Grace => hold.release()?,
+        KillPoint::Retiring => {
+            hold.set(stage.hold_step())?;
             kvctl_ok(cluster, &["migrate", "finish", "--yes"]).await?;
         }
-        _ => hold.set(place.held())?,
+        _ => hold.set(stage.hold_step())?,
     }
-    let reached = |plan: &PlanRecord| place.is_reached(plan);
-    wait_plan(cluster, &format!("{place:?}"), 0, PLAN_DEADLINE, reached).await?;
+    let reached = |plan: &PlanRecord| stage.is_reached(plan);
+    wait_plan(cluster, &format!("{stage:?}"), 0, PLAN_DEADLINE, reached).await?;
     Ok(())
 }
 
 /// Returns the source node of a move that is in this stage.
-async fn source(cluster: &Cluster, place: Place) -> anyhow::Result<usize> {
+async fn source(cluster: &Cluster, stage: KillPoint) -> anyhow::Result<usize> {
     let plan = newest_plan(cluster).await?;
-    let subject = plan.at(place.step()).next().context("no move is in this stage")?;
+    let subject = plan.at(stage.step()).next().context("no move is in this stage")?;
     cluster.index_of(subject.lose.as_deref().context("the move has no source")?)
 }
 
@@ -122,13 +123,13 @@ async fn delete_and_write_again(
     pair: &mut Pair,
     dead: Option<usize>,
 ) -> anyhow::Result<()> {
-    delete_surely(caller, &pair.doomed, dead).await?;
-    delete_surely(caller, &pair.reborn, dead).await?;
-    let version = caller.put_surely(pair.reborn.as_bytes(), 2).await?;
+    delete_with_retry(caller, &pair.deleted, dead).await?;
+    delete_with_retry(caller, &pair.recreated, dead).await?;
+    let version = caller.put_with_retries(pair.recreated.as_bytes(), 2).await?;
     ensure!(
         version > pair.version,
         "{} was written again with version {version}, after {}",
-        pair.reborn,
+        pair.recreated,
         pair.version
     );
     (pair.version, pair.value) = (version, 2);
@@ -136,17 +137,21 @@ async fn delete_and_write_again(
 }
 
 /// Retries a delete until it is acknowledged. Retrying is safe: the key is absent either way.
-async fn delete_surely(caller: &mut Caller, key: &str, dead: Option<usize>) -> anyhow::Result<()> {
+async fn delete_with_retry(
+    caller: &mut Caller,
+    key: &str,
+    dead: Option<usize>,
+) -> anyhow::Result<()> {
     let mut last = String::new();
     for attempt in 0..60 {
         let node = attempt % 3;
         if dead == Some(node) {
             continue;
         }
-        let told = caller.call(node, key.as_bytes(), Call::Delete, READY_DEADLINE).await?;
-        match told.outcome {
+        let response = caller.call(node, key.as_bytes(), Call::Delete, READY_DEADLINE).await?;
+        match response.outcome {
             Outcome::Deleted => return Ok(()),
-            _ => last = told.reason,
+            _ => last = response.reason,
         }
     }
     bail!("{key} cannot be deleted: {last}")
@@ -154,9 +159,9 @@ async fn delete_surely(caller: &mut Caller, key: &str, dead: Option<usize>) -> a
 
 async fn check(caller: &mut Caller, pairs: &mut [Pair], node: usize) -> anyhow::Result<()> {
     for pair in pairs {
-        let read = read_surely(caller, &pair.doomed, node).await?;
-        ensure!(read == Outcome::Absent, "{} reappeared: {read:?}", pair.doomed);
-        let read = read_surely(caller, &pair.reborn, node).await?;
+        let read = read_with_retry(caller, &pair.deleted, node).await?;
+        ensure!(read == Outcome::Absent, "{} reappeared: {read:?}", pair.deleted);
+        let read = read_with_retry(caller, &pair.recreated, node).await?;
         match read {
             // A write whose first response was lost may have been applied twice.
             Outcome::Found { value, version } if value == pair.value && version >= pair.version => {
@@ -169,13 +174,13 @@ async fn check(caller: &mut Caller, pairs: &mut [Pair], node: usize) -> anyhow::
 }
 
 /// Retries a read through a node until it succeeds, because leaders may be changing.
-async fn read_surely(caller: &mut Caller, key: &str, node: usize) -> anyhow::Result<Outcome> {
+async fn read_with_retry(caller: &mut Caller, key: &str, node: usize) -> anyhow::Result<Outcome> {
     let mut last = String::new();
     for _ in 0..60 {
-        let told = caller.call(node, key.as_bytes(), Call::Get, READY_DEADLINE).await?;
-        match told.outcome {
-            Outcome::Found { .. } | Outcome::Absent => return Ok(told.outcome),
-            _ => last = told.reason,
+        let response = caller.call(node, key.as_bytes(), Call::Get, READY_DEADLINE).await?;
+        match response.outcome {
+            Outcome::Found { .. } | Outcome::Absent => return Ok(response.outcome),
+            _ => last = response.reason,
         }
     }
     bail!("{key} cannot be read: {last}")

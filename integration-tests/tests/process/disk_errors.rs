@@ -23,49 +23,50 @@ const EIO: &str = "Input/output error";
 const EXIT_UNAVAILABLE: i32 = 16;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_writes_fail_ends_and_starts_again_once_its_disk_works() -> anyhow::Result<()>
+async fn a_node_whose_writes_fail_exits_and_can_restart_once_its_disk_works() -> anyhow::Result<()>
 {
     let (shim, cluster, ledger) = start().await?;
     let node = cluster.node(VICTIM);
     shim.arm(&node.name, &node.data_dir, Fault::FailFromThenOn(Calls::Writes), 5)?;
     write(&cluster, "during", &ledger).await?;
-    ends_with(node, EXIT_STORE_FAILED).await?;
+    check_exit(node, EXIT_STORE_FAILED).await?;
     node.start()?;
-    ends_with(node, EXIT_UNAVAILABLE).await?;
+    check_exit(node, EXIT_UNAVAILABLE).await?;
     ledger.check_everywhere(&cluster).await?;
     shim.disarm(&node.name)?;
     cluster.restart(VICTIM).await?;
-    all_is_well(cluster, &ledger).await
+    check_healthy(cluster, &ledger).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_reads_fail_gives_no_wrong_answer_and_recovers_with_its_disk()
+async fn a_node_whose_reads_fail_returns_no_wrong_result_and_recovers_with_its_disk()
 -> anyhow::Result<()> {
     let (shim, cluster, ledger) = start().await?;
     let node = cluster.node(VICTIM);
     // A restart flushes the memtables, so that reads reach the disk.
     node.terminate(READY_DEADLINE).await?;
     cluster.restart(VICTIM).await?;
-    let (once, lasting) = (Fault::FailOnce(Calls::Reads), Fault::FailFromThenOn(Calls::Reads));
-    for (fault, reader) in [(once, Reader::Scan), (once, Reader::Condition), (lasting, Reader::Get)]
+    let (once, persistent) = (Fault::FailOnce(Calls::Reads), Fault::FailFromThenOn(Calls::Reads));
+    for (fault, reader) in
+        [(once, Reader::Scan), (once, Reader::Condition), (persistent, Reader::Get)]
     {
         wait_leading(&cluster).await?;
-        let said_before = node.log().len();
+        let log_offset = node.log().len();
         shim.arm(&node.name, &node.data_dir.join("db"), fault, 0)?;
         match reader {
             Reader::Get => ledger.check_through(&cluster.addresses(), 0).await?,
             Reader::Scan => listed(&cluster).await?,
-            Reader::Condition => none_is_created(&cluster).await?,
+            Reader::Condition => check_creates_fail(&cluster).await?,
         }
         ensure!(shim.disarm(&node.name)?, "no read failed, so the test proves nothing");
         write(&cluster, &format!("{reader:?}"), &ledger).await?;
         wait_recovered(&cluster).await?;
         let log = node.log();
-        let told = log[said_before..].lines().find(|line| line.contains(EIO));
-        println!("{fault:?}, {reader:?}: {}", told.unwrap_or("the read was tried again"));
+        let result = log[log_offset..].lines().find(|line| line.contains(EIO));
+        println!("{fault:?}, {reader:?}: {}", result.unwrap_or("the read was tried again"));
     }
     ensure!(node.log().contains(EIO), "the node did not log the error");
-    all_is_well(cluster, &ledger).await
+    check_healthy(cluster, &ledger).await
 }
 
 /// The store must resume without a write: a node that waits for snapshots has nothing to write, and cannot install them until its store resumes.
@@ -94,7 +95,7 @@ async fn a_store_that_runs_out_of_space_in_a_flush_resumes_without_a_client_writ
         (count("sst") > tables).then_some(()).ok_or_else(|| node.log())
     })
     .await?;
-    all_is_well(cluster, &ledger).await
+    check_healthy(cluster, &ledger).await
 }
 
 /// The operation that hits the read error first.
@@ -115,7 +116,7 @@ async fn wait_recovered(cluster: &Cluster) -> anyhow::Result<()> {
     })
     .await?;
     if node.check_running().is_err() {
-        ends_with(node, EXIT_STORE_FAILED).await?;
+        check_exit(node, EXIT_STORE_FAILED).await?;
         cluster.restart(VICTIM).await?;
     }
     Ok(())
@@ -158,8 +159,8 @@ fn key(stem: &str, number: u64) -> String {
 async fn write(cluster: &Cluster, stem: &str, ledger: &Ledger) -> anyhow::Result<()> {
     let mut caller = Caller::new(&cluster.addresses());
     for number in 0..KEYS {
-        let version = caller.put_surely(key(stem, number).as_bytes(), number).await?;
-        ledger.note(key(stem, number), number, Outcome::Written(version))?;
+        let version = caller.put_with_retries(key(stem, number).as_bytes(), number).await?;
+        ledger.record(key(stem, number), number, Outcome::Written(version))?;
     }
     Ok(())
 }
@@ -171,18 +172,18 @@ async fn listed(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 /// Checks that create-if-absent fails for existing keys. A replica that mistook a read error for an absent key would apply these writes.
-async fn none_is_created(cluster: &Cluster) -> anyhow::Result<()> {
+async fn check_creates_fail(cluster: &Cluster) -> anyhow::Result<()> {
     let mut caller = Caller::new(&cluster.addresses());
     for number in 0..KEYS {
         let (key, call) = (key("before", number), Call::Create(KEYS));
-        let told = caller.call(0, key.as_bytes(), call, Duration::from_secs(2)).await?;
-        ensure!(!matches!(told.outcome, Outcome::Written(_)), "key {number}: {told:?}");
+        let result = caller.call(0, key.as_bytes(), call, Duration::from_secs(2)).await?;
+        ensure!(!matches!(result.outcome, Outcome::Written(_)), "key {number}: {result:?}");
     }
     Ok(())
 }
 
-async fn ends_with(node: &Node, code: i32) -> anyhow::Result<()> {
-    let ended = node.ended(READY_DEADLINE).await?;
+async fn check_exit(node: &Node, code: i32) -> anyhow::Result<()> {
+    let ended = node.wait_exit(READY_DEADLINE).await?;
     let log = node.log();
     let last = log.lines().last().context("the log is empty")?;
     println!("{last}");
@@ -190,7 +191,7 @@ async fn ends_with(node: &Node, code: i32) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn all_is_well(cluster: Cluster, ledger: &Ledger) -> anyhow::Result<()> {
+async fn check_healthy(cluster: Cluster, ledger: &Ledger) -> anyhow::Result<()> {
     wait_check(&cluster, PLAN_DEADLINE).await?;
     ledger.check_everywhere(&cluster).await?;
     let compared = kvctl_ok(&cluster, &["scrub"]).await?;

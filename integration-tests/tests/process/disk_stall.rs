@@ -16,7 +16,7 @@ use placement::PartitionId;
 use tokio::task::JoinSet;
 
 /// Time within which writes must resume while one disk hangs.
-const GOES_ON: Duration = Duration::from_secs(2);
+const RESUME_DEADLINE: Duration = Duration::from_secs(2);
 /// A cluster that does not serve within this time counts as stuck.
 const LIVENESS_DEADLINE: Duration = Duration::from_secs(30);
 
@@ -46,15 +46,15 @@ async fn while_two_of_three_disks_hang_nothing_is_acknowledged() -> anyhow::Resu
             let key = format!("during-{number}");
             let node = usize::try_from(number % 3)?;
             let call = Call::Put(number);
-            let told = caller.call(node, key.as_bytes(), call, Duration::from_secs(4)).await?;
-            ledger.note(key, number, told.outcome)?;
-            anyhow::Ok(told)
+            let response = caller.call(node, key.as_bytes(), call, Duration::from_secs(4)).await?;
+            ledger.record(key, number, response.outcome)?;
+            anyhow::Ok(response)
         });
     }
-    while let Some(told) = writers.join_next().await {
-        let told = told??;
-        let is_acknowledged = matches!(told.outcome, Outcome::Written(_));
-        ensure!(!is_acknowledged, "acknowledged without a majority of disks: {told:?}");
+    while let Some(response) = writers.join_next().await {
+        let response = response??;
+        let is_acknowledged = matches!(response.outcome, Outcome::Written(_));
+        ensure!(!is_acknowledged, "acknowledged without a majority of disks: {response:?}");
     }
     for node in &cluster.nodes()[1..] {
         ensure!(
@@ -75,14 +75,14 @@ async fn while_two_of_three_disks_hang_nothing_is_acknowledged() -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_sync_fails_ends_at_once_and_says_why() -> anyhow::Result<()> {
+async fn a_node_whose_sync_fails_exits_immediately_and_logs_why() -> anyhow::Result<()> {
     let shim = Shim::build()?;
     let cluster = start(&shim).await?;
     let ledger = Arc::new(Ledger::default());
     let node = cluster.node(1);
     shim.fail(&node.name)?;
     write_everywhere(&cluster, "during", &ledger).await?;
-    let ended = node.ended(LIVENESS_DEADLINE).await?;
+    let ended = node.wait_exit(LIVENESS_DEADLINE).await?;
     let log = node.log();
     let last = log.lines().last().context("the log is empty")?;
     println!("{last}");
@@ -95,7 +95,7 @@ async fn a_node_whose_sync_fails_ends_at_once_and_says_why() -> anyhow::Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_disk_that_hangs_holds_up_no_write_for_long() -> anyhow::Result<()> {
+async fn one_hung_disk_delays_no_write_for_long() -> anyhow::Result<()> {
     let shim = Shim::build()?;
     let cluster = start(&shim).await?;
     let ledger = Arc::new(Ledger::default());
@@ -104,12 +104,12 @@ async fn one_disk_that_hangs_holds_up_no_write_for_long() -> anyhow::Result<()> 
     // Hang each node's disk in turn, which also covers the leader of group 0. Each node leads some partitions and follows in the others.
     for victim in 0..cluster.nodes().len() {
         let name = cluster.node(victim).name.clone();
-        let asked = (victim + 1) % cluster.nodes().len();
-        let leads_cluster = cluster.cluster_leader(asked).await? == victim;
+        let observer = (victim + 1) % cluster.nodes().len();
+        let leads_cluster = cluster.cluster_leader(observer).await? == victim;
         let mut led = Vec::new();
         for partition in (0..cluster.partitions()).map(PartitionId::new) {
             let key = key_in(partition, cluster.partitions(), "led");
-            led.push(cluster.leader_of(asked, key.as_bytes()).await? == victim);
+            led.push(cluster.leader_of(observer, key.as_bytes()).await? == victim);
         }
         shim.hold(&name, true)?;
         let waited = first_acknowledgements(&cluster, victim, &ledger).await;
@@ -124,7 +124,7 @@ async fn one_disk_that_hangs_holds_up_no_write_for_long() -> anyhow::Result<()> 
         println!("the disk of {name} hangs, leader of group 0: {leads_cluster}");
         println!("  partitions that it leads:  {}", of_role(true));
         println!("  partitions that it follows: {}", of_role(false));
-        slow.extend(waited.iter().copied().filter(|time| *time > GOES_ON));
+        slow.extend(waited.iter().copied().filter(|time| *time > RESUME_DEADLINE));
         cluster.wait_ready().await?;
         write_everywhere(&cluster, &format!("after-{victim}"), &ledger).await?;
     }
@@ -136,7 +136,7 @@ async fn one_disk_that_hangs_holds_up_no_write_for_long() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_go_on_whether_one_disk_is_slow_or_all_are() -> anyhow::Result<()> {
+async fn writes_continue_whether_one_disk_is_slow_or_all_are() -> anyhow::Result<()> {
     let shim = Shim::build()?;
     let cluster = start(&shim).await?;
     let ledger = Arc::new(Ledger::default());
@@ -150,11 +150,11 @@ async fn writes_go_on_whether_one_disk_is_slow_or_all_are() -> anyhow::Result<()
         let options = LoadOptions { prefix, pace, timeout, ..LoadOptions::default() };
         let load = Load::start(&cluster.addresses(), &options, &ledger);
         wait_for("writes and a slow disk warning", LIVENESS_DEADLINE, async || {
-            let is_told = cluster.node(0).log().contains("disk is slow");
+            let is_logged = cluster.node(0).log().contains("disk is slow");
             let totals = ledger.totals();
-            match is_told && totals.acknowledged >= before + 48 {
+            match is_logged && totals.acknowledged >= before + 48 {
                 true => Ok(()),
-                false => Err(format!("{totals:?}, logged: {is_told}")),
+                false => Err(format!("{totals:?}, logged: {is_logged}")),
             }
         })
         .await?;
@@ -169,13 +169,14 @@ async fn writes_go_on_whether_one_disk_is_slow_or_all_are() -> anyhow::Result<()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_acknowledgement_rests_on_syncs_and_many_share_one() -> anyhow::Result<()> {
+async fn every_acknowledged_write_is_synced_and_concurrent_writes_share_syncs() -> anyhow::Result<()>
+{
     let shim = Shim::build()?;
     let cluster = start(&shim).await?;
     write_everywhere(&cluster, "before", &Arc::new(Ledger::default())).await?;
     for (connections, writes) in [(1, 200), (128, 40)] {
         let before = all_syncs(&cluster, &shim)?;
-        write_over(&cluster, connections, writes).await?;
+        write_concurrently(&cluster, connections, writes).await?;
         let acknowledged = connections * writes;
         let after = all_syncs(&cluster, &shim)?;
         let durable = after.durable() - before.durable();
@@ -204,8 +205,8 @@ async fn write_everywhere(
     let mut caller = Caller::new(&cluster.addresses());
     for number in 0..cluster.partitions() {
         let key = key_in(PartitionId::new(number), cluster.partitions(), stem);
-        let version = caller.put_surely(key.as_bytes(), u64::from(number)).await?;
-        ledger.note(key, u64::from(number), Outcome::Written(version))?;
+        let version = caller.put_with_retries(key.as_bytes(), u64::from(number)).await?;
+        ledger.record(key, u64::from(number), Outcome::Written(version))?;
     }
     Ok(())
 }
@@ -229,12 +230,12 @@ async fn first_acknowledgements(
                 let key = key_in(PartitionId::new(number), partitions, &stem);
                 let call = Call::Put(attempt);
                 let timeout = Duration::from_millis(300);
-                let told = caller.call(node, key.as_bytes(), call, timeout).await?;
-                ledger.note(key, attempt, told.outcome)?;
-                if let Outcome::Written(_) = told.outcome {
+                let response = caller.call(node, key.as_bytes(), call, timeout).await?;
+                ledger.record(key, attempt, response.outcome)?;
+                if let Outcome::Written(_) = response.outcome {
                     break;
                 }
-                ensure!(started.elapsed() < LIVENESS_DEADLINE, "partition {number}: {told:?}");
+                ensure!(started.elapsed() < LIVENESS_DEADLINE, "partition {number}: {response:?}");
                 hold(Duration::from_millis(10)).await;
             }
             anyhow::Ok((number, started.elapsed()))
@@ -260,7 +261,11 @@ fn all_syncs(cluster: &Cluster, shim: &Shim) -> anyhow::Result<Syncs> {
 }
 
 /// Makes `writes` sequential writes on each connection. Every write must be acknowledged.
-async fn write_over(cluster: &Cluster, connections: u64, writes: u64) -> anyhow::Result<()> {
+async fn write_concurrently(
+    cluster: &Cluster,
+    connections: u64,
+    writes: u64,
+) -> anyhow::Result<()> {
     let mut writers = JoinSet::new();
     for connection in 0..connections {
         let mut caller = Caller::new(&cluster.addresses());
@@ -269,8 +274,9 @@ async fn write_over(cluster: &Cluster, connections: u64, writes: u64) -> anyhow:
             for number in 0..writes {
                 let key = format!("counted-{connection}-{number}");
                 let timeout = Duration::from_secs(5);
-                let told = caller.call(node, key.as_bytes(), Call::Put(number), timeout).await?;
-                ensure!(matches!(told.outcome, Outcome::Written(_)), "{key}: {told:?}");
+                let response =
+                    caller.call(node, key.as_bytes(), Call::Put(number), timeout).await?;
+                ensure!(matches!(response.outcome, Outcome::Written(_)), "{key}: {response:?}");
             }
             anyhow::Ok(())
         });

@@ -38,7 +38,8 @@ fn a_store_keeps_its_promises_whichever_call_fails() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_starts_and_takes_a_copy_may_lose_power_at_any_sync() -> anyhow::Result<()> {
+async fn a_node_survives_power_loss_at_any_sync_of_startup_and_snapshot_install()
+-> anyhow::Result<()> {
     const VICTIM: usize = 2;
     let mut random = SmallRng::seed_from_u64(seed_from_environment()?);
     let shim = Shim::build()?;
@@ -53,29 +54,29 @@ async fn a_node_that_starts_and_takes_a_copy_may_lose_power_at_any_sync() -> any
     let cluster = Cluster::start(options).await?;
     let (node, ledger) = (cluster.node(VICTIM), Ledger::default());
     let mut caller = Caller::new(&cluster.addresses()[..VICTIM]);
-    for (strikes, after) in points(16, &mut random).enumerate() {
+    for (faults_fired, after) in fault_points(16, &mut random).enumerate() {
         node.kill()?;
         // Write more than the other nodes retain in their logs, so that the victim needs a snapshot.
         for number in 0..40 {
             let key = format!("{after}-{number}-{}", "k".repeat(1000));
-            let version = caller.put_surely(key.as_bytes(), number).await?;
-            ledger.note(key, number, Outcome::Written(version))?;
+            let version = caller.put_with_retries(key.as_bytes(), number).await?;
+            ledger.record(key, number, Outcome::Written(version))?;
         }
         shim.arm(&node.name, &node.data_dir, Fault::Kill, after)?;
         node.start()?;
-        wait_level_or_dead(&cluster, VICTIM).await?;
-        let metrics = cluster.ask(VICTIM, "/metrics").await;
-        let has_struck = shim.disarm(&node.name)?;
+        wait_caught_up_or_dead(&cluster, VICTIM).await?;
+        let metrics = cluster.http_get(VICTIM, "/metrics").await;
+        let has_fired = shim.disarm(&node.name)?;
         node.kill()?;
         let loss = if random.random() { Loss::Tail } else { Loss::Sectors };
         lose_unsynced(&node.data_dir, loss, &mut random)?;
         cluster.restart(VICTIM).await.with_context(|| format!("{loss:?} after {after} syncs"))?;
-        wait_level_or_dead(&cluster, VICTIM).await?;
+        wait_caught_up_or_dead(&cluster, VICTIM).await?;
         node.check_running()?;
         let compared = kvctl_ok(&cluster, &["scrub"]).await?;
         ensure!(compared.contains("identical"), "{loss:?} after {after} syncs: {compared}");
-        if !has_struck {
-            ensure!(strikes > 0, "the power never failed at a sync");
+        if !has_fired {
+            ensure!(faults_fired > 0, "the power never failed at a sync");
             let metrics = String::from_utf8(metrics?)?;
             let received = |line: &str| {
                 line.starts_with("ringkv_snapshot_received_bytes_total") && !line.ends_with(" 0")
@@ -93,7 +94,7 @@ async fn a_node_that_starts_and_takes_a_copy_may_lose_power_at_any_sync() -> any
 }
 
 /// Waits until a node has caught up with node 0's applied index, or has exited.
-async fn wait_level_or_dead(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
+async fn wait_caught_up_or_dead(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     let applied = async |node| {
         let info = cluster.info(node).await.map_err(|error| format!("{error:#}"))?;
         Ok::<_, String>(info.replicas.unwrap_or_default().first().map(|it| it.applied_index))
@@ -109,7 +110,7 @@ async fn wait_level_or_dead(cluster: &Cluster, node: usize) -> anyhow::Result<()
 }
 
 /// Returns the call counts after which to inject a fault: every `one_in`-th, or all with `RINGKV_EVERY_CALL`.
-fn points(one_in: u32, random: &mut SmallRng) -> impl Iterator<Item = u32> + use<> {
+fn fault_points(one_in: u32, random: &mut SmallRng) -> impl Iterator<Item = u32> + use<> {
     let step = if std::env::var_os("RINGKV_EVERY_CALL").is_some() { 1 } else { one_in };
     (random.random_range(0..step)..).step_by(step as usize)
 }
@@ -123,8 +124,8 @@ fn check_store(faults: &[Fault], one_in: u32) -> anyhow::Result<()> {
     let shim = Shim::build()?;
     let mut failures = Vec::new();
     for &fault in faults {
-        for after in points(one_in, &mut random) {
-            match strike(&shim, fault, after, &mut random) {
+        for after in fault_points(one_in, &mut random) {
+            match inject_fault(&shim, fault, after, &mut random) {
                 Ok(true) => {}
                 Ok(false) => {
                     ensure!(after >= one_in, "{fault:?} rarely fires, so the test proves nothing");
@@ -141,7 +142,12 @@ fn check_store(faults: &[Fault], one_in: u32) -> anyhow::Result<()> {
 }
 
 /// Runs up to two processes in turn on a new store until the fault fires, then a third process that checks the store. Returns whether the fault fired.
-fn strike(shim: &Shim, fault: Fault, after: u32, random: &mut SmallRng) -> anyhow::Result<bool> {
+fn inject_fault(
+    shim: &Shim,
+    fault: Fault,
+    after: u32,
+    random: &mut SmallRng,
+) -> anyhow::Result<bool> {
     let home = tempfile::Builder::new().prefix("ringkv-store-").tempdir()?;
     let disk = home.path().join(store::DISK);
     fs::create_dir(&disk)?;
@@ -155,34 +161,34 @@ fn strike(shim: &Shim, fault: Fault, after: u32, random: &mut SmallRng) -> anyho
         .env(HOME_VARIABLE, home.path())
         .envs(shim.environment(NAME)?);
     shim.arm(NAME, &disk, fault, after)?;
-    let mut ended = process.output()?;
-    if ended.status.success() {
-        ended = process.output()?;
+    let mut output = process.output()?;
+    if output.status.success() {
+        output = process.output()?;
     }
-    let has_struck = shim.disarm(NAME)?;
-    let said = String::from_utf8_lossy(&ended.stderr);
+    let has_fired = shim.disarm(NAME)?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
     let is_expected = match fault {
-        Fault::Kill => ended.status.signal() == Some(Signal::KILL.as_raw()),
+        Fault::Kill => output.status.signal() == Some(Signal::KILL.as_raw()),
         Fault::NoSpace => false,
         Fault::FailOnce(_) | Fault::FailFromThenOn(_) => {
-            ended.status.code() == Some(storage::EXIT_STORE_FAILED)
-                && said.contains("Input/output error")
-                && !said.contains("damaged")
-                && !said.contains("room")
+            output.status.code() == Some(storage::EXIT_STORE_FAILED)
+                && stderr.contains("Input/output error")
+                && !stderr.contains("damaged")
+                && !stderr.contains("room")
         }
     };
     ensure!(
-        ended.status.success() || has_struck && is_expected,
+        output.status.success() || has_fired && is_expected,
         "{}: {}",
-        ended.status,
-        said.trim()
+        output.status,
+        stderr.trim()
     );
     if fault == Fault::Kill {
         let loss = if random.random_ratio(1, 4) { Loss::Tail } else { Loss::Sectors };
         lose_unsynced(&disk, loss, random)?;
     }
-    let ended = process.output()?;
-    let said = String::from_utf8_lossy(&ended.stderr);
-    ensure!(ended.status.success(), "at the next start, {}: {}", ended.status, said.trim());
-    Ok(has_struck)
+    let output = process.output()?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "at the next start, {}: {}", output.status, stderr.trim());
+    Ok(has_fired)
 }

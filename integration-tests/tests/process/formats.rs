@@ -33,7 +33,8 @@ fn unpack(commit: &str) -> anyhow::Result<(TempDir, Vec<PathBuf>)> {
 /// Returns a stopped cluster with these data directories.
 async fn install(nodes: &[PathBuf]) -> anyhow::Result<Cluster> {
     let cluster =
-        Cluster::start_unfounded(ClusterOptions { is_secure: false, ..Default::default() }).await?;
+        Cluster::start_without_bootstrap(ClusterOptions { is_secure: false, ..Default::default() })
+            .await?;
     for (node, directory) in cluster.nodes().iter().zip(nodes) {
         node.kill()?;
         fs::remove_dir_all(&node.data_dir)?;
@@ -64,7 +65,7 @@ async fn the_first_release_is_migrated_by_the_command_that_its_rejection_names()
     let (fixture, nodes) = unpack(FIRST_HASH)?;
     let old = install(&nodes).await?;
     old.node(0).start()?;
-    let status = old.node(0).ended(READY_DEADLINE).await?;
+    let status = old.node(0).wait_exit(READY_DEADLINE).await?;
     ensure!(status.code() == Some(14) && old.node(0).log().contains("kvnode backup"), "{status}");
     let directories: Vec<_> = old.nodes().iter().map(|node| node.data_dir.clone()).collect();
     let cluster = restored(&backup(&directories, &[])?).await?;

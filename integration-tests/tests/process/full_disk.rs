@@ -21,18 +21,18 @@ use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::plans::{MoveStage, PlanRecord};
 
 /// A reserve larger than any disk, so that the node considers its disk full.
-const NO_ROOM: [&str; 2] = ["--disk-reserve-bytes", "1000000GiB"];
+const HUGE_RESERVE: [&str; 2] = ["--disk-reserve-bytes", "1000000GiB"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn why_names_the_target_whose_disk_is_full_and_with_room_the_plan_goes_on()
+async fn migrate_why_names_the_full_target_and_the_plan_resumes_when_space_is_freed()
 -> anyhow::Result<()> {
     let hold = HoldFile::new("pending")?;
     let mut cluster = Cluster::start(hold.options()?).await?;
     let ledger = Arc::new(Ledger::default());
     let options = LoadOptions::default();
     let writes = Load::start(&cluster.addresses(), &options, &ledger);
-    let target = cluster.add_spare_with("z1", &NO_ROOM).await?;
-    let refusal = wait_for("the join to be rejected", PLAN_DEADLINE, async || {
+    let target = cluster.add_spare_with("z1", &HUGE_RESERVE).await?;
+    let rejection = wait_for("the join to be rejected", PLAN_DEADLINE, async || {
         // Until the nodes have reported their data sizes, a replica appears to need no space.
         let join = kvctl(&cluster, &["join", "n4"]).await.map_err(|error| format!("{error:#}"))?;
         kvctl_ok(&cluster, &["plan", "clear"]).await.map_err(|error| format!("{error:#}"))?;
@@ -42,8 +42,8 @@ async fn why_names_the_target_whose_disk_is_full_and_with_room_the_plan_goes_on(
         }
     })
     .await?;
-    println!("{refusal}");
-    ensure!(refusal.contains("disk-space") && refusal.contains("n4"), "{refusal}");
+    println!("{rejection}");
+    ensure!(rejection.contains("disk-space") && rejection.contains("n4"), "{rejection}");
 
     // The target has free space when the plan is created, and is full when the transfer starts.
     restart_with(&mut cluster, target, &[]).await?;
@@ -53,7 +53,7 @@ async fn why_names_the_target_whose_disk_is_full_and_with_room_the_plan_goes_on(
     })
     .await?;
     kvctl_ok(&cluster, &["plan", "apply", "--yes"]).await?;
-    restart_with(&mut cluster, target, &NO_ROOM).await?;
+    restart_with(&mut cluster, target, &HUGE_RESERVE).await?;
     hold.release()?;
     let blocked =
         |plan: &PlanRecord| plan.moves.iter().any(|moved| moved.stage == MoveStage::Blocked);
@@ -67,8 +67,8 @@ async fn why_names_the_target_whose_disk_is_full_and_with_room_the_plan_goes_on(
     {
         let why = kvctl_ok(&cluster, arguments).await?;
         println!("{why}");
-        for told in ["the disk of the target n4 is full", "free space on n4", "migrate cancel"] {
-            ensure!(why.contains(told), "{told:?} is missing: {why}");
+        for text in ["the disk of the target n4 is full", "free space on n4", "migrate cancel"] {
+            ensure!(why.contains(text), "{text:?} is missing: {why}");
         }
     }
     let status = kvctl_ok(&cluster, &["status"]).await?;
@@ -125,7 +125,7 @@ impl SmallDisk {
     }
 
     /// Creates or grows a filler file until only `bytes` are free, and returns its path.
-    fn leave(&self, bytes: u64) -> anyhow::Result<PathBuf> {
+    fn fill_until_free(&self, bytes: u64) -> anyhow::Result<PathBuf> {
         let path = self.path.join("filler");
         let file = File::options().create(true).append(true).open(&path)?;
         loop {
@@ -150,9 +150,9 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_whose_disk_fills_up_three_times_lives_and_catches_up_each_time()
+async fn a_member_whose_disk_fills_up_three_times_survives_and_catches_up_each_time()
 -> anyhow::Result<()> {
-    let Some((cluster, disk)) = one_on_a_small_disk(SMALL_DISK, "96MiB").await? else {
+    let Some((cluster, disk)) = start_with_small_disk(SMALL_DISK, "96MiB").await? else {
         return Ok(());
     };
     for round in 0..3 {
@@ -163,13 +163,13 @@ async fn a_member_whose_disk_fills_up_three_times_lives_and_catches_up_each_time
         }
         // The last round leaves no free space at all.
         let left = if round == 2 { 0 } else { 48 << 20 };
-        let filler = disk.leave(left)?;
+        let filler = disk.fill_until_free(left)?;
         if round == 1 {
             // The node would have to flush at startup whatever it accepts before it notices the full disk. Until it notices, it may still delete files, so keep filling.
             wait_for("the node to see that its disk is full", CATCH_UP_DEADLINE, async || {
-                disk.leave(left).map_err(|error| error.to_string())?;
-                match last_word_on_disk(&cluster) {
-                    Some(word) if word.contains("disk is full") => Ok(()),
+                disk.fill_until_free(left).map_err(|error| error.to_string())?;
+                match last_disk_message(&cluster) {
+                    Some(message) if message.contains("disk is full") => Ok(()),
                     other => Err(format!("{other:?}")),
                 }
             })
@@ -195,16 +195,18 @@ async fn a_member_whose_disk_fills_up_three_times_lives_and_catches_up_each_time
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_keeps_no_reserve_and_writes_until_nothing_is_left_goes_on_with_room()
+async fn a_member_without_a_reserve_fills_its_disk_and_resumes_when_space_is_freed()
 -> anyhow::Result<()> {
-    let Some((cluster, disk)) = one_on_a_small_disk(SMALL_DISK, "0").await? else { return Ok(()) };
+    let Some((cluster, disk)) = start_with_small_disk(SMALL_DISK, "0").await? else {
+        return Ok(());
+    };
     for round in 0..2 {
-        let filler = disk.leave(0)?;
+        let filler = disk.fill_until_free(0)?;
         write_round(&cluster, round).await?;
         cluster.node(2).check_running()?;
-        let told = cluster.node(2).log();
+        let text = cluster.node(2).log();
         ensure!(
-            told.contains("no free space at all"),
+            text.contains("no free space at all"),
             "the disk never filled up, so the test proves nothing"
         );
         fs::remove_file(filler)?;
@@ -222,22 +224,22 @@ async fn a_member_that_keeps_no_reserve_and_writes_until_nothing_is_left_goes_on
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_starts_on_a_tiny_full_disk_resumes_when_space_is_freed() -> anyhow::Result<()>
 {
-    let Some((cluster, disk)) = one_on_a_small_disk(TINY_DISK, "16MiB").await? else {
+    let Some((cluster, disk)) = start_with_small_disk(TINY_DISK, "16MiB").await? else {
         return Ok(());
     };
     let mut wire = Wire::new(cluster.node(0).client_address());
-    surely(&mut wire, &Request::put("/v1/kv/before", vec![1; VALUE_BYTES])).await?;
+    send_with_retry(&mut wire, &Request::put("/v1/kv/before", vec![1; VALUE_BYTES])).await?;
     wait_caught_up(&cluster).await?;
     cluster.node(2).kill()?;
-    let filler = disk.leave(0)?;
+    let filler = disk.fill_until_free(0)?;
     cluster.node(2).start()?;
     wait_for("the node to wait for space", CATCH_UP_DEADLINE, async || {
         let log = cluster.node(2).log();
         log.contains("waiting for space").then_some(()).ok_or(log)
     })
     .await?;
-    surely(&mut wire, &Request::put("/v1/kv/after", vec![2; VALUE_BYTES])).await?;
-    ensure!(cluster.ask(2, "/readyz").await.is_err(), "the node is ready without space");
+    send_with_retry(&mut wire, &Request::put("/v1/kv/after", vec![2; VALUE_BYTES])).await?;
+    ensure!(cluster.http_get(2, "/readyz").await.is_err(), "the node is ready without space");
     fs::remove_file(filler)?;
     cluster.wait_status(2, "/readyz", 200).await?;
     wait_caught_up(&cluster).await?;
@@ -247,7 +249,7 @@ async fn a_node_that_starts_on_a_tiny_full_disk_resumes_when_space_is_freed() ->
 }
 
 /// Starts a cluster whose third node has its own small disk. All nodes keep `reserve` free. Returns `None` if this user may not mount.
-async fn one_on_a_small_disk(
+async fn start_with_small_disk(
     size: &str,
     reserve: &str,
 ) -> anyhow::Result<Option<(Cluster, SmallDisk)>> {
@@ -256,7 +258,7 @@ async fn one_on_a_small_disk(
         arguments: vec!["--disk-reserve-bytes".to_owned(), reserve.to_owned()],
         ..ClusterOptions::default()
     };
-    let cluster = Cluster::start_unfounded(options).await?;
+    let cluster = Cluster::start_without_bootstrap(options).await?;
     cluster.node(2).kill()?;
     cluster.node(2).wipe()?;
     let Some(disk) = SmallDisk::mount(&cluster.node(2).data_dir, size)? else {
@@ -264,17 +266,20 @@ async fn one_on_a_small_disk(
     };
     cluster.node(2).start()?;
     cluster.wait_status(2, "/livez", 200).await?;
-    cluster.found().await?;
+    cluster.bootstrap().await?;
     cluster.wait_ready().await?;
     Ok(Some((cluster, disk)))
 }
 
 /// Returns the last log line about free space from the node with the small disk, since that node last started.
-fn last_word_on_disk(cluster: &Cluster) -> Option<String> {
-    let words = ["disk is full", "disk is nearly full", "disk has enough free space again"];
+fn last_disk_message(cluster: &Cluster) -> Option<String> {
+    let messages = ["disk is full", "disk is nearly full", "disk has enough free space again"];
     let log = cluster.node(2).log();
     let since = log.lines().rev().take_while(|line| !line.contains("starting node="));
-    since.into_iter().find(|line| words.iter().any(|word| line.contains(word))).map(str::to_owned)
+    since
+        .into_iter()
+        .find(|line| messages.iter().any(|message| line.contains(message)))
+        .map(str::to_owned)
 }
 
 /// Writes the same keys in every round, so that the final data fits on the disk.
@@ -282,7 +287,7 @@ async fn write_round(cluster: &Cluster, round: u8) -> anyhow::Result<()> {
     let mut wire = Wire::new(cluster.node(0).client_address());
     for number in 0..ROUND_VALUES {
         let value = vec![number ^ round; VALUE_BYTES];
-        surely(&mut wire, &Request::put(format!("/v1/kv/large-{number}"), value)).await?;
+        send_with_retry(&mut wire, &Request::put(format!("/v1/kv/large-{number}"), value)).await?;
     }
     Ok(())
 }
@@ -292,7 +297,7 @@ async fn check_round(cluster: &Cluster, round: u8) -> anyhow::Result<()> {
     let mut own = Wire::new(cluster.node(2).client_address());
     for number in 0..ROUND_VALUES {
         let path = format!("/v1/kv/large-{number}?consistency=stale");
-        let read = surely(&mut own, &Request::get(path)).await?;
+        let read = send_with_retry(&mut own, &Request::get(path)).await?;
         ensure!(read.len() == VALUE_BYTES && read[0] == number ^ round, "large-{number}");
     }
     Ok(())
@@ -307,19 +312,19 @@ async fn wait_caught_up(cluster: &Cluster) -> anyhow::Result<()> {
             let replicas = info.replicas.unwrap_or_default();
             Ok::<_, String>(replicas.iter().map(|it| it.applied_index).collect::<Vec<_>>())
         };
-        let (here, there) = (applied(2).await?, applied(0).await?);
-        if here == there { Ok(()) } else { Err(format!("{here:?} of {there:?}")) }
+        let (actual, expected) = (applied(2).await?, applied(0).await?);
+        if actual == expected { Ok(()) } else { Err(format!("{actual:?} of {expected:?}")) }
     })
     .await
 }
 
 /// Sends a request until it succeeds.
-async fn surely(wire: &mut Wire, request: &Request) -> anyhow::Result<Vec<u8>> {
+async fn send_with_retry(wire: &mut Wire, request: &Request) -> anyhow::Result<Vec<u8>> {
     let mut last = String::new();
     for _ in 0..20 {
         match wire.exchange(request, Duration::from_secs(10)).await {
-            Exchange::Answered(reply) if reply.status < 300 => return Ok(reply.body),
-            Exchange::Answered(reply) => last = reply.to_string(),
+            Exchange::Responded(reply) if reply.status < 300 => return Ok(reply.body),
+            Exchange::Responded(reply) => last = reply.to_string(),
             Exchange::NotSent(why) | Exchange::Lost(why) => last = why,
         }
     }

@@ -21,10 +21,11 @@ const SILENT: usize = 200;
 /// Maximum growth of the node's memory during the test.
 const GROWTH_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of log lines per connection.
-const LINES_PER_STRANGER_MAX: usize = 2;
+const LINES_PER_CONNECTION_MAX: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_on_the_peer_port_is_closed_and_disturbs_nobody() -> anyhow::Result<()> {
+async fn garbage_connections_to_the_peer_port_are_closed_and_do_not_affect_writes()
+-> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let node = cluster.node(0);
     let memory_before = node.resident_bytes()?;
@@ -34,7 +35,7 @@ async fn garbage_on_the_peer_port_is_closed_and_disturbs_nobody() -> anyhow::Res
 
     let mut random = vec![0; 1 << 20];
     SmallRng::seed_from_u64(seed_from_environment()?).fill_bytes(&mut random);
-    let talk: Vec<Vec<u8>> = vec![
+    let payloads: Vec<Vec<u8>> = vec![
         b"GET / HTTP/1.1\r\nhost: h\r\n\r\n".to_vec(),
         // A TLS ClientHello, the largest length in either byte order, and all zeros.
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".repeat(50),
@@ -42,13 +43,13 @@ async fn garbage_on_the_peer_port_is_closed_and_disturbs_nobody() -> anyhow::Res
         vec![0; 4096],
         random,
     ];
-    let mut strangers = JoinSet::new();
-    for said in talk.iter().cycle().take(50) {
-        let said = said.clone();
+    let mut connections = JoinSet::new();
+    for payload in payloads.iter().cycle().take(50) {
+        let payload = payload.clone();
         let mut connection = Connection::open(&node.peer_address()).await?;
-        strangers.spawn(async move {
+        connections.spawn(async move {
             // The node may close the connection during the send.
-            let _ = connection.send(&said).await;
+            let _ = connection.send(&payload).await;
             timeout(CLOSE_DEADLINE, connection.read_to_end()).await.map(drop)
         });
     }
@@ -62,14 +63,14 @@ async fn garbage_on_the_peer_port_is_closed_and_disturbs_nobody() -> anyhow::Res
         silent.push(connection);
     }
     for mut connection in silent {
-        strangers.spawn(async move {
+        connections.spawn(async move {
             timeout(CLOSE_DEADLINE, connection.read_to_end()).await.map(drop)
         });
     }
-    let all = strangers.len();
+    let all = connections.len();
     let mut open = 0;
-    while let Some(stranger) = strangers.join_next().await {
-        open += usize::from(stranger?.is_err());
+    while let Some(closed) = connections.join_next().await {
+        open += usize::from(closed?.is_err());
     }
     let memory_peak = node.resident_bytes()?;
     let gap = load.stop().await?;
@@ -84,7 +85,7 @@ async fn garbage_on_the_peer_port_is_closed_and_disturbs_nobody() -> anyhow::Res
     );
     ensure!(open == 0, "{open} of {all} connections were not closed");
     ensure!(memory_peak < memory_before + GROWTH_BYTES_MAX, "memory grew by too much");
-    ensure!(lines <= LINES_PER_STRANGER_MAX * all, "{lines} log lines for {all} connections");
+    ensure!(lines <= LINES_PER_CONNECTION_MAX * all, "{lines} log lines for {all} connections");
     let totals = ledger.totals();
     ensure!(totals.unknown == 0 && totals.not_applied == 0, "writes failed: {totals:?}");
     ensure!(gap < Duration::from_secs(2), "a writer waited for {gap:?}");

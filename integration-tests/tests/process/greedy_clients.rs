@@ -95,7 +95,7 @@ async fn idle_connections_keep_no_large_buffer_after_a_large_request() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_of_a_dead_partition_hold_up_no_other_partition() -> anyhow::Result<()> {
+async fn clients_of_a_dead_partition_block_no_other_partition() -> anyhow::Result<()> {
     /// Clients per request type: more than the request buffer or the limit on concurrent scans admits.
     const CLIENTS: usize = 36;
     let options =
@@ -172,8 +172,8 @@ async fn use_all_features(address: &str, redis: &str, tag: &str) -> anyhow::Resu
 
 async fn succeed(address: &str, request: &Request) -> anyhow::Result<Reply> {
     match Wire::new(address).exchange(request, TIMEOUT).await {
-        Exchange::Answered(reply) if reply.status < 300 => Ok(reply),
-        Exchange::Answered(reply) => bail!("{} {}: {reply}", request.method, request.path),
+        Exchange::Responded(reply) if reply.status < 300 => Ok(reply),
+        Exchange::Responded(reply) => bail!("{} {}: {reply}", request.method, request.path),
         Exchange::NotSent(why) | Exchange::Lost(why) => bail!("{}: {why}", request.path),
     }
 }

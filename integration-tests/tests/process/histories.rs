@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures_util::StreamExt;
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_program};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
 use integration_tests::plans::{kvctl, kvctl_ok, kvctl_through};
 use integration_tests::wait::wait_for;
 use kvapi::{ProblemCode, PutOptions, WatchOptions, Watched};
@@ -70,7 +70,7 @@ async fn wipe(cluster: &Cluster, nodes: &[usize]) -> anyhow::Result<()> {
 }
 
 fn mirror(from: &Cluster, to: &Cluster, arguments: &[&str]) -> anyhow::Result<Child> {
-    let mut command = Command::new(find_program("kvctl", "KVCTL")?);
+    let mut command = Command::new(find_binary("kvctl", "KVCTL")?);
     command
         .args(["mirror", &from.addresses().join(","), &to.addresses().join(",")])
         .args(arguments);
@@ -95,18 +95,18 @@ async fn check_stops(mirror: Child, reason: &str) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mirror_and_a_watch_stop_when_their_cluster_is_rebuilt_empty() -> anyhow::Result<()> {
-    let (source, copy) = (start(1, 4).await?, start(1, 4).await?);
+    let (source, target) = (start(1, 4).await?, start(1, 4).await?);
     fill(&source, "v").await?;
-    let following = mirror(&source, &copy, &[])?;
-    wait_count(&copy, "v").await?;
+    let following = mirror(&source, &target, &[])?;
+    wait_count(&target, "v").await?;
     let mut watch = Box::pin(source.client().watch(WatchOptions::default()));
     ensure!(matches!(watch.next().await, Some(Ok(Watched::Token(_)))));
 
     wipe(&source, &[0]).await?;
-    source.found().await?;
+    source.bootstrap().await?;
     check_stops(following, "cluster").await?;
-    check_stops(mirror(&source, &copy, &[])?, "a mirror of another cluster").await?;
-    ensure!(count(&copy, "v").await? == KEYS);
+    check_stops(mirror(&source, &target, &[])?, "a mirror of another cluster").await?;
+    ensure!(count(&target, "v").await? == KEYS);
     let ended = loop {
         match timeout(READY_DEADLINE, watch.next())
             .await?
@@ -119,51 +119,52 @@ async fn a_mirror_and_a_watch_stop_when_their_cluster_is_rebuilt_empty() -> anyh
     let code = ended.as_ref().err().and_then(|error| Some(error.problem()?.code));
     ensure!(code == Some(ProblemCode::Conflict), "{ended:?}");
 
-    let exported = kvctl(&copy, &["export", "-"]).await?;
+    let exported = kvctl(&target, &["export", "-"]).await?;
     ensure!(
         String::from_utf8_lossy(&exported.stdout).lines().count() == KEYS,
         "the marker was exported"
     );
-    source.finish().and(copy.finish())
+    source.finish().and(target.finish())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mirror_keeps_the_writes_that_a_recovery_of_its_source_has_lost() -> anyhow::Result<()> {
-    let (source, copy) = (start(3, 4).await?, start(1, 4).await?);
+    let (source, target) = (start(3, 4).await?, start(1, 4).await?);
     fill(&source, "old").await?;
     kvctl_ok(&source, &["scrub"]).await?;
     source.node(2).terminate(READY_DEADLINE).await?;
-    let following = mirror(&source, &copy, &[])?;
+    let following = mirror(&source, &target, &[])?;
     fill(&source, "new").await?;
-    wait_count(&copy, "new").await?;
+    wait_count(&target, "new").await?;
 
     source.node(0).kill()?;
     source.node(1).kill()?;
     source.node(2).start()?;
     recover_on(&source, 2).await?;
     check_stops(following, "has been recovered").await?;
-    check_stops(mirror(&source, &copy, &[])?, "--after-recovery").await?;
-    ensure!(count(&copy, "new").await? == KEYS);
-    let accepted = mirror(&source, &copy, &["--after-recovery"])?;
-    wait_count(&copy, "old").await?;
+    check_stops(mirror(&source, &target, &[])?, "--after-recovery").await?;
+    ensure!(count(&target, "new").await? == KEYS);
+    let accepted = mirror(&source, &target, &["--after-recovery"])?;
+    wait_count(&target, "old").await?;
     drop(accepted);
-    source.finish().and(copy.finish())
+    source.finish().and(target.finish())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mirror_stops_and_a_watch_starts_over_when_their_cluster_is_restored_from_snapshots()
 -> anyhow::Result<()> {
-    let (source, copy, snapshots) = (start(3, 32).await?, start(1, 4).await?, tempfile::tempdir()?);
+    let (source, target, snapshots) =
+        (start(3, 32).await?, start(1, 4).await?, tempfile::tempdir()?);
     let snapshot = |node: usize| snapshots.path().join(node.to_string());
-    let following = mirror(&source, &copy, &[])?;
+    let following = mirror(&source, &target, &[])?;
     fill(&source, "old").await?;
-    wait_count(&copy, "old").await?;
+    wait_count(&target, "old").await?;
     let before = token(&source).await?;
     kvctl_ok(&source, &["scrub"]).await?;
     (0..3).try_for_each(|it| source.node(it).pause())?;
     (0..3).try_for_each(|it| source.node(it).snapshot(&snapshot(it)))?;
     fill(&source, "lost").await?;
-    wait_count(&copy, "lost").await?;
+    wait_count(&target, "lost").await?;
     let lost = token(&source).await?;
 
     // A restart loses nothing.
@@ -172,7 +173,7 @@ async fn a_mirror_stops_and_a_watch_starts_over_when_their_cluster_is_restored_f
     source.wait_ready().await?;
     ensure!(!source.client().is_rolled_back("".into(), &lost).await?);
     fill(&source, "lost too").await?;
-    wait_count(&copy, "lost too").await?;
+    wait_count(&target, "lost too").await?;
 
     source.nodes().iter().try_for_each(|node| node.kill())?;
     for (index, node) in source.nodes().iter().enumerate() {
@@ -186,33 +187,34 @@ async fn a_mirror_stops_and_a_watch_starts_over_when_their_cluster_is_restored_f
     for _ in 0..3 {
         fill(&source, "new").await?;
     }
-    check_stops(mirror(&source, &copy, &["--cut-over"])?, "--after-recovery").await?;
-    ensure!(count(&copy, "lost too").await? == KEYS);
+    check_stops(mirror(&source, &target, &["--cut-over"])?, "--after-recovery").await?;
+    ensure!(count(&target, "lost too").await? == KEYS);
     ensure!(!source.client().is_rolled_back("".into(), &before).await?);
     let from = WatchOptions { from: Some(lost), ..WatchOptions::default() };
     let first = Box::pin(source.client().watch(from)).next().await;
     ensure!(matches!(first, Some(Ok(Watched::Restarted))), "{first:?}");
 
-    let accepted = mirror(&source, &copy, &["--after-recovery"])?;
-    wait_count(&copy, "new").await?;
+    let accepted = mirror(&source, &target, &["--after-recovery"])?;
+    wait_count(&target, "new").await?;
     drop(accepted);
-    source.finish().and(copy.finish())
+    source.finish().and(target.finish())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_is_noticed_although_no_token_followed_the_lost_write() -> anyhow::Result<()> {
-    let (source, copy, snapshots) = (start(1, 4).await?, start(1, 4).await?, tempfile::tempdir()?);
+    let (source, target, snapshots) =
+        (start(1, 4).await?, start(1, 4).await?, tempfile::tempdir()?);
     let (node, snapshot) = (source.node(0), snapshots.path().join("n1"));
-    let mut following = mirror(&source, &copy, &[])?;
+    let mut following = mirror(&source, &target, &[])?;
     fill(&source, "v").await?;
-    wait_count(&copy, "v").await?;
+    wait_count(&target, "v").await?;
     let mut watch = Box::pin(source.client().watch(WatchOptions::default()));
     ensure!(matches!(watch.next().await, Some(Ok(Watched::Token(_)))));
     node.snapshot(&snapshot)?;
 
     source.client().put(b"lost", "v".into(), &PutOptions::default()).await?;
     let copied = async {
-        while copy.client().get(b"lost", Default::default()).await?.into_value().is_none() {}
+        while target.client().get(b"lost", Default::default()).await?.into_value().is_none() {}
         while !matches!(watch.next().await, Some(Ok(Watched::Put { key, .. })) if key == "lost") {}
         anyhow::Ok(())
     };
@@ -223,10 +225,10 @@ async fn a_restore_is_noticed_although_no_token_followed_the_lost_write() -> any
     std::fs::rename(snapshot, &node.data_dir)?;
     node.start()?;
     source.wait_ready().await?;
-    check_stops(mirror(&source, &copy, &[])?, "restored from disk snapshots").await?;
+    check_stops(mirror(&source, &target, &[])?, "restored from disk snapshots").await?;
     let restarted = async { while !matches!(watch.next().await, Some(Ok(Watched::Restarted))) {} };
     timeout(READY_DEADLINE, restarted).await.context("the watch continues")?;
-    source.finish().and(copy.finish())
+    source.finish().and(target.finish())
 }
 
 /// Returns a resume token for all keys.
@@ -245,8 +247,8 @@ async fn empty_nodes_whose_seed_belongs_to_a_cluster_do_not_bootstrap_another() 
     let empty = [cluster.node(0), cluster.node(1)];
     let advice = wait_for("status to name the seed", READY_DEADLINE, async || {
         let output = kvctl_through(&empty, &["status"]).await.map_err(|it| it.to_string())?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        if said.contains(&cluster.node(2).peer_address()) { Ok(said) } else { Err(said) }
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        if stdout.contains(&cluster.node(2).peer_address()) { Ok(stdout) } else { Err(stdout) }
     });
     let advice = advice.await?;
     ensure!(advice.contains("kvctl recover") && !advice.contains("kvctl init"), "{advice}");
@@ -263,10 +265,9 @@ async fn empty_nodes_whose_seed_belongs_to_a_cluster_do_not_bootstrap_another() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_left_is_listed_exported_and_backed_up_with_the_missing_partitions_named()
--> anyhow::Result<()> {
+async fn partial_scans_exports_and_backups_name_the_missing_partitions() -> anyhow::Result<()> {
     let options = ClusterOptions { nodes: 4, zones: 4, is_secure: false, ..Default::default() };
-    let cluster = Cluster::start_unfounded(options).await?;
+    let cluster = Cluster::start_without_bootstrap(options).await?;
     kvctl_ok(&cluster, &["init", "--yes", "--partitions", "8", "--replication-factor", "1"])
         .await?;
     cluster.wait_ready().await?;
@@ -307,17 +308,17 @@ async fn what_is_left_is_listed_exported_and_backed_up_with_the_missing_partitio
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cutover_restores_an_operators_timed_read_only_mode_between_its_pauses()
 -> anyhow::Result<()> {
-    let (source, copy) = (start(1, 4).await?, start(1, 4).await?);
+    let (source, target) = (start(1, 4).await?, start(1, 4).await?);
     fill(&source, "v").await?;
     kvctl_ok(&source, &["read-only", "on", "--for", "1h"]).await?;
-    let mut cutover = mirror(&source, &copy, &["--cut-over"])?;
+    let mut cutover = mirror(&source, &target, &["--cut-over"])?;
     let client = source.routing_client(Duration::from_secs(1)).await?;
     while cutover.try_wait()?.is_none() {
         let written = client.put(b"k0", "late".into(), &PutOptions::default()).await;
         ensure!(written.is_err(), "a write was accepted");
     }
     let output = cutover.wait_with_output().await?;
-    ensure!(output.status.success() && count(&copy, "v").await? == KEYS, "{output:?}");
+    ensure!(output.status.success() && count(&target, "v").await? == KEYS, "{output:?}");
     ensure!(count(&source, "v").await? == KEYS, "a write that failed was applied");
-    source.finish().and(copy.finish())
+    source.finish().and(target.finish())
 }

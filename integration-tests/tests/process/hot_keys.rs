@@ -36,7 +36,7 @@ async fn read(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_replicas_serve_a_hot_key_and_none_an_old_value() -> anyhow::Result<()> {
+async fn all_replicas_serve_a_hot_key_and_never_a_stale_value() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let writer = cluster.routing_client(Duration::from_secs(5)).await?;
     writer.increment(KEY, 1, &IncrementOptions::default()).await?;
@@ -77,7 +77,7 @@ async fn all_replicas_serve_a_hot_key_and_none_an_old_value() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hot_key_is_named_only_to_tokens_that_may_read_it() -> anyhow::Result<()> {
+async fn a_hot_key_is_shown_only_to_tokens_that_may_read_it() -> anyhow::Result<()> {
     let options = ClusterOptions { nodes: 1, is_secure: true, ..ClusterOptions::default() };
     let cluster = Cluster::start(options).await?;
     let create = ["token", "create", "viewer", "--view", "--read", "public/"];
@@ -97,7 +97,7 @@ async fn a_hot_key_is_named_only_to_tokens_that_may_read_it() -> anyhow::Result<
                 .exchange(&request, READY_DEADLINE)
                 .await
             {
-                Exchange::Answered(reply) => {
+                Exchange::Responded(reply) => {
                     let body = String::from_utf8_lossy(&reply.body).into_owned();
                     if body.contains("public/page") { Ok(body) } else { Err(body) }
                 }
@@ -117,7 +117,7 @@ async fn a_hot_key_is_named_only_to_tokens_that_may_read_it() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_reader_of_a_hot_key_is_answered_in_its_own_time() -> anyhow::Result<()> {
+async fn each_reader_of_a_hot_key_has_its_own_timeout() -> anyhow::Result<()> {
     const SHORT: &str = "300";
     const LONG: &str = "4000";
     let cluster = Cluster::start(ClusterOptions::default()).await?;
@@ -146,8 +146,8 @@ async fn each_reader_of_a_hot_key_is_answered_in_its_own_time() -> anyhow::Resul
     }
     let mut order = Vec::new();
     while let Some(read) = readers.join_next().await {
-        let (time, answer) = read?;
-        ensure!(matches!(&answer, Exchange::Answered(it) if it.status == 503), "{answer:?}");
+        let (time, response) = read?;
+        ensure!(matches!(&response, Exchange::Responded(it) if it.status == 503), "{response:?}");
         order.push(time);
     }
     ensure!(order[..10] == [SHORT; 10], "responses arrived in this order: {order:?}");

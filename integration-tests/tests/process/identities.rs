@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use integration_tests::background::Background;
-use integration_tests::cluster::{Cluster, Node, READY_DEADLINE, find_program};
+use integration_tests::cluster::{Cluster, Node, READY_DEADLINE, find_binary};
 use integration_tests::plans::{PLAN_DEADLINE, kvctl_ok, kvctl_through, wait_check, wait_plan};
 use integration_tests::wait::{hold, wait_for};
 use integration_tests::wire::{Exchange, Request, Wire};
@@ -22,15 +22,12 @@ const EXIT_DAMAGED: i32 = 15;
 /// Runs a `kvnode` subcommand on the data directories of these nodes.
 pub fn offline(arguments: &[&str], nodes: &[&Node]) -> anyhow::Result<Output> {
     let directories = nodes.iter().map(|node| OsStr::new(&node.data_dir));
-    Ok(Command::new(find_program("kvnode", "KVNODE")?)
-        .args(arguments)
-        .args(directories)
-        .output()?)
+    Ok(Command::new(find_binary("kvnode", "KVNODE")?).args(arguments).args(directories).output()?)
 }
 
 pub fn unfence(node: &Node) -> anyhow::Result<()> {
-    let asked = offline(&["unfence"], &[node])?;
-    ensure!(asked.status.code() == Some(2), "without --yes: {asked:?}");
+    let unconfirmed = offline(&["unfence"], &[node])?;
+    ensure!(unconfirmed.status.code() == Some(2), "without --yes: {unconfirmed:?}");
     let done = offline(&["unfence", "--yes"], &[node])?;
     ensure!(done.status.success(), "{done:?}");
     Ok(())
@@ -38,7 +35,7 @@ pub fn unfence(node: &Node) -> anyhow::Result<()> {
 
 /// Waits until a node has exited with this code and reason.
 pub async fn check_fenced(node: &Node, code: i32, reason: &str) -> anyhow::Result<()> {
-    let (status, log) = (node.ended(READY_DEADLINE).await?, node.log());
+    let (status, log) = (node.wait_exit(READY_DEADLINE).await?, node.log());
     let last = log.lines().last().unwrap_or_default();
     ensure!(
         status.code() == Some(code) && last.contains(reason),
@@ -77,7 +74,7 @@ pub async fn wait_values(nodes: &[&Node], value: &str) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_staging_copy_is_rejected_until_it_has_a_cluster_id_of_its_own() -> anyhow::Result<()> {
+async fn a_staging_clone_is_rejected_until_it_has_its_own_cluster_id() -> anyhow::Result<()> {
     let mut cluster = start(3, 8).await?;
     fill(&cluster, "v").await?;
     let staging =
@@ -101,8 +98,8 @@ async fn a_staging_copy_is_rejected_until_it_has_a_cluster_id_of_its_own() -> an
     let running = offline(&["new-cluster-id"], &[clones[0], cluster.node(1)])?;
     ensure!(running.status.code() == Some(12), "{running:?}");
     let first = offline(&["new-cluster-id"], &clones[..2])?;
-    let said = String::from_utf8_lossy(&first.stdout).into_owned();
-    let id = said.split_whitespace().nth(1).unwrap_or_default();
+    let printed = String::from_utf8_lossy(&first.stdout).into_owned();
+    let id = printed.split_whitespace().nth(1).unwrap_or_default();
     ensure!(
         first.status.success()
             && offline(&["new-cluster-id", "--id", id], &clones)?.status.success(),
@@ -123,7 +120,7 @@ async fn a_staging_copy_is_rejected_until_it_has_a_cluster_id_of_its_own() -> an
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_copies_of_a_stopped_node_the_first_is_the_node_until_an_operator_decides()
+async fn the_first_clone_of_a_stopped_node_to_start_wins_until_an_operator_decides()
 -> anyhow::Result<()> {
     let mut cluster = start(3, 4).await?;
     cluster.node(2).terminate(READY_DEADLINE).await?;
@@ -151,7 +148,7 @@ async fn of_two_copies_of_a_stopped_node_the_first_is_the_node_until_an_operator
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_succeeds_a_process_whose_sockets_are_open_but_silent() -> anyhow::Result<()> {
+async fn a_clone_supersedes_a_process_whose_sockets_are_open_but_silent() -> anyhow::Result<()> {
     let mut cluster = start(3, 4).await?;
     fill(&cluster, "old").await?;
     // Nothing is written after the snapshot: the scrub is the last log entry, and it waits for every replica.
@@ -221,7 +218,7 @@ async fn a_node_from_a_later_snapshot_serves_nothing_of_the_lost_writes() -> any
             Wire::new(cluster.node(2).client_address()),
             Request::get(format!("/v1/kv/k{number}")),
         );
-        matches!(wire.exchange(&request, READY_DEADLINE).await, Exchange::Answered(reply) if reply.body == b"new")
+        matches!(wire.exchange(&request, READY_DEADLINE).await, Exchange::Responded(reply) if reply.body == b"new")
     };
     ensure!(
         futures_util::future::join_all((0..KEYS).map(read)).await.into_iter().all(|is_new| is_new)
@@ -243,7 +240,7 @@ async fn a_node_from_a_later_snapshot_serves_nothing_of_the_lost_writes() -> any
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_join_says_that_it_waits_for_replicas_that_are_set_aside() -> anyhow::Result<()> {
+async fn a_join_reports_that_it_waits_for_replicas_that_are_set_aside() -> anyhow::Result<()> {
     let mut cluster = restored_seconds_apart().await?;
     let spare = cluster.add_spare("z1").await?;
     let name = cluster.node(spare).name.clone();
@@ -251,7 +248,7 @@ async fn a_join_says_that_it_waits_for_replicas_that_are_set_aside() -> anyhow::
     let credentials = cluster.credentials().map(|it| it.directory.display().to_string());
     let mut arguments = vec!["--endpoints", &endpoint, "join", &name, "--now", "--yes"];
     arguments.extend(credentials.iter().flat_map(|directory| ["--credentials", directory]));
-    let join = Background::start(&find_program("kvctl", "KVCTL")?, &arguments)?;
+    let join = Background::start(&find_binary("kvctl", "KVCTL")?, &arguments)?;
     join.wait_stderr("is waiting: the replica on n3 is set aside").await?;
     kvctl_ok(&cluster, &["scrub", "--repair", "n3", "--yes"]).await?;
     wait_plan(&cluster, "the join", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
@@ -266,8 +263,8 @@ async fn an_offline_backup_takes_one_history_of_a_restored_cluster() -> anyhow::
     let (_, mixed) = backup(&directories, &[])?;
     ensure!(mixed.status.code() == Some(20), "{mixed:?}");
     let (_, alone) = backup(&directories[2..], &[])?;
-    let said = String::from_utf8_lossy(&alone.stderr);
-    ensure!(said.contains("partitions 0, 1, 2, 3 were set aside"), "{said}");
+    let printed = String::from_utf8_lossy(&alone.stderr);
+    ensure!(printed.contains("partitions 0, 1, 2, 3 were set aside"), "{printed}");
     for (node, value) in [(0, "new"), (2, "lost")] {
         let chosen = ["--history-of".as_ref(), directories[node].as_os_str()];
         let restored = restored(&backup(&directories, &chosen)?).await?;

@@ -3,9 +3,9 @@
 //! Each test injects one fault. [`features`] defines the features, and [`matrix`] runs them.
 
 mod clients;
-mod cut_off;
 mod features;
 mod fixture;
+mod isolated_node;
 mod links;
 mod matrix;
 mod watch;
@@ -38,19 +38,19 @@ const SCRIPTS_PER_NODE: usize = 8;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_node_harms_nothing_else() -> anyhow::Result<()> {
     let fixture = Fixture::start(options(NODES, PARTITIONS)).await?;
-    let sick = fixture.cluster.cluster_leader(0).await?;
-    fixture.cluster.node(sick).kill()?;
-    matrix::check(&fixture, "a dead node", &fixture.healthy_without(&[sick])).await?;
+    let faulty = fixture.cluster.cluster_leader(0).await?;
+    fixture.cluster.node(faulty).kill()?;
+    matrix::check(&fixture, "a dead node", &fixture.healthy_without(&[faulty])).await?;
     fixture.finish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_node_harms_nothing_else() -> anyhow::Result<()> {
     let fixture = Fixture::start(options(NODES, PARTITIONS)).await?;
-    let sick = fixture.cluster.cluster_leader(0).await?;
-    fixture.cluster.node(sick).pause()?;
-    let healthy = fixture.healthy_without(&[sick]);
-    fixture.wait_suspected(sick, &healthy).await?;
+    let faulty = fixture.cluster.cluster_leader(0).await?;
+    fixture.cluster.node(faulty).pause()?;
+    let healthy = fixture.healthy_without(&[faulty]);
+    fixture.wait_suspected(faulty, &healthy).await?;
     matrix::check(&fixture, "a paused node", &healthy).await?;
     fixture.finish()
 }
@@ -58,10 +58,10 @@ async fn a_paused_node_harms_nothing_else() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_cut_off_harms_nothing_else() -> anyhow::Result<()> {
     let (fixture, links) = Fixture::start_with_links(options(NODES, PARTITIONS)).await?;
-    let sick = fixture.cluster.cluster_leader(0).await?;
-    links.impair(&fixture.cluster, sick, LinkFault::Cut).await?;
-    let healthy = fixture.healthy_without(&[sick]);
-    fixture.wait_suspected(sick, &healthy).await?;
+    let faulty = fixture.cluster.cluster_leader(0).await?;
+    links.impair(&fixture.cluster, faulty, LinkFault::Cut).await?;
+    let healthy = fixture.healthy_without(&[faulty]);
+    fixture.wait_suspected(faulty, &healthy).await?;
     matrix::check(&fixture, "a node that is cut off", &healthy).await?;
     fixture.finish()
 }
@@ -69,11 +69,11 @@ async fn a_node_that_is_cut_off_harms_nothing_else() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_slow_link_harms_nothing_else() -> anyhow::Result<()> {
     let (fixture, links) = Fixture::start_with_links(options(NODES, PARTITIONS)).await?;
-    let sick = fixture.cluster.cluster_leader(0).await?;
-    links.impair(&fixture.cluster, sick, LinkFault::Slow).await?;
+    let faulty = fixture.cluster.cluster_leader(0).await?;
+    links.impair(&fixture.cluster, faulty, LinkFault::Slow).await?;
     // A slow link causes no leadership transfer, so the partitions that the node leads are slow too.
-    let mut healthy = fixture.healthy_without(&[sick]);
-    healthy.partitions.retain(|partition| fixture.primary(*partition) != sick);
+    let mut healthy = fixture.healthy_without(&[faulty]);
+    healthy.partitions.retain(|partition| fixture.primary(*partition) != faulty);
     matrix::check(&fixture, "a node with a slow link", &healthy).await?;
     fixture.finish()
 }
@@ -83,9 +83,9 @@ async fn a_node_with_a_slow_disk_harms_nothing_else() -> anyhow::Result<()> {
     let shim = Shim::build()?;
     let preload = Some(shim.clone());
     let fixture = Fixture::start(ClusterOptions { preload, ..options(NODES, PARTITIONS) }).await?;
-    let sick = fixture.cluster.cluster_leader(0).await?;
-    shim.delay(&fixture.cluster.node(sick).name, SLOW_SYNC)?;
-    let healthy = fixture.healthy_without(&[sick]);
+    let faulty = fixture.cluster.cluster_leader(0).await?;
+    shim.delay(&fixture.cluster.node(faulty).name, SLOW_SYNC)?;
+    let healthy = fixture.healthy_without(&[faulty]);
     // A node notices a slow disk only while it writes.
     let mut traffic = Traffic::every(SLOW_SYNC / 4);
     for &partition in &healthy.partitions {
@@ -153,9 +153,9 @@ async fn clients_that_read_nothing_harm_nothing_else() -> anyhow::Result<()> {
     let healthy = fixture.healthy_without(&[]);
     let mut failures = Vec::new();
     for unread in Unread::ALL {
-        let sickness = format!("clients that do not read their {unread:?}");
-        let connections = unread.stall(&fixture, 0).await.context(sickness.clone())?;
-        failures.extend(matrix::failures(&fixture, &sickness, &healthy).await);
+        let fault = format!("clients that do not read their {unread:?}");
+        let connections = unread.stall(&fixture, 0).await.context(fault.clone())?;
+        failures.extend(matrix::failures(&fixture, &fault, &healthy).await);
         drop(connections);
     }
     matrix::report(&failures)?;

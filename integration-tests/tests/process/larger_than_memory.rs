@@ -41,24 +41,24 @@ fn put(number: u64, bytes: usize) -> Value {
 async fn batch(
     cluster: &Cluster,
     ops: Vec<Value>,
-    once: Option<&str>,
+    idempotency_key: Option<&str>,
 ) -> anyhow::Result<Vec<Value>> {
     let url = format!("http://{}/v1/batch", cluster.node(0).client_address());
     let mut request = integration_tests::plain_http::client().build()?.post(url);
-    if let Some(name) = once {
+    if let Some(name) = idempotency_key {
         request = request.header("Idempotency-Key", name);
     }
-    let answer: Value = request.json(&json!({"ops": ops})).send().await?.json().await?;
-    Ok(answer["results"].as_array().with_context(|| format!("no results: {answer}"))?.clone())
+    let response: Value = request.json(&json!({"ops": ops})).send().await?.json().await?;
+    Ok(response["results"].as_array().with_context(|| format!("no results: {response}"))?.clone())
 }
 
 /// Like [`batch`], but every operation must succeed.
 async fn batch_ok(
     cluster: &Cluster,
     ops: Vec<Value>,
-    once: Option<&str>,
+    idempotency_key: Option<&str>,
 ) -> anyhow::Result<Vec<Value>> {
-    let results = batch(cluster, ops, once).await?;
+    let results = batch(cluster, ops, idempotency_key).await?;
     let failed = results.iter().find(|result| result["status"].as_u64() >= Some(300));
     ensure!(failed.is_none(), "{failed:?}");
     Ok(results)
@@ -85,7 +85,7 @@ async fn check_large(cluster: &Cluster, numbers: impl Iterator<Item = u64>) -> a
 
 /// Returns the sum of all metric series whose lines start with `name`.
 pub async fn metric(cluster: &Cluster, node: usize, name: &str) -> anyhow::Result<f64> {
-    let text = String::from_utf8(cluster.ask(node, "/metrics").await?)?;
+    let text = String::from_utf8(cluster.http_get(node, "/metrics").await?)?;
     let lines = text.lines().filter(|line| line.starts_with(name));
     Ok(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum())
 }
@@ -160,8 +160,8 @@ async fn writes_that_read_cold_keys_read_nothing_on_the_core_thread() -> anyhow:
     };
     batch_ok(&cluster, each(&conditional), None).await?;
     kvctl_ok(&cluster, &["scrub"]).await?;
-    let made = reads()? - before;
-    ensure!(made <= 3 * OTHER_READS_MAX, "the core threads made {made} reads");
+    let read_calls = reads()? - before;
+    ensure!(read_calls <= 3 * OTHER_READS_MAX, "the core threads made {read_calls} reads");
     for node in 0..3 {
         wait_metric(&cluster, node, "ringkv_prefetched_rows_total", |rows| rows >= 1000.0).await?;
         // The store also holds 5,500 rows for expiry and idempotency keys, and 2,000 old versions, which must not be counted.
@@ -171,7 +171,7 @@ async fn writes_that_read_cold_keys_read_nothing_on_the_core_thread() -> anyhow:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_space_of_large_values_comes_back_after_a_move_and_after_deletions()
+async fn the_space_of_large_values_is_reclaimed_after_a_move_and_after_deletions()
 -> anyhow::Result<()> {
     const KEYS: u64 = 768;
     let mut cluster = start(8, &[]).await?;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
-use integration_tests::cluster::{NO_PREVIOUS_PROGRAM, find_program, previous_program};
+use integration_tests::cluster::{NO_PREVIOUS_BINARY, find_binary, previous_binary};
 use integration_tests::linearizability::{RunOptions, run, seed_from_environment};
 use integration_tests::nemesis::Fault;
 use integration_tests::skip::skip;
@@ -19,7 +19,7 @@ async fn hot_keys_stay_linearizable_while_processes_die_and_hang() -> anyhow::Re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_keys_stay_linearizable_while_three_nodes_join_and_leave() -> anyhow::Result<()> {
-    let report = run(&RunOptions::growing(seed_from_environment()?)).await?;
+    let report = run(&RunOptions::with_plans(seed_from_environment()?)).await?;
     println!("{report:#?}");
     ensure!(report.plans.len() >= 2, "only {} plans reached the serving phase", report.plans.len());
     Ok(())
@@ -27,14 +27,14 @@ async fn hot_keys_stay_linearizable_while_three_nodes_join_and_leave() -> anyhow
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version() -> anyhow::Result<()> {
-    let Some(previous) = previous_program() else { return skip(NO_PREVIOUS_PROGRAM) };
+    let Some(previous) = previous_binary() else { return skip(NO_PREVIOUS_BINARY) };
     check_version_changes(previous).await
 }
 
 async fn check_version_changes(previous: PathBuf) -> anyhow::Result<()> {
     let kinds = vec![Fault::ChangeVersion, Fault::KillLeader, Fault::PauseLeader, Fault::Transfer];
     let options = RunOptions {
-        program: Some(previous),
+        binary: Some(previous),
         faults_min: 4 * kinds.len(),
         kinds,
         unknown_min: 20,
@@ -45,24 +45,24 @@ async fn check_version_changes(previous: PathBuf) -> anyhow::Result<()> {
 }
 
 mod from_b1dad7d {
-    use integration_tests::cluster::{NO_B1DAD7D_PROGRAM, b1dad7d_program};
+    use integration_tests::cluster::{NO_B1DAD7D_BINARY, b1dad7d_binary};
     use integration_tests::skip::skip;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version()
     -> anyhow::Result<()> {
-        let Some(previous) = b1dad7d_program() else { return skip(NO_B1DAD7D_PROGRAM) };
+        let Some(previous) = b1dad7d_binary() else { return skip(NO_B1DAD7D_BINARY) };
         super::check_version_changes(previous).await
     }
 }
 
 /// The checker is only useful if it detects a store that is incorrect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_lease_check_stale_reads_are_noticed() -> anyhow::Result<()> {
-    is_noticed(
+async fn stale_reads_without_the_lease_check_are_detected() -> anyhow::Result<()> {
+    check_detected(
         "no-lease-check",
         RunOptions {
-            is_plain: true,
+            is_legacy: true,
             kinds: vec![Fault::PauseLeader],
             faults_min: 5,
             operations_min: 1000,
@@ -73,8 +73,9 @@ async fn without_the_lease_check_stale_reads_are_noticed() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stale_reads_of_followers_that_do_not_ask_their_leader_are_noticed() -> anyhow::Result<()> {
-    is_noticed(
+async fn stale_reads_from_followers_that_do_not_query_their_leader_are_detected()
+-> anyhow::Result<()> {
+    check_detected(
         "follower-unasked",
         RunOptions {
             kinds: vec![],
@@ -87,9 +88,9 @@ async fn stale_reads_of_followers_that_do_not_ask_their_leader_are_noticed() -> 
 }
 
 /// Runs nodes with a deliberate fault, and checks that a violation is detected.
-async fn is_noticed(fault: &str, options: RunOptions) -> anyhow::Result<()> {
+async fn check_detected(fault: &str, options: RunOptions) -> anyhow::Result<()> {
     let options = RunOptions {
-        program: Some(find_program("kvnode-faults", "KVNODE_FAULTS")?),
+        binary: Some(find_binary("kvnode-faults", "KVNODE_FAULTS")?),
         arguments: vec!["--fault".to_owned(), fault.to_owned()],
         is_violation_expected: true,
         unknown_min: 0,
@@ -98,12 +99,12 @@ async fn is_noticed(fault: &str, options: RunOptions) -> anyhow::Result<()> {
     match run(&options).await {
         Ok(report) => anyhow::bail!("the checker missed {fault}: {report:#?}"),
         Err(error) => {
-            let said = format!("{error:#}");
-            println!("noticed: {said}");
+            let message = format!("{error:#}");
+            println!("noticed: {message}");
             // A search that times out also finds no linearization, but proves nothing.
             let is_violation =
-                said.contains("no order of the operations") || said.contains("was known");
-            ensure!(is_violation, "the run failed for another reason: {said}");
+                message.contains("no order of the operations") || message.contains("was known");
+            ensure!(is_violation, "the run failed for another reason: {message}");
             Ok(())
         }
     }

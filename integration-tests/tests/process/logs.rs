@@ -11,7 +11,7 @@ use kvapi::PutOptions;
 /// Longer than the interval of any periodic check or log message.
 const IDLE: Duration = Duration::from_secs(12);
 /// Time within which a node must exit after SIGTERM.
-const LEAVE_DEADLINE: Duration = Duration::from_secs(10);
+const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Waits for a log line that contains all of `words`, and returns it.
 async fn line(node: &Node, words: &[&str]) -> anyhow::Result<String> {
@@ -26,7 +26,7 @@ async fn line(node: &Node, words: &[&str]) -> anyhow::Result<String> {
 /// Returns whether a line contains a UUID: 36 characters with hyphens at four positions.
 fn has_uuid(line: &str) -> bool {
     let is_uuid = |part: &[u8]| {
-        part.iter().enumerate().all(|(place, byte)| match place {
+        part.iter().enumerate().all(|(position, byte)| match position {
             8 | 13 | 18 | 23 => *byte == b'-',
             _ => byte.is_ascii_hexdigit(),
         })
@@ -34,7 +34,7 @@ fn has_uuid(line: &str) -> bool {
     line.as_bytes().windows(36).any(is_uuid)
 }
 
-fn check_names(cluster: &Cluster) -> anyhow::Result<()> {
+fn check_no_uuids(cluster: &Cluster) -> anyhow::Result<()> {
     for node in cluster.nodes() {
         let log = node.log();
         let found = log.lines().find(|line| has_uuid(line));
@@ -44,7 +44,7 @@ fn check_names(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 /// Checks that no log has a warning or an error.
-fn check_calm(cluster: &Cluster) -> anyhow::Result<()> {
+fn check_no_warnings(cluster: &Cluster) -> anyhow::Result<()> {
     for node in cluster.nodes() {
         let log = node.log();
         let found = log.lines().find(|line| line.contains(" WARN ") || line.contains(" ERROR "));
@@ -54,7 +54,7 @@ fn check_calm(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_tells_the_life_of_the_cluster_and_is_quiet_without_events() -> anyhow::Result<()> {
+async fn the_log_records_cluster_events_and_is_quiet_otherwise() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     for node in cluster.nodes() {
         line(node, &["started"]).await?;
@@ -76,14 +76,14 @@ async fn a_log_tells_the_life_of_the_cluster_and_is_quiet_without_events() -> an
         }
     }
     line(cluster.node(spare), &["won"]).await?;
-    check_calm(&cluster)?;
+    check_no_warnings(&cluster)?;
 
     hold(IDLE).await;
     let before: Vec<String> = cluster.nodes().iter().map(Node::log).collect();
     hold(IDLE).await;
     for (node, before) in cluster.nodes().iter().zip(before) {
-        let news = node.log().split_off(before.len());
-        ensure!(news.is_empty(), "{} was not quiet: {news}", node.name);
+        let new_lines = node.log().split_off(before.len());
+        ensure!(new_lines.is_empty(), "{} was not quiet: {new_lines}", node.name);
     }
 
     cluster.node(1).kill()?;
@@ -98,21 +98,21 @@ async fn a_log_tells_the_life_of_the_cluster_and_is_quiet_without_events() -> an
     .await?;
     cluster.restart(1).await?;
     line(cluster.node(0), &["node is back", "node=n2"]).await?;
-    cluster.node(2).terminate(LEAVE_DEADLINE).await?;
+    cluster.node(2).terminate(SHUTDOWN_DEADLINE).await?;
     line(cluster.node(2), &["lost", "leadership"]).await?;
     line(cluster.node(2), &["stopped"]).await?;
-    check_names(&cluster)?;
+    check_no_uuids(&cluster)?;
     cluster.restart(2).await?;
     cluster.finish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_request_leaves_a_line_without_key_and_value() -> anyhow::Result<()> {
+async fn a_slow_request_is_logged_without_its_key_and_value() -> anyhow::Result<()> {
     let arguments = ["--slow-request", "1ms"].map(str::to_owned).to_vec();
     let options = ClusterOptions { nodes: 1, zones: 1, arguments, ..ClusterOptions::default() };
     let cluster = Cluster::start(options).await?;
     let node = cluster.node(0);
-    let told = wait_for("a slow request", READY_DEADLINE, async || {
+    let logged = wait_for("a slow request", READY_DEADLINE, async || {
         // A write waits for the disk, so eventually one takes a millisecond.
         let options = PutOptions::default();
         let put = cluster.client().put(b"the-key", "the-value".into(), &options);
@@ -123,7 +123,7 @@ async fn a_slow_request_leaves_a_line_without_key_and_value() -> anyhow::Result<
     })
     .await?;
     for field in ["partition=", "node=n1", "bytes=9", "status=204"] {
-        ensure!(told.contains(field), "{field} is not in: {told}");
+        ensure!(logged.contains(field), "{field} is not in: {logged}");
     }
     ensure!(!node.log().contains("the-"), "key or value is in the log");
     cluster.finish()

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use anyhow::{Context, ensure};
-use integration_tests::cluster::{Cluster, READY_DEADLINE, find_program};
+use integration_tests::cluster::{Cluster, READY_DEADLINE, find_binary};
 use integration_tests::plans::kvctl_ok;
 use tempfile::TempDir;
 
@@ -18,7 +18,7 @@ use crate::histories::{KEYS, count, fill, recover_on, start, stderr};
 pub fn backup(directories: &[PathBuf], arguments: &[&OsStr]) -> anyhow::Result<(TempDir, Output)> {
     let snapshot = || directories.iter().map(|it| files(it)).collect::<anyhow::Result<Vec<_>>>();
     let (target, before) = (tempfile::tempdir()?, snapshot()?);
-    let mut command = Command::new(find_program("kvnode", "KVNODE")?);
+    let mut command = Command::new(find_binary("kvnode", "KVNODE")?);
     let output = command
         .args(["backup", "--to"])
         .arg(target.path())
@@ -48,10 +48,14 @@ pub async fn restored((target, output): &(TempDir, Output)) -> anyhow::Result<Cl
     Ok(cluster)
 }
 
-async fn check_has(made: &(TempDir, Output), value: &str, keys: usize) -> anyhow::Result<()> {
-    let cluster = restored(made).await?;
+async fn check_restores(
+    created: &(TempDir, Output),
+    value: &str,
+    keys: usize,
+) -> anyhow::Result<()> {
+    let cluster = restored(created).await?;
     let found = count(&cluster, value).await?;
-    ensure!(found == keys, "{found} keys are {value}, not {keys}: {}", stderr(&made.1));
+    ensure!(found == keys, "{found} keys are {value}, not {keys}: {}", stderr(&created.1));
     cluster.finish()
 }
 
@@ -78,18 +82,18 @@ async fn the_most_advanced_replica_is_taken_and_a_recovery_makes_another_history
     fill(&cluster, "new").await?;
     // The followers have acknowledged the last writes, but have not yet learned that they are committed.
     cluster.node(1).kill()?;
-    let running = Command::new(find_program("kvnode", "KVNODE")?)
+    let running = Command::new(find_binary("kvnode", "KVNODE")?)
         .args(["backup", "--to"])
         .arg(cluster.directory().join("b"))
         .arg(&all[2])
         .output()?;
     ensure!(running.status.code() == Some(12), "{running:?}");
     cluster.node(2).kill()?;
-    let made = backup(&all[..2], &[])?;
-    ensure!(stderr(&made.1).is_empty(), "{:?}", made.1);
-    check_has(&made, "new", KEYS).await?;
-    let made = backup(&all[..1], &[])?;
-    ensure!(stderr(&made.1).contains("newest writes may be missing"), "{:?}", made.1);
+    let created = backup(&all[..2], &[])?;
+    ensure!(stderr(&created.1).is_empty(), "{:?}", created.1);
+    check_restores(&created, "new", KEYS).await?;
+    let created = backup(&all[..1], &[])?;
+    ensure!(stderr(&created.1).contains("newest writes may be missing"), "{:?}", created.1);
 
     cluster.node(0).start()?;
     recover_on(&cluster, 0).await?;
@@ -97,14 +101,14 @@ async fn the_most_advanced_replica_is_taken_and_a_recovery_makes_another_history
     let (target, rejected) = backup(&all, &[])?;
     ensure!(rejected.status.code() == Some(20) && files(target.path())?.is_empty(), "{rejected:?}");
     for (node, value) in [(0, "old"), (1, "new")] {
-        check_has(&backup(&all, &["--history-of".as_ref(), all[node].as_ref()])?, value, KEYS)
+        check_restores(&backup(&all, &["--history-of".as_ref(), all[node].as_ref()])?, value, KEYS)
             .await?;
     }
     cluster.finish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_is_named_and_other_replicas_make_up_for_it() -> anyhow::Result<()> {
+async fn corruption_is_reported_and_other_replicas_are_used_instead() -> anyhow::Result<()> {
     let cluster = start(3, 2).await?;
     let all = directories(&cluster);
     fill(&cluster, "old").await?;
@@ -116,9 +120,9 @@ async fn damage_is_named_and_other_replicas_make_up_for_it() -> anyhow::Result<(
 
     let (log, bytes) = largest(&all[0], "log")?;
     log.write_all_at(b"rot", bytes / 2)?;
-    let made = backup(&all[..1], &[])?;
-    ensure!(stderr(&made.1).contains("may lack writes"), "{:?}", made.1);
-    let partly = restored(&made).await?;
+    let created = backup(&all[..1], &[])?;
+    ensure!(stderr(&created.1).contains("may lack writes"), "{:?}", created.1);
+    let partly = restored(&created).await?;
     let (old, new) = (count(&partly, "old").await?, count(&partly, "new").await?);
     ensure!(old > 0 && new > 0 && old + new == KEYS, "{old} old and {new} new keys");
     let listed = kvctl_ok(&partly, &["scan", "--values", "k"]).await?;
@@ -139,7 +143,7 @@ async fn damage_is_named_and_other_replicas_make_up_for_it() -> anyhow::Result<(
         rejected.status.code() == Some(19) && stderr(&rejected).contains("partitions 0, 1"),
         "{rejected:?}"
     );
-    check_has(&backup(&all, &[])?, "new", KEYS).await?;
+    check_restores(&backup(&all, &[])?, "new", KEYS).await?;
     cluster.finish()
 }
 
@@ -158,13 +162,13 @@ async fn an_incomplete_directory_is_reported_and_a_lost_blob_costs_only_its_valu
     fs::remove_file(all[0].join("SYNCED"))?;
     let (blob, bytes) = largest(&all[0], "blob")?;
     blob.write_all_at(b"rot", bytes / 2)?;
-    let made = backup(&all, &["--partial".as_ref()])?;
-    let said = stderr(&made.1);
+    let created = backup(&all, &["--partial".as_ref()])?;
+    let message = stderr(&created.1);
     ensure!(
-        said.contains("SYNCED is missing") && said.contains("\"a-large-value\" is missing"),
-        "{said}"
+        message.contains("SYNCED is missing") && message.contains("\"a-large-value\" is missing"),
+        "{message}"
     );
-    check_has(&made, "v", KEYS).await?;
+    check_restores(&created, "v", KEYS).await?;
 
     let manifest = fs::read_to_string(all[0].join("db/CURRENT"))?;
     fs::remove_file(all[0].join("db").join(manifest.trim_end()))?;
@@ -192,11 +196,11 @@ async fn a_directory_is_read_without_its_small_files_and_without_its_log() -> an
             fs::remove_file(path)?;
         }
     }
-    let made = backup(&directories(&cluster), &[])?;
-    let said = stderr(&made.1);
-    ensure!(said.contains("FORMAT") && said.contains("CURRENT"), "{said}");
+    let created = backup(&directories(&cluster), &[])?;
+    let message = stderr(&created.1);
+    ensure!(message.contains("FORMAT") && message.contains("CURRENT"), "{message}");
     // The WAL file is named only if the node had marked it before the kill.
-    ensure!(said.contains(".log") || said.contains("no WAL files"), "{said}");
-    check_has(&made, "v", KEYS).await?;
+    ensure!(message.contains(".log") || message.contains("no WAL files"), "{message}");
+    check_restores(&created, "v", KEYS).await?;
     cluster.finish()
 }

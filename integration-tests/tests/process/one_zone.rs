@@ -5,14 +5,14 @@ use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::plans::{PLAN_DEADLINE, finish, kvctl, kvctl_ok, serve, wait_check};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_in_one_zone_is_told_so_wherever_it_is_looked_at() -> anyhow::Result<()> {
+async fn every_command_warns_about_a_cluster_in_one_zone() -> anyhow::Result<()> {
     let options = ClusterOptions { zones: 1, ..ClusterOptions::default() };
-    let mut cluster = Cluster::start_unfounded(options).await?;
-    let founded = kvctl(&cluster, &["init", "--partitions", "16", "--yes"]).await?;
-    let said = String::from_utf8_lossy(&founded.stderr);
-    println!("{said}");
-    ensure!(founded.status.success(), "{founded:?}");
-    ensure!(said.contains("WARNING") && said.contains("one zone"), "{said}");
+    let mut cluster = Cluster::start_without_bootstrap(options).await?;
+    let init = kvctl(&cluster, &["init", "--partitions", "16", "--yes"]).await?;
+    let text = String::from_utf8_lossy(&init.stderr);
+    println!("{text}");
+    ensure!(init.status.success(), "{init:?}");
+    ensure!(text.contains("WARNING") && text.contains("one zone"), "{text}");
     cluster.wait_ready().await?;
 
     let status = kvctl_ok(&cluster, &["status"]).await?;
@@ -33,8 +33,8 @@ async fn a_cluster_in_one_zone_is_told_so_wherever_it_is_looked_at() -> anyhow::
     kvctl_ok(&cluster, &["plan", "clear"]).await?;
     let now = kvctl(&cluster, &["join", "n4", "--now", "--yes"]);
     let now = tokio::time::timeout(PLAN_DEADLINE, now).await??;
-    let said = String::from_utf8_lossy(&now.stdout);
-    ensure!(now.status.success() && said.contains("one-zone"), "{now:?}");
+    let text = String::from_utf8_lossy(&now.stdout);
+    ensure!(now.status.success() && text.contains("one-zone"), "{now:?}");
     let plan = finish(&cluster, 0).await?;
 
     // Nodes in other zones do, and the warnings disappear.
@@ -56,8 +56,8 @@ async fn a_cluster_in_one_zone_is_told_so_wherever_it_is_looked_at() -> anyhow::
     ensure!(!check.contains("WARN"), "{check}");
 
     // A plan that would reduce the zone coverage again is rejected.
-    let refused = kvctl(&cluster, &["drain", "n5"]).await?;
-    let said = String::from_utf8_lossy(&refused.stderr);
-    ensure!(refused.status.code() == Some(5) && said.contains("zone-cover"), "{refused:?}");
+    let rejected = kvctl(&cluster, &["drain", "n5"]).await?;
+    let text = String::from_utf8_lossy(&rejected.stderr);
+    ensure!(rejected.status.code() == Some(5) && text.contains("zone-cover"), "{rejected:?}");
     cluster.finish()
 }

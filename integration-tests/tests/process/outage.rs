@@ -14,15 +14,15 @@ use integration_tests::outage::bulk::Bulk;
 const MIB: u64 = 1 << 20;
 /// In a cluster of three, the nodes that stay up and the absent node.
 const OTHERS: [usize; 2] = [0, 1];
-const AWAY: usize = 2;
+const ABSENT: usize = 2;
 const VALUE_BYTES: usize = 64 << 10;
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(90);
 
 /// Starts the absent node, and checks that it gets every value.
 async fn return_with_all_data(cluster: &Cluster, bulk: &Bulk) -> anyhow::Result<()> {
     let commits = Commits::read(cluster).await?;
-    cluster.node(AWAY).start()?;
-    commits.wait_applied(cluster, AWAY, 0, CATCH_UP_DEADLINE).await?;
-    cluster.wait_node_ready(AWAY).await?;
-    bulk.verify(cluster, AWAY, 1).await
+    cluster.node(ABSENT).start()?;
+    commits.wait_applied(cluster, ABSENT, 0, CATCH_UP_DEADLINE).await?;
+    cluster.wait_node_ready(ABSENT).await?;
+    bulk.verify(cluster, ABSENT, 1).await
 }

@@ -14,28 +14,31 @@ const ROUNDS: u64 = 40;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_racing_conditional_writes_exactly_one_wins_per_version() -> anyhow::Result<()> {
+async fn exactly_one_racing_conditional_write_wins_per_version() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let mut callers: Vec<Caller> =
         (0..CLIENTS).map(|_| Caller::new(&cluster.addresses())).collect();
     let mut versions = BTreeSet::new();
-    let mut refused = 0;
+    let mut rejected = 0;
     let mut current = None;
     for round in 0..ROUNDS {
         // The key is created in the first round, and deleted and recreated in every tenth round.
         if round % 10 == 0
             && let Some(version) = current.take()
         {
-            let told = callers[0].call(0, b"raced", Call::DeleteIf(version), TIMEOUT).await?;
-            ensure!(told.outcome == Outcome::Deleted, "round {round}: {told:?}");
+            let response = callers[0].call(0, b"raced", Call::DeleteIf(version), TIMEOUT).await?;
+            ensure!(response.outcome == Outcome::Deleted, "round {round}: {response:?}");
         }
         let (winner, losers) = race(&mut callers, current, round).await?;
-        refused += losers;
+        rejected += losers;
         ensure!(versions.last().is_none_or(|last| winner > *last), "{winner} after {versions:?}");
         versions.insert(winner);
         current = Some(winner);
     }
-    println!("{ROUNDS} rounds of {CLIENTS} clients: {} winners, {refused} refused", versions.len());
+    println!(
+        "{ROUNDS} rounds of {CLIENTS} clients: {} winners, {rejected} refused",
+        versions.len()
+    );
     ensure!(versions.len() == usize::try_from(ROUNDS)?, "{versions:?}");
     cluster.finish()
 }
@@ -55,26 +58,26 @@ async fn race(
         };
         racers.spawn(async move {
             let node = usize::try_from(number % 3)?;
-            let told = caller.call(node, b"raced", call, TIMEOUT).await?;
-            anyhow::Ok((caller, value, told))
+            let response = caller.call(node, b"raced", call, TIMEOUT).await?;
+            anyhow::Ok((caller, value, response))
         });
     }
     let mut won = Vec::new();
     let mut lost = Vec::new();
     while let Some(racer) = racers.join_next().await {
-        let (caller, value, told) = racer??;
+        let (caller, value, response) = racer??;
         callers.push(caller);
-        match told.outcome {
+        match response.outcome {
             Outcome::Written(version) => won.push((version, value)),
             Outcome::Refused(version) => lost.push(version),
-            _ => bail!("round {round}: a racer has neither won nor lost: {told:?}"),
+            _ => bail!("round {round}: a racer has neither won nor lost: {response:?}"),
         }
     }
     ensure!(won.len() == 1, "round {round}: the winners are {won:?}");
     let (version, value) = won[0];
     // A rejection reports the conflicting version, which must be the winner's.
     ensure!(lost.iter().all(|other| *other == Some(version)), "round {round}: {lost:?}");
-    let told = callers[0].call(1, b"raced", Call::Get, TIMEOUT).await?;
-    ensure!(told.outcome == Outcome::Found { value, version }, "round {round}: {told:?}");
+    let response = callers[0].call(1, b"raced", Call::Get, TIMEOUT).await?;
+    ensure!(response.outcome == Outcome::Found { value, version }, "round {round}: {response:?}");
     Ok((version, u64::try_from(lost.len())?))
 }

@@ -17,30 +17,30 @@ const SPAN: Duration = Duration::from_secs(10);
 const SETTLE: Duration = Duration::from_secs(5);
 
 /// Response counts by status code.
-type Answers = BTreeMap<u16, u32>;
+type StatusCounts = BTreeMap<u16, u32>;
 
 async fn write(
     address: String,
     path: String,
     pause: Duration,
     end: Instant,
-) -> anyhow::Result<Answers> {
-    let (mut wire, mut answers) = (Wire::new(address), Answers::new());
+) -> anyhow::Result<StatusCounts> {
+    let (mut wire, mut counts) = (Wire::new(address), StatusCounts::new());
     while Instant::now() < end {
         match wire.exchange(&Request::put(&path, "value"), SPAN).await {
-            Exchange::Answered(reply) => {
+            Exchange::Responded(reply) => {
                 ensure!(reply.status != 429 || reply.header("retry-after") == Some("1"));
-                *answers.entry(reply.status).or_default() += 1;
+                *counts.entry(reply.status).or_default() += 1;
             }
             Exchange::NotSent(why) | Exchange::Lost(why) => anyhow::bail!("no response: {why}"),
         }
         tokio::time::sleep(pause).await;
     }
-    Ok(answers)
+    Ok(counts)
 }
 
 /// Runs a greedy tenant that writes as fast as it can, mostly through the first node, and a modest tenant that writes slowly.
-async fn load(cluster: &Cluster, span: Duration) -> anyhow::Result<(Answers, Answers)> {
+async fn load(cluster: &Cluster, span: Duration) -> anyhow::Result<(StatusCounts, StatusCounts)> {
     let end = Instant::now() + span;
     let mut writers = JoinSet::new();
     for (number, node) in [0, 0, 0, 0, 1, 1, 2].into_iter().enumerate() {
@@ -51,9 +51,9 @@ async fn load(cluster: &Cluster, span: Duration) -> anyhow::Result<(Answers, Ans
     let address = cluster.node(0).client_address();
     let modest = write(address, "/v1/kv/modest/1".to_owned(), Duration::from_millis(20), end);
     let modest = modest.await?;
-    let mut greedy = Answers::new();
-    while let Some(answers) = writers.join_next().await {
-        answers??
+    let mut greedy = StatusCounts::new();
+    while let Some(counts) = writers.join_next().await {
+        counts??
             .into_iter()
             .for_each(|(status, count)| *greedy.entry(status).or_default() += count);
     }
@@ -61,7 +61,8 @@ async fn load(cluster: &Cluster, span: Duration) -> anyhow::Result<(Answers, Ans
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tenant_gets_its_limit_wherever_it_asks_and_others_do_not_notice() -> anyhow::Result<()> {
+async fn a_tenant_is_limited_across_all_nodes_and_other_tenants_are_unaffected()
+-> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let limit = LIMIT.to_string();
     let shown = kvctl_ok(&cluster, &["limit", "set", "greedy/", "--writes", &limit]).await?;
@@ -84,7 +85,7 @@ async fn a_tenant_gets_its_limit_wherever_it_asks_and_others_do_not_notice() -> 
         let status = wait_for("a response from the node", SPAN, async || {
             let mut wire = Wire::new(cluster.node(0).client_address());
             match wire.exchange(&request, SPAN).await {
-                Exchange::Answered(reply) if reply.status != 503 => Ok(reply.status),
+                Exchange::Responded(reply) if reply.status != 503 => Ok(reply.status),
                 other => Err(format!("{other:?}")),
             }
         })

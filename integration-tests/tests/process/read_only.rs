@@ -12,7 +12,7 @@ use kvapi::{GetOptions, PutOptions};
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_read_only_whoever_leads_until_its_time_is_over() -> anyhow::Result<()> {
+async fn read_only_mode_survives_a_leader_change_and_ends_on_time() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let client = cluster.routing_client(CALL_DEADLINE).await?;
     client.put(b"k", "before".into(), &PutOptions::default()).await?;
@@ -23,12 +23,13 @@ async fn a_cluster_is_read_only_whoever_leads_until_its_time_is_over() -> anyhow
     cluster.node(leader).kill()?;
     let other = (leader + 1) % 3;
     wait_for("another leader to reject writes", READY_DEADLINE, async || {
-        let refused = kvctl(&cluster, &["put", "k", "during", "--timeout", "1s"]).await;
-        let refused = refused.map_err(|error| format!("{error:#}"))?;
-        let words = String::from_utf8_lossy(&refused.stderr).into_owned();
-        assert!(!refused.status.success(), "a write was accepted");
-        let is_told = refused.status.code() == Some(4) && words.contains("kvctl read-only off");
-        if is_told { Ok(()) } else { Err(words) }
+        let rejected = kvctl(&cluster, &["put", "k", "during", "--timeout", "1s"]).await;
+        let rejected = rejected.map_err(|error| format!("{error:#}"))?;
+        let message = String::from_utf8_lossy(&rejected.stderr).into_owned();
+        assert!(!rejected.status.success(), "a write was accepted");
+        let is_explained =
+            rejected.status.code() == Some(4) && message.contains("kvctl read-only off");
+        if is_explained { Ok(()) } else { Err(message) }
     })
     .await?;
     let found = client.get(b"k", GetOptions::default()).await?.into_value();

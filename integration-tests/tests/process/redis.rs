@@ -11,20 +11,22 @@ use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Reply, Request, Wire};
 
 /// Longer than a node ever takes to respond.
-const PATIENCE: Duration = Duration::from_secs(20);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub async fn http(cluster: &Cluster, request: &Request) -> anyhow::Result<Reply> {
     let mut wire = Wire::new(cluster.node(0).client_address());
-    wait_for("a response", READY_DEADLINE, async || match wire.exchange(request, PATIENCE).await {
-        Exchange::Answered(reply) if reply.status < 500 => Ok(reply),
-        Exchange::Answered(reply) => Err(reply.to_string()),
-        Exchange::NotSent(why) | Exchange::Lost(why) => Err(why.to_string()),
+    wait_for("a response", READY_DEADLINE, async || {
+        match wire.exchange(request, REPLY_TIMEOUT).await {
+            Exchange::Responded(reply) if reply.status < 500 => Ok(reply),
+            Exchange::Responded(reply) => Err(reply.to_string()),
+            Exchange::NotSent(why) | Exchange::Lost(why) => Err(why.to_string()),
+        }
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn redis_clients_use_the_same_keys_and_count_right_while_a_leader_is_killed()
+async fn redis_clients_share_keys_with_http_and_count_correctly_while_a_leader_is_killed()
 -> anyhow::Result<()> {
     let options = ClusterOptions { is_secure: false, ..ClusterOptions::default() };
     let mut cluster = Cluster::start(options).await?;
@@ -35,10 +37,10 @@ async fn redis_clients_use_the_same_keys_and_count_right_while_a_leader_is_kille
 
     // A key written through Redis is visible over HTTP with its expiry time, and vice versa. Keys are arbitrary bytes.
     let set_at = Instant::now();
-    ensure!(redis.ask("SET greeting hello EX 100").await? == "+OK");
+    ensure!(redis.call_line("SET greeting hello EX 100").await? == "+OK");
     let found = http(&cluster, &Request::get("/v1/kv/greeting")).await?;
     ensure!(found.body == b"hello" && found.header("kv-expires-at").is_some(), "{found}");
-    let ttl: u64 = redis.ask("TTL greeting").await?.trim_start_matches(':').parse()?;
+    let ttl: u64 = redis.call_line("TTL greeting").await?.trim_start_matches(':').parse()?;
     let elapsed = set_at.elapsed();
     // The TTL is rounded to the nearest second.
     let ttl_min = 100_u64.saturating_sub((elapsed + Duration::from_millis(600)).as_secs());
@@ -66,14 +68,14 @@ async fn redis_clients_use_the_same_keys_and_count_right_while_a_leader_is_kille
         if counted == 100 && cluster.node(leader).is_started() {
             cluster.node(leader).kill()?;
         }
-        match redis.ask("INCR counter").await?.split_at(1) {
+        match redis.call_line("INCR counter").await?.split_at(1) {
             (":", _) => counted += 1,
             ("-", text) if text.starts_with("ERR outcome unknown") => unknown += 1,
             ("-", text) if text.starts_with("LOADING") => {}
             (_, text) => bail!("after {counted}: {text}"),
         }
     }
-    let total: u32 = redis.ask("GET counter").await?.parse()?;
+    let total: u32 = redis.call_line("GET counter").await?.parse()?;
     println!("{counted} were counted, of {unknown} that is not known, and there are {total}");
     ensure!((counted..=counted + unknown).contains(&total));
     cluster.finish()
@@ -98,21 +100,23 @@ async fn clients_that_read_no_replies_lose_their_memory_to_others() -> anyhow::R
     let (mut stalled, all) = (Vec::new(), format!("MGET{}", " large".repeat(16)));
     for _ in 0..2 {
         let mut redis = Redis::connect(&port.address()).await?;
-        ensure!(redis.ask(&all).await? == "*16");
+        ensure!(redis.call_line(&all).await? == "*16");
         stalled.push(redis);
     }
     let mut redis = Redis::connect(&port.address()).await?;
-    ensure!(redis.ask("INCR small").await? == ":1" && redis.ask("GET small").await? == "1");
-    ensure!(redis.ask("GET large").await?.len() == 1 << 20, "the large value was not served");
-    let mut cut_off = 0;
+    ensure!(
+        redis.call_line("INCR small").await? == ":1" && redis.call_line("GET small").await? == "1"
+    );
+    ensure!(redis.call_line("GET large").await?.len() == 1 << 20, "the large value was not served");
+    let mut disconnected = 0;
     for redis in &mut stalled {
-        let mut is_whole = true;
+        let mut is_complete = true;
         for _ in 0..16 {
-            is_whole = is_whole && redis.reply().await.is_ok();
+            is_complete = is_complete && redis.reply().await.is_ok();
         }
-        cut_off += usize::from(!is_whole);
+        disconnected += usize::from(!is_complete);
     }
-    ensure!(cut_off > 0, "the response buffer has exceeded its limit");
+    ensure!(disconnected > 0, "the response buffer has exceeded its limit");
     ensure!(http(&cluster, &Request::get("/v1/kv/large")).await?.body.len() == 1 << 20);
     cluster.finish()
 }
@@ -125,7 +129,7 @@ async fn info_counts_only_the_databases_that_the_token_can_read() -> anyhow::Res
     cluster.add_spare_with("z1", &["--redis-addr", &port.address()]).await?;
     let scopes = ["--read", "redis-db/1/", "--read", "redis-db/2/a", "--write", "redis-db/"];
     let token = kvctl_ok(&cluster, &[&["token", "create", "app"], &scopes[..]].concat()).await?;
-    let authority = cluster.credentials().map(|it| it.directory.join("ca.crt")).unwrap_or_default();
+    let ca_cert = cluster.credentials().map(|it| it.directory.join("ca.crt")).unwrap_or_default();
     let cases = [
         ("1", "set a 1", "OK"),
         ("1", "set b 1 ex 1000", "OK"),
@@ -135,7 +139,7 @@ async fn info_counts_only_the_databases_that_the_token_can_read() -> anyhow::Res
     for (database, command, expected) in cases {
         let output = tokio::process::Command::new("redis-cli")
             .args(["--tls", "-p", &port.port().to_string(), "-n", database, "--cacert"])
-            .arg(&authority)
+            .arg(&ca_cert)
             .args(command.split(' '))
             .env("REDISCLI_AUTH", token.trim())
             .output()

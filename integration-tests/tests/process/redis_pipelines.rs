@@ -38,7 +38,7 @@ async fn a_pipeline_beyond_the_buffer_ends_with_an_error_for_each_unexecuted_com
     let replies = replies(&mut redis, 2 * OVERFLOWING).await?;
     redis.expect_end().await?;
     let executed = executed_before(OVERFLOW, &replies)?;
-    let counter = Redis::connect(&port.address()).await?.ask("GET counter").await?;
+    let counter = Redis::connect(&port.address()).await?.call_line("GET counter").await?;
     ensure!(counter == executed.div_ceil(2).to_string(), "{counter} after {executed} commands");
     cluster.finish()
 }
@@ -56,7 +56,7 @@ async fn a_client_that_stalls_gets_errors_and_its_open_transaction_is_discarded(
     let mut other = Redis::connect(&port.address()).await?;
     // The open transaction holds a part of the request buffer until it is discarded.
     wait_for("the buffer to be released", READY_DEADLINE, async || {
-        let metrics = cluster.ask(0, "/metrics").await.map_err(|error| error.to_string())?;
+        let metrics = cluster.http_get(0, "/metrics").await.map_err(|error| error.to_string())?;
         let metrics = String::from_utf8_lossy(&metrics);
         let used = metrics.lines().find_map(|line| line.strip_prefix("ringkv_http_bodies_bytes "));
         (used == Some("0")).then_some(()).ok_or(format!("{used:?} bytes in use"))
@@ -104,7 +104,7 @@ async fn a_short_pipeline_is_executed_although_its_client_disconnects() -> anyho
 
     Redis::connect(&port.address()).await?.send_bytes(&pipeline).await?;
     let mut redis = Redis::connect(&port.address()).await?;
-    wait_for("the last command", READY_DEADLINE, async || match redis.ask("GET b").await {
+    wait_for("the last command", READY_DEADLINE, async || match redis.call_line("GET b").await {
         Ok(count) if count == (2 * ROUNDS).to_string() => Ok(()),
         other => Err(format!("{other:?}")),
     })
@@ -165,14 +165,14 @@ async fn a_client_that_pauses_after_its_last_command_still_gets_all_replies() ->
 {
     const VALUE_BYTES: usize = 1 << 20;
     /// The reply exceeds the kernel's buffers.
-    const COPIES: usize = 15;
+    const REPEATS: usize = 15;
     let (cluster, port) = start(&["--body-idle-timeout", "1s"]).await?;
     let mut redis = Redis::connect(&port.address()).await?;
     ensure!(redis.call(&["SET", "a", &"v".repeat(VALUE_BYTES)]).await? == "+OK");
-    redis.send_bytes(format!("INCR b\nMGET{}\n", " a".repeat(COPIES)).as_bytes()).await?;
+    redis.send_bytes(format!("INCR b\nMGET{}\n", " a".repeat(REPEATS)).as_bytes()).await?;
     tokio::time::sleep(Duration::from_secs(2)).await;
     ensure!(redis.reply().await? == ":1");
-    ensure!(redis.whole_reply().await?.len() > COPIES * VALUE_BYTES);
+    ensure!(redis.whole_reply().await?.len() > REPEATS * VALUE_BYTES);
     cluster.finish()
 }
 
@@ -349,7 +349,7 @@ async fn start_without_majority(
     let arguments = [&["--redis-addr", &address], more_arguments].concat();
     let spare = cluster.add_spare_with("z1", &arguments).await?;
     let mut redis = Redis::connect(&address).await?;
-    wait_for("a write", READY_DEADLINE, async || match redis.ask("SET a 1").await {
+    wait_for("a write", READY_DEADLINE, async || match redis.call_line("SET a 1").await {
         Ok(reply) if reply == "+OK" => Ok(()),
         other => Err(format!("{other:?}")),
     })

@@ -1,8 +1,8 @@
 //! Transactions, scripts, hashes and databases on the Redis port.
 
-mod counting;
-mod several;
-mod stored;
+mod counter;
+mod multi_key;
+mod representation;
 
 use anyhow::ensure;
 use integration_tests::cluster::ports::{self, Reservation};
@@ -89,9 +89,9 @@ async fn queued_commands_take_effect_together_or_not_at_all() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_error_makes_a_client_repeat_what_took_effect() -> anyhow::Result<()> {
+async fn no_error_makes_a_client_retry_an_applied_command() -> anyhow::Result<()> {
     // With one replica per partition, a stopped node makes only some keys unavailable.
-    let mut cluster = Cluster::start_unfounded(options()).await?;
+    let mut cluster = Cluster::start_without_bootstrap(options()).await?;
     let nodes: Vec<_> = cluster.nodes().iter().map(|node| node.peer_address()).collect();
     kvctl_ok(
         &cluster,
@@ -212,18 +212,18 @@ async fn a_script_runs_through_any_node_and_changes_nothing_beyond_its_limits() 
     })
     .await?;
 
-    let endings = [
+    let suffixes = [
         ("while true do end", "-ERR"),
         ("local t = {} while true do t[#t + 1] = string.rep('x', 1e6) .. #t end", "-ERR"),
         ("local t = {} t[1] = t return t", "-ERR"),
         ("redis.pcall('set', 'elsewhere', 1)", "-CROSSSLOT"),
     ];
-    for (ending, error) in endings {
-        let script = format!("redis.call('incr', KEYS[1]) {ending}");
+    for (suffix, error) in suffixes {
+        let script = format!("redis.call('incr', KEYS[1]) {suffix}");
         one.send(&[b"EVAL", script.as_bytes(), b"1", b"n"]).await?;
         other.expect("EVAL return(redis.call('set',KEYS[1],1)) 1 m -> +OK").await?;
         let reply = one.reply().await?;
-        ensure!(reply.starts_with(error) && !reply.contains("unknown"), "{ending}: {reply}");
+        ensure!(reply.starts_with(error) && !reply.contains("unknown"), "{suffix}: {reply}");
     }
     one.expect("MGET n elsewhere -> [1, $-1]").await?;
     let deep =
@@ -255,12 +255,12 @@ async fn a_transaction_that_runs_out_of_time_changes_nothing_and_frees_its_tag()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_script_is_held_to_the_prefixes_of_its_token() -> anyhow::Result<()> {
+async fn a_script_is_restricted_to_the_prefixes_of_its_token() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions { is_secure: true, ..options() }).await?;
     let gateway = Gateway::add(&mut cluster, &[]).await?;
     let scopes = ["--read", "redis-db/1/app", "--write", "redis-db/1/app"];
     let token = kvctl_ok(&cluster, &[&["token", "create", "app"], &scopes[..]].concat()).await?;
-    let authority = cluster.credentials().map(|it| it.directory.join("ca.crt")).unwrap_or_default();
+    let ca_cert = cluster.credentials().map(|it| it.directory.join("ca.crt")).unwrap_or_default();
     let cases = [
         ("1", "eval return(redis.call('incr',KEYS[1])) 1 app{t}", "1"),
         ("1", "eval return(redis.call('incr','other{t}')) 1 app{t}", "NOPERM"),
@@ -273,7 +273,7 @@ async fn a_script_is_held_to_the_prefixes_of_its_token() -> anyhow::Result<()> {
     for (database, command, expected) in cases {
         let output = tokio::process::Command::new("redis-cli")
             .args(["--tls", "-p", &gateway.0.port().to_string(), "-n", database, "--cacert"])
-            .arg(&authority)
+            .arg(&ca_cert)
             .args(command.split(' '))
             .env("REDISCLI_AUTH", token.trim())
             .output()

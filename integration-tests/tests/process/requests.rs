@@ -10,7 +10,7 @@ use integration_tests::wire::{Connection, Reply};
 use kvapi::paths::{encode_key64, percent_encode};
 use tokio::time::timeout;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A request and its expected response.
 struct Row {
@@ -101,14 +101,14 @@ fn rows() -> Vec<Row> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_are_answered_as_the_contract_says_by_every_node() -> anyhow::Result<()> {
+async fn every_node_responds_according_to_the_api_contract() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::default() }).await?;
     for node in cluster.nodes() {
         let mut connection = Connection::open(&node.client_address()).await?;
         let key = format!("row-{}", node.name);
         for row in rows() {
             let line = row.line.replace("{k}", &key);
-            let reply = ask(&mut connection, &line, row.headers, &row.body).await;
+            let reply = send_request(&mut connection, &line, row.headers, &row.body).await;
             let what = || format!("{} {:.80} {:?}", node.name, line, row.headers);
             let reply = reply.with_context(what)?;
             check(&row, &reply).with_context(what)?;
@@ -164,24 +164,24 @@ async fn any_bytes_make_a_key_and_every_node_finds_it() -> anyhow::Result<()> {
         let mut path = String::new();
         percent_encode(key, &mut path);
         let line = format!("PUT /v1/kv/{path}");
-        let put = ask(&mut connections[number % count], &line, "", key).await?;
+        let put = send_request(&mut connections[number % count], &line, "", key).await?;
         ensure!(put.status == 204, "{line}: {put}");
     }
     for (number, key) in keys.iter().enumerate() {
         let line = format!("GET /v1/kv64/{}", encode_key64(key));
-        let got = ask(&mut connections[(number + 1) % count], &line, "", b"").await?;
+        let got = send_request(&mut connections[(number + 1) % count], &line, "", b"").await?;
         ensure!(got.status == 200 && got.body == *key, "{line}: {got}");
     }
     // Unescaped keys, which only a raw socket can send.
     for key in ["..", "a/../b", "//", "a//b"] {
-        let got = ask(&mut connections[0], &format!("GET /v1/kv/{key}"), "", b"").await?;
+        let got = send_request(&mut connections[0], &format!("GET /v1/kv/{key}"), "", b"").await?;
         ensure!(got.status == 200 && got.body == key.as_bytes(), "{key}: {got}");
     }
     cluster.finish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_in_a_row_are_answered_in_order_and_heads_have_a_limit() -> anyhow::Result<()> {
+async fn pipelined_responses_are_in_order_and_header_size_is_limited() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let address = cluster.node(1).client_address();
     let mut connection = Connection::open(&address).await?;
@@ -194,9 +194,9 @@ async fn requests_in_a_row_are_answered_in_order_and_heads_have_a_limit() -> any
     }
     connection.send(pipeline.as_bytes()).await?;
     for number in 0..50 {
-        let put = timeout(PATIENCE, connection.receive(false)).await??;
+        let put = timeout(RESPONSE_TIMEOUT, connection.receive(false)).await??;
         ensure!(put.status == 204, "{number}: {put}");
-        let got = timeout(PATIENCE, connection.receive(false)).await??;
+        let got = timeout(RESPONSE_TIMEOUT, connection.receive(false)).await??;
         ensure!(got.body == format!("{number:02}").as_bytes(), "{number}: {got}");
     }
 
@@ -207,18 +207,18 @@ async fn requests_in_a_row_are_answered_in_order_and_heads_have_a_limit() -> any
     );
     // The node may reject the request before it has read all of it.
     let _ = connection.send(head.as_bytes()).await;
-    let refused = timeout(PATIENCE, connection.receive(false)).await??;
-    ensure!(refused.status == 431, "{refused}");
+    let rejected = timeout(RESPONSE_TIMEOUT, connection.receive(false)).await??;
+    ensure!(rejected.status == 431, "{rejected}");
 
     let mut connection = Connection::open(&address).await?;
     connection.send(b"this is no HTTP\r\n\r\n").await?;
-    let rest = timeout(PATIENCE, connection.read_to_end()).await??;
+    let rest = timeout(RESPONSE_TIMEOUT, connection.read_to_end()).await??;
     ensure!(rest.starts_with(b"HTTP/1.1 400"), "{:?}", String::from_utf8_lossy(&rest));
     cluster.finish()
 }
 
 /// Sends a request and reads the response.
-async fn ask(
+async fn send_request(
     connection: &mut Connection,
     line: &str,
     headers: &str,
@@ -230,5 +230,7 @@ async fn ask(
     };
     let head = format!("{line} HTTP/1.1\r\nHost: localhost\r\n{headers}{length}\r\n");
     connection.send(&[head.as_bytes(), body].concat()).await?;
-    timeout(PATIENCE, connection.receive(line.starts_with("HEAD"))).await.context("no response")?
+    timeout(RESPONSE_TIMEOUT, connection.receive(line.starts_with("HEAD")))
+        .await
+        .context("no response")?
 }

@@ -21,7 +21,7 @@ const LONGEST_BACK_OFF_AFTER: Duration = Duration::from_millis(800);
 const PREFIXES: [&str; 3] = ["while-n1", "while-n2", "while-n3"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_each_node_in_maintenance_while_it_restarts_no_write_through_the_others_fails()
+async fn a_rolling_restart_in_maintenance_mode_fails_no_write_through_other_nodes()
 -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let ledger = Arc::new(Ledger::default());
@@ -33,8 +33,8 @@ async fn with_each_node_in_maintenance_while_it_restarts_no_write_through_the_ot
             LoadOptions { prefix, timeout: Duration::from_secs(5), ..LoadOptions::default() };
         let writes = Load::start(&others, &options, &ledger);
 
-        let told = kvctl_ok(&cluster, &["node", "maintenance", "on", &name]).await?;
-        ensure!(told.contains("leads no partitions"), "{told}");
+        let output = kvctl_ok(&cluster, &["node", "maintenance", "on", &name]).await?;
+        ensure!(output.contains("leads no partitions"), "{output}");
         ensure!(cluster.info(node).await?.leaders == 0, "{name} leads partitions");
         let check = kvctl(&cluster, &["check"]).await?;
         let lines = String::from_utf8_lossy(&check.stdout).into_owned();
@@ -42,7 +42,7 @@ async fn with_each_node_in_maintenance_while_it_restarts_no_write_through_the_ot
         cluster.node(node).terminate(STOP_DEADLINE).await?;
         cluster.node(node).start()?;
         kvctl_ok(&cluster, &["node", "wait", &name, "--max-wait", "30s"]).await?;
-        cluster.ask(node, "/readyz").await?;
+        cluster.http_get(node, "/readyz").await?;
         ensure!(cluster.info(node).await?.leaders == 0, "{name} leads partitions again");
         kvctl_ok(&cluster, &["node", "maintenance", "off", &name]).await?;
 
@@ -55,11 +55,11 @@ async fn with_each_node_in_maintenance_while_it_restarts_no_write_through_the_ot
     ledger.check_everywhere(&cluster).await?;
     cluster.node(2).kill()?;
     wait_for("a warning that n3 is missing", STOP_DEADLINE, async || {
-        let order = kvctl(&cluster, &["node", "maintenance", "on", "n2"]).await;
-        let told = order.map_err(|error| error.to_string())?;
-        let reason = String::from_utf8_lossy(&told.stderr).into_owned();
-        let is_refused = !told.status.success() && reason.contains("unavailable: n3");
-        is_refused.then_some(()).ok_or(reason)
+        let result = kvctl(&cluster, &["node", "maintenance", "on", "n2"]).await;
+        let output = result.map_err(|error| error.to_string())?;
+        let reason = String::from_utf8_lossy(&output.stderr).into_owned();
+        let is_rejected = !output.status.success() && reason.contains("unavailable: n3");
+        is_rejected.then_some(()).ok_or(reason)
     })
     .await?;
     cluster.finish()
@@ -83,7 +83,7 @@ async fn a_restarted_node_that_is_ready_is_not_reported_as_down() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_majority_may_come_back_at_other_addresses() -> anyhow::Result<()> {
+async fn a_majority_can_restart_at_other_addresses() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     kvctl_ok(&cluster, &["put", "k", "before"]).await?;
     cluster.nodes()[..2].iter().try_for_each(|node| node.kill())?;
@@ -105,7 +105,7 @@ async fn a_majority_may_come_back_at_other_addresses() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_behind_is_not_ready_and_nobody_may_stop_beside_it() -> anyhow::Result<()> {
+async fn a_lagging_node_is_not_ready_and_blocks_maintenance_of_other_nodes() -> anyhow::Result<()> {
     let shim = Shim::build()?;
     let options = ClusterOptions {
         partitions: 2,
@@ -128,7 +128,7 @@ async fn a_node_that_is_behind_is_not_ready_and_nobody_may_stop_beside_it() -> a
     let mut wire = Wire::new(cluster.node(0).client_address());
     wait_for("n1 to report that it is catching up", READY_DEADLINE, async || {
         match wire.exchange(&Request::get("/readyz"), STOP_DEADLINE).await {
-            Exchange::Answered(reply) if reply.status == 503 => {
+            Exchange::Responded(reply) if reply.status == 503 => {
                 let body = String::from_utf8_lossy(&reply.body).into_owned();
                 body.contains("is catching up").then_some(()).ok_or(body)
             }

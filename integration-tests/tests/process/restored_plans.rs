@@ -88,7 +88,7 @@ async fn the_end_of_a_grace_period_deletes_no_write_that_only_the_drained_node_h
     cluster.node(0).start()?;
     wait_alarm(&cluster, 1, "history-differs", "kvctl scrub --repair n1").await?;
     kvctl_ok(&cluster, &["scrub", "--repair", "n1", "--yes"]).await?;
-    ensure!(cluster.node(0).ended(PLAN_DEADLINE).await?.success());
+    ensure!(cluster.node(0).wait_exit(PLAN_DEADLINE).await?.success());
     wait_check(&cluster, PLAN_DEADLINE).await?;
     cluster.finish().and(restored.finish())
 }
@@ -110,7 +110,7 @@ async fn a_plan_that_only_a_later_snapshot_has_runs_to_its_end() -> anyhow::Resu
         kvctl_ok(&cluster, &["migrate", "end-grace", "--yes"]).await.map_err(|it| format!("{it:#}"))
     })
     .await?;
-    ensure!(cluster.node(0).ended(PLAN_DEADLINE).await?.success());
+    ensure!(cluster.node(0).wait_exit(PLAN_DEADLINE).await?.success());
     wait_check(&cluster, PLAN_DEADLINE).await?;
     wait_values(&[cluster.node(3)], "old").await?;
     cluster.finish()

@@ -118,7 +118,7 @@ async fn rival_recoveries_both_stop_until_one_is_chosen() -> anyhow::Result<()> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitions_without_a_replica_restart_empty_with_new_versions() -> anyhow::Result<()> {
     let options = ClusterOptions { nodes: 5, zones: 5, is_secure: false, ..Default::default() };
-    let cluster = Cluster::start_unfounded(options).await?;
+    let cluster = Cluster::start_without_bootstrap(options).await?;
     kvctl_ok(&cluster, &["init", "--yes", "--partitions", "16", "--replication-factor", "2"])
         .await?;
     cluster.wait_ready().await?;
@@ -141,13 +141,13 @@ async fn partitions_without_a_replica_restart_empty_with_new_versions() -> anyho
         let output = kvctl_through(&[cluster.node(through)], &["status"])
             .await
             .map_err(|it| it.to_string())?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        if said.contains("kvctl recover --restart-empty") { Ok(()) } else { Err(said) }
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        if printed.contains("kvctl recover --restart-empty") { Ok(()) } else { Err(printed) }
     })
     .await?;
 
-    let said = kvctl_ok(&cluster, &["recover", "--restart-empty", "--yes"]).await?;
-    ensure!(said.contains("with no keys"), "{said}");
+    let printed = kvctl_ok(&cluster, &["recover", "--restart-empty", "--yes"]).await?;
+    ensure!(printed.contains("with no keys"), "{printed}");
     wait_check(&cluster, PLAN_DEADLINE).await?;
     ensure!(count(&cluster, "v").await? == left);
     ensure!(cluster.client().get(b"k0", GetOptions::default()).await?.into_value().is_none());

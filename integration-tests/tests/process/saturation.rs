@@ -17,11 +17,10 @@ use serde_json::{Value, json};
 /// A writer's request timeout, and the longest allowed gap between its acknowledgements.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
 /// Time under load before the join, so that there is data to transfer.
-const BEFORE: Duration = Duration::from_secs(2);
+const WARM_UP: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_join_under_write_saturation_converges_and_no_writer_falls_silent() -> anyhow::Result<()>
-{
+async fn a_join_under_write_saturation_converges_and_no_writer_stalls() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     let ledger = Arc::new(Ledger::default());
     let options = LoadOptions {
@@ -32,7 +31,7 @@ async fn a_join_under_write_saturation_converges_and_no_writer_falls_silent() ->
     };
     cluster.add_spare("z1").await?;
     let writes = Load::start(&cluster.addresses()[..3], &options, &ledger);
-    hold(BEFORE).await;
+    hold(WARM_UP).await;
     // One move at a time: the longer the join takes, the more the writes interfere with it.
     kvctl_ok(&cluster, &["migrate", "throttle", "--moves-per-node", "1"]).await?;
     let before = ledger.totals();
@@ -48,7 +47,7 @@ async fn a_join_under_write_saturation_converges_and_no_writer_falls_silent() ->
          writer {:.2} s; {totals:?}",
         plan.moves.len(),
         during as f64 / served.as_secs_f64(),
-        before.acknowledged as f64 / BEFORE.as_secs_f64(),
+        before.acknowledged as f64 / WARM_UP.as_secs_f64(),
         served.as_secs_f64(),
         longest.as_secs_f64(),
     );
@@ -75,9 +74,9 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// A writer's response counts and its longest latency.
 #[derive(Clone, Copy, Debug, Default)]
-struct Answers {
+struct WriterStats {
     written: u32,
-    refused: u32,
+    rejected: u32,
     /// The rejections whose problem code is `overloaded`.
     overloaded: u32,
     other: u32,
@@ -85,7 +84,7 @@ struct Answers {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_large_values_than_can_be_written_are_refused_at_once_and_small_ones_go_on()
+async fn excess_large_writes_are_rejected_immediately_and_small_writes_continue()
 -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let lost_before = leaderships_lost(&cluster);
@@ -97,11 +96,11 @@ async fn more_large_values_than_can_be_written_are_refused_at_once_and_small_one
     let large: Vec<_> = large.collect();
     let small = write_small(&cluster).await?;
     is_over.store(true, Ordering::Relaxed);
-    let mut all = Answers::default();
+    let mut all = WriterStats::default();
     for writer in large {
         let it = writer.await??;
         all.written += it.written;
-        all.refused += it.refused;
+        all.rejected += it.rejected;
         all.overloaded += it.overloaded;
         all.other += it.other;
         all.longest = all.longest.max(it.longest);
@@ -111,11 +110,11 @@ async fn more_large_values_than_can_be_written_are_refused_at_once_and_small_one
         all.written > 0 && all.overloaded > 0,
         "there was no overload, so the test proves nothing"
     );
-    ensure!(all.refused > 10 * all.other, "more is accepted than can be written");
+    ensure!(all.rejected > 10 * all.other, "more is accepted than can be written");
     // If even heartbeats are late, leaders are replaced. Writes that the old leader had accepted may then have an unknown outcome, and small writes wait for the new leader like all others.
     if leaderships_lost(&cluster) == lost_before {
         ensure!(all.other == 0 && small.other == 0, "the outcome of writes is unknown");
-        ensure!(small.written > small.refused, "small writes have to wait for large ones");
+        ensure!(small.written > small.rejected, "small writes have to wait for large ones");
     }
     ensure!(small.written >= SMALL_WRITES_MIN, "small writes do not get through");
     wait_check(&cluster, PLAN_DEADLINE).await?;
@@ -128,13 +127,13 @@ const TOUCHED: usize = 40;
 const RESIDENT_BYTES_MAX: u64 = 1500 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batches_that_write_many_long_values_anew_leave_others_their_turn() -> anyhow::Result<()> {
+async fn batches_that_rewrite_many_large_values_do_not_starve_other_writes() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let mut wire = Wire::new(cluster.node(0).client_address());
     for number in 0..TOUCHED {
         let put = Request::put(format!("/v1/kv/long{number}"), vec![b'x'; LARGE_BYTES]);
-        let answer = wire.exchange(&put, REQUEST_DEADLINE).await;
-        ensure!(matches!(&answer, Exchange::Answered(it) if it.status == 204), "{answer:?}");
+        let response = wire.exchange(&put, REQUEST_DEADLINE).await;
+        ensure!(matches!(&response, Exchange::Responded(it) if it.status == 204), "{response:?}");
     }
     let touch = |number| json!({"op": "touch", "key": format!("long{number}"), "ttl": 1000});
     let ops: Vec<_> = (0..TOUCHED).map(touch).collect();
@@ -142,10 +141,10 @@ async fn batches_that_write_many_long_values_anew_leave_others_their_turn() -> a
     let batch = Request { body: body.into(), ..Request::new("POST", "/v1/batch") };
     let batch = batch.header("Content-Type", "application/json");
     let is_over = Arc::new(AtomicBool::new(false));
-    let impatient = batch.clone().header("KV-Timeout-Ms", "100");
+    let short_timeout = batch.clone().header("KV-Timeout-Ms", "100");
     let large = (0..20).map(|number| {
         let address = cluster.node(number % 3).client_address();
-        tokio::spawn(overload(address, impatient.clone(), Arc::clone(&is_over)))
+        tokio::spawn(overload(address, short_timeout.clone(), Arc::clone(&is_over)))
     });
     let large: Vec<_> = large.collect();
     let small = write_small(&cluster).await?;
@@ -158,13 +157,13 @@ async fn batches_that_write_many_long_values_anew_leave_others_their_turn() -> a
         writer.await??;
     }
     println!("small: {small:?}");
-    ensure!(small.written > 10 * (small.refused + small.other), "small writes do not get through");
+    ensure!(small.written > 10 * (small.rejected + small.other), "small writes do not get through");
     // On its own, such a batch must succeed.
-    let answer = wire.exchange(&batch, REQUEST_DEADLINE).await;
-    let Exchange::Answered(answer) = &answer else { bail!("{answer:?}") };
-    let answer: Value = serde_json::from_slice(&answer.body)?;
-    let results = answer["results"].as_array().context("no results")?;
-    ensure!(results.iter().all(|result| result["status"] == 204), "{answer}");
+    let response = wire.exchange(&batch, REQUEST_DEADLINE).await;
+    let Exchange::Responded(response) = &response else { bail!("{response:?}") };
+    let response: Value = serde_json::from_slice(&response.body)?;
+    let results = response["results"].as_array().context("no results")?;
+    ensure!(results.iter().all(|result| result["status"] == 204), "{response}");
     cluster.finish()
 }
 
@@ -178,16 +177,16 @@ async fn overload(
     address: String,
     request: Request,
     is_over: Arc<AtomicBool>,
-) -> anyhow::Result<Answers> {
+) -> anyhow::Result<WriterStats> {
     write_until(address, request, move |_| is_over.load(Ordering::Relaxed)).await
 }
 
 /// Writes a small value through n2 for as long as an [overload](OVERLOAD) lasts.
-async fn write_small(cluster: &Cluster) -> anyhow::Result<Answers> {
+async fn write_small(cluster: &Cluster) -> anyhow::Result<WriterStats> {
     let began = Instant::now();
     let request = Request::put("/v1/kv/small", "value");
-    write_until(cluster.node(1).client_address(), request, move |answers| {
-        let has_enough = answers.written >= SMALL_WRITES_MIN;
+    write_until(cluster.node(1).client_address(), request, move |stats| {
+        let has_enough = stats.written >= SMALL_WRITES_MIN;
         began.elapsed() >= if has_enough { OVERLOAD } else { OVERLOAD_DEADLINE }
     })
     .await
@@ -196,27 +195,27 @@ async fn write_small(cluster: &Cluster) -> anyhow::Result<Answers> {
 async fn write_until(
     address: String,
     request: Request,
-    is_done: impl Fn(Answers) -> bool,
-) -> anyhow::Result<Answers> {
+    is_done: impl Fn(WriterStats) -> bool,
+) -> anyhow::Result<WriterStats> {
     let mut wire = Wire::new(address);
-    let mut answers = Answers::default();
-    while !is_done(answers) {
+    let mut stats = WriterStats::default();
+    while !is_done(stats) {
         let began = Instant::now();
         match wire.exchange(&request, 2 * REQUEST_DEADLINE).await {
-            Exchange::Answered(reply) if reply.status < 300 => answers.written += 1,
-            Exchange::Answered(reply) if reply.status == 503 => {
-                answers.refused += 1;
+            Exchange::Responded(reply) if reply.status < 300 => stats.written += 1,
+            Exchange::Responded(reply) if reply.status == 503 => {
+                stats.rejected += 1;
                 let code = reply.problem().map(|problem| problem.code);
-                answers.overloaded += u32::from(code == Some(ProblemCode::Overloaded));
+                stats.overloaded += u32::from(code == Some(ProblemCode::Overloaded));
                 tokio::time::sleep(PAUSE).await;
             }
-            Exchange::Answered(reply) => {
+            Exchange::Responded(reply) => {
                 println!("{reply}");
-                answers.other += 1;
+                stats.other += 1;
             }
             Exchange::NotSent(why) | Exchange::Lost(why) => anyhow::bail!("no response: {why}"),
         }
-        answers.longest = answers.longest.max(began.elapsed());
+        stats.longest = stats.longest.max(began.elapsed());
     }
-    Ok(answers)
+    Ok(stats)
 }

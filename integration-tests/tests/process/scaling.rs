@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use integration_tests::background::Background;
 use integration_tests::caller::Caller;
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_program};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{
@@ -35,7 +35,7 @@ fn bytes_below(path: &Path) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_nodes_join_under_load_and_two_leave_at_once() -> anyhow::Result<()> {
+async fn three_nodes_join_under_load_and_two_leave_together() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     let ledger = Arc::new(Ledger::default());
     let growing = load(&cluster, "growing", &ledger);
@@ -57,7 +57,7 @@ async fn three_nodes_join_under_load_and_two_leave_at_once() -> anyhow::Result<(
     finish(&cluster, drained.id - 1).await?;
     for name in ["n5", "n6"] {
         let node = cluster.node(cluster.index_of(name)?);
-        let status = node.ended(READY_DEADLINE).await?;
+        let status = node.wait_exit(READY_DEADLINE).await?;
         ensure!(status.success(), "{name} ended with {status}");
         let left = bytes_below(&node.data_dir.join("db"));
         println!("{name} keeps {left} bytes");
@@ -70,7 +70,7 @@ async fn three_nodes_join_under_load_and_two_leave_at_once() -> anyhow::Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rollback_after_the_cut_over_keeps_what_was_written_since() -> anyhow::Result<()> {
+async fn a_rollback_after_the_cutover_keeps_later_writes() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     cluster.add_spare("z1").await?;
     let ledger = Arc::new(Ledger::default());
@@ -80,14 +80,14 @@ async fn a_rollback_after_the_cut_over_keeps_what_was_written_since() -> anyhow:
     before.stop().await?;
     let after = load(&cluster, "after", &ledger);
     ledger.wait_acknowledged(100).await?;
-    cluster.ask(0, &format!("{ROLLBACK_CHECK_PATH}?plan={}", plan.id)).await?;
+    cluster.http_get(0, &format!("{ROLLBACK_CHECK_PATH}?plan={}", plan.id)).await?;
     kvctl_ok(&cluster, &["migrate", "rollback", "--yes"]).await?;
     let back =
         wait_plan(&cluster, "the rollback", plan.id, PLAN_DEADLINE, PlanRecord::is_serving).await?;
     after.stop().await?;
     let gates = |plan: &PlanRecord| {
-        let copies = plan.moves.iter().filter(|it| it.gain.is_some());
-        copies.map(|it| (it.partition, it.gate.clone())).collect::<BTreeMap<_, _>>()
+        let transfers = plan.moves.iter().filter(|it| it.gain.is_some());
+        transfers.map(|it| (it.partition, it.gate.clone())).collect::<BTreeMap<_, _>>()
     };
     ensure!(gates(&back) == gates(&plan), "the rollback had gates of its own: {back:?}");
     finish(&cluster, back.id - 1).await?;
@@ -103,13 +103,13 @@ async fn a_join_waits_for_its_node_and_an_impossible_rollback_is_not_offered() -
     let mut cluster = Cluster::start(options).await?;
     let arguments =
         ["--endpoints", &cluster.node(1).client_address(), "join", "n4", "--now", "--yes"];
-    let join = Background::start(&find_program("kvctl", "KVCTL")?, &arguments)?;
+    let join = Background::start(&find_binary("kvctl", "KVCTL")?, &arguments)?;
     join.wait_stderr("for n4 to register").await?;
     cluster.add_spare("z3").await?;
     let plan = wait_plan(&cluster, "the join", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
 
     // The rollback would lose the third zone.
-    let check = cluster.ask(1, &format!("{ROLLBACK_CHECK_PATH}?plan={}", plan.id)).await;
+    let check = cluster.http_get(1, &format!("{ROLLBACK_CHECK_PATH}?plan={}", plan.id)).await;
     ensure!(check.as_ref().is_err_and(|it| it.to_string().contains("plan-refused")), "{check:?}");
     ensure!(!kvctl(&cluster, &["migrate", "rollback", "--yes"]).await?.status.success());
     cluster.finish()
@@ -125,8 +125,8 @@ async fn a_rollback_names_the_dead_nodes_that_it_has_to_wait_for() -> anyhow::Re
     wait_for("a warning", READY_DEADLINE, async || {
         let output =
             kvctl(&cluster, &["migrate", "rollback"]).await.map_err(|it| it.to_string())?;
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        said.contains("until these nodes are up again: n2\n").then_some(()).ok_or(said)
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        stderr.contains("until these nodes are up again: n2\n").then_some(()).ok_or(stderr)
     })
     .await?;
     cluster.finish()
@@ -150,7 +150,7 @@ async fn a_rollback_does_not_report_the_transfers_of_an_earlier_plan() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn join_cancel_and_join_again_bring_no_stale_key_back() -> anyhow::Result<()> {
+async fn joining_again_after_a_cancel_resurrects_no_deleted_key() -> anyhow::Result<()> {
     let hold = HoldFile::new("catching_up")?;
     let mut cluster = Cluster::start(hold.options()?).await?;
     cluster.add_spare("z1").await?;
@@ -158,15 +158,15 @@ async fn join_cancel_and_join_again_bring_no_stale_key_back() -> anyhow::Result<
     let writes = load(&cluster, "first", &ledger);
     let mut caller = Caller::new(&cluster.addresses());
     for number in 0..64 {
-        caller.put_surely(format!("stale-{number}").as_bytes(), number).await?;
+        caller.put_with_retries(format!("stale-{number}").as_bytes(), number).await?;
     }
     kvctl_ok(&cluster, &["join", "n4"]).await?;
     kvctl_ok(&cluster, &["plan", "apply", "--yes"]).await?;
-    let there = |plan: &PlanRecord| plan.at(MoveStage::CatchingUp).count() > 0;
-    let plan = wait_plan(&cluster, "a copy", 0, PLAN_DEADLINE, there).await?;
+    let is_reached = |plan: &PlanRecord| plan.at(MoveStage::CatchingUp).count() > 0;
+    let plan = wait_plan(&cluster, "a copy", 0, PLAN_DEADLINE, is_reached).await?;
     kvctl_ok(&cluster, &["migrate", "cancel", "--yes"]).await?;
-    let given_up = |plan: &PlanRecord| plan.phase == PlanPhase::Aborted;
-    wait_plan(&cluster, "the end of the plan", plan.id - 1, PLAN_DEADLINE, given_up).await?;
+    let is_aborted = |plan: &PlanRecord| plan.phase == PlanPhase::Aborted;
+    wait_plan(&cluster, "the end of the plan", plan.id - 1, PLAN_DEADLINE, is_aborted).await?;
     wait_for("the replicas to be removed", PLAN_DEADLINE, async || {
         let info = cluster.info(3).await.map_err(|error| format!("{error:#}"))?;
         match info.partitions {
@@ -208,8 +208,8 @@ async fn a_power_cut_in_the_middle_of_a_migration_only_delays_it() -> anyhow::Re
         ledger.wait_acknowledged(100).await?;
         kvctl_ok(&cluster, &["join", "n4"]).await?;
         kvctl_ok(&cluster, &["plan", "apply", "--yes"]).await?;
-        let there = |plan: &PlanRecord| plan.at(recorded).count() > 0;
-        wait_plan(&cluster, "the step", 0, PLAN_DEADLINE, there).await?;
+        let is_reached = |plan: &PlanRecord| plan.at(recorded).count() > 0;
+        wait_plan(&cluster, "the step", 0, PLAN_DEADLINE, is_reached).await?;
         for node in cluster.nodes() {
             node.kill()?;
         }
@@ -229,7 +229,7 @@ async fn a_power_cut_in_the_middle_of_a_migration_only_delays_it() -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_operators_who_apply_at_once_one_wins() -> anyhow::Result<()> {
+async fn only_one_of_two_concurrent_applies_succeeds() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     cluster.add_spare("z1").await?;
     kvctl_ok(&cluster, &["join", "n4"]).await?;
@@ -245,12 +245,12 @@ async fn of_two_operators_who_apply_at_once_one_wins() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drain_that_would_cost_redundancy_or_a_zone_is_refused_by_the_rules_name()
+async fn a_drain_that_would_lose_redundancy_or_a_zone_is_rejected_with_the_rule_name()
 -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
-    let refused = kvctl(&cluster, &["drain", "n1"]).await?;
-    ensure!(refused.status.code() == Some(5), "{refused:?}");
-    let text = String::from_utf8_lossy(&refused.stderr);
+    let rejected = kvctl(&cluster, &["drain", "n1"]).await?;
+    ensure!(rejected.status.code() == Some(5), "{rejected:?}");
+    let text = String::from_utf8_lossy(&rejected.stderr);
     ensure!(text.contains("redundancy") || text.contains("zone-cover"), "{text}");
     ensure!(plans(&cluster, 0).await?.is_empty());
     cluster.finish()?;
@@ -258,15 +258,15 @@ async fn a_drain_that_would_cost_redundancy_or_a_zone_is_refused_by_the_rules_na
     // Four nodes are enough for three replicas, but the only node of a zone cannot be drained.
     let four = ClusterOptions { nodes: 4, ..ClusterOptions::default() };
     let cluster = Cluster::start(four).await?;
-    let refused = kvctl(&cluster, &["drain", "n2"]).await?;
-    ensure!(refused.status.code() == Some(5), "{refused:?}");
-    let text = String::from_utf8_lossy(&refused.stderr);
+    let rejected = kvctl(&cluster, &["drain", "n2"]).await?;
+    ensure!(rejected.status.code() == Some(5), "{rejected:?}");
+    let text = String::from_utf8_lossy(&rejected.stderr);
     ensure!(text.contains("zone-cover"), "{text}");
     cluster.finish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_node_grows_to_three_and_spares_never_hold_an_epoch_up() -> anyhow::Result<()> {
+async fn one_node_grows_to_three_and_a_dead_spare_does_not_block_the_epoch() -> anyhow::Result<()> {
     let alone = ClusterOptions { nodes: 1, ..ClusterOptions::default() };
     let mut cluster = Cluster::start(alone).await?;
     let ledger = Arc::new(Ledger::default());
@@ -291,7 +291,7 @@ async fn one_node_grows_to_three_and_spares_never_hold_an_epoch_up() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn progress_can_be_asked_for_at_any_time() -> anyhow::Result<()> {
+async fn plan_progress_can_be_queried_at_any_time() -> anyhow::Result<()> {
     let hold = HoldFile::new("pending")?;
     let mut cluster = Cluster::start(hold.options()?).await?;
     cluster.add_spare("z1").await?;
@@ -304,9 +304,9 @@ async fn progress_can_be_asked_for_at_any_time() -> anyhow::Result<()> {
     // Progress is available even without a quorum in group 0.
     cluster.node(1).kill()?;
     cluster.node(2).kill()?;
-    let ask = ["migrate", "ls", "-o", "json"];
-    let told = kvctl_ok(&cluster, &ask).await?;
-    ensure!(told.contains("pending"), "{told}");
+    let arguments = ["migrate", "ls", "-o", "json"];
+    let listed = kvctl_ok(&cluster, &arguments).await?;
+    ensure!(listed.contains("pending"), "{listed}");
     cluster.node(1).start()?;
     cluster.node(2).start()?;
     cluster.wait_ready().await?;
@@ -329,7 +329,7 @@ async fn progress_can_be_asked_for_at_any_time() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn why_names_what_holds_a_move_up_and_what_to_do() -> anyhow::Result<()> {
+async fn migrate_why_explains_a_blocked_move_and_what_to_do() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     cluster.add_spare("z1").await?;
     kvctl_ok(&cluster, &["migrate", "throttle", "--bytes-per-second", "0"]).await?;
@@ -353,8 +353,8 @@ async fn why_names_what_holds_a_move_up_and_what_to_do() -> anyhow::Result<()> {
         .find(|moved| moved.stage == MoveStage::Blocked)
         .context("no move is blocked")?;
     let partition = subject.partition.to_string();
-    let held_up = kvctl_ok(&cluster, &["migrate", "why", &partition]).await?;
-    ensure!(held_up.contains("n2") && held_up.contains("down"), "{held_up}");
+    let explanation = kvctl_ok(&cluster, &["migrate", "why", &partition]).await?;
+    ensure!(explanation.contains("n2") && explanation.contains("down"), "{explanation}");
     cluster.restart(1).await?;
     wait_plan(&cluster, "a plan that serves", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
     cluster.finish()

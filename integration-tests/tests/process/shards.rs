@@ -20,12 +20,12 @@ fn shards_of(cluster: &Cluster, node: usize) -> anyhow::Result<usize> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_write_is_lost_when_killed_nodes_return_with_other_shards_and_a_node_joins()
 -> anyhow::Result<()> {
-    let mut cluster = Cluster::start_unfounded(ClusterOptions::default()).await?;
+    let mut cluster = Cluster::start_without_bootstrap(ClusterOptions::default()).await?;
     cluster.node(0).kill()?;
     cluster.set_own_arguments(0, &["--shards", "4"]);
     cluster.node(0).start()?;
     cluster.wait_status(0, "/livez", 200).await?;
-    cluster.found().await?;
+    cluster.bootstrap().await?;
     cluster.wait_ready().await?;
     let ledger = Arc::new(Ledger::default());
     let options = LoadOptions { timeout: Duration::from_secs(5), ..LoadOptions::default() };

@@ -41,7 +41,7 @@ async fn put(wire: &mut Wire, key: &str, value: Vec<u8>) -> anyhow::Result<()> {
     let request = Request::put(format!("/v1/kv/{key}"), value);
     wait_for("a put", READY_DEADLINE, async || {
         match wire.exchange(&request, READY_DEADLINE).await {
-            Exchange::Answered(reply) if reply.status < 300 => Ok(()),
+            Exchange::Responded(reply) if reply.status < 300 => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })
@@ -108,7 +108,7 @@ async fn a_plan_sizes_one_huge_tag_after_a_start_and_an_operator_overrides_its_r
     .await?;
     ensure!(rejection.contains("--ignore-disk-space"), "{rejection}");
     kvctl_ok(&cluster, &["join", "n2", "--ignore-disk-space"]).await?;
-    let draft = cluster.ask(0, &format!("{PLAN_PATH}?ignore_disk_space=true")).await?;
+    let draft = cluster.http_get(0, &format!("{PLAN_PATH}?ignore_disk_space=true")).await?;
     let draft: DraftAnswer = serde_json::from_slice(&draft)?;
     let moved = draft.preview.context("there is no plan")?.bytes_moved;
     ensure!((14..20).contains(&(moved >> 20)), "{moved} bytes for 16 MiB on disk");

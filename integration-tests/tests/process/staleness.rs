@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use futures_util::StreamExt;
 use integration_tests::background::Background;
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_program};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary};
 use integration_tests::wait::{hold, wait_for};
 use kvapi::{Client, PutOptions, WatchOptions, WatchStatus, Watched};
 use tokio::task::JoinSet;
@@ -63,11 +63,11 @@ async fn the_age_of_a_watch_covers_every_missing_write_while_a_node_hangs() -> a
     let (mut acknowledged, mut was_behind) = (Vec::new(), false);
     let deadline = Instant::now() + READY_DEADLINE;
     loop {
-        let (key, once) = (
+        let (key, idempotent) = (
             format!("k{}", acknowledged.len()),
             PutOptions { once: true, ..PutOptions::default() },
         );
-        writer.put(key.as_bytes(), "v".into(), &once).await?;
+        writer.put(key.as_bytes(), "v".into(), &idempotent).await?;
         acknowledged.push(Instant::now());
         let now = Instant::now();
         let age = cache.status.age().context("the age is unknown")?;
@@ -91,7 +91,7 @@ async fn a_mirror_reports_its_lag_while_its_destination_hangs_and_then_continues
     let (source, target) = tokio::try_join!(Cluster::start(nodes(1)), Cluster::start(nodes(1)))?;
     let [from, to] = [&source, &target].map(|cluster| cluster.addresses().join(","));
     let mirror = Background::start(
-        &find_program("kvctl", "KVCTL")?,
+        &find_binary("kvctl", "KVCTL")?,
         &["--timeout", "2s", "mirror", &from, &to],
     )?;
     mirror.wait_stderr("following: up to").await?;
@@ -110,12 +110,12 @@ async fn a_mirror_reports_its_lag_while_its_destination_hangs_and_then_continues
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mirror_does_not_start_if_its_destination_takes_no_writes() -> anyhow::Result<()> {
+async fn a_mirror_does_not_start_if_its_destination_rejects_writes() -> anyhow::Result<()> {
     let arguments = ["--disk-reserve-bytes", "1000000GiB"].map(str::to_owned).to_vec();
     let full = ClusterOptions { arguments, ..nodes(1) };
     let (source, target) = tokio::try_join!(Cluster::start(nodes(1)), Cluster::start(full))?;
     let [from, to] = [&source, &target].map(|cluster| cluster.addresses().join(","));
-    let kvctl = find_program("kvctl", "KVCTL")?;
+    let kvctl = find_binary("kvctl", "KVCTL")?;
     let mirror = Background::start(&kvctl, &["--timeout", "2s", "mirror", &from, &to])?;
     let error = mirror.wait_stderr("kvctl: ").await?;
     ensure!(error.contains("507 disk-full"), "{error}");
@@ -127,7 +127,7 @@ async fn a_mirror_does_not_start_if_its_destination_takes_no_writes() -> anyhow:
 async fn watchers_and_mirrors_report_that_all_nodes_are_dead() -> anyhow::Result<()> {
     let (source, target) = tokio::try_join!(Cluster::start(nodes(1)), Cluster::start(nodes(1)))?;
     let [from, to] = [&source, &target].map(|cluster| cluster.addresses().join(","));
-    let kvctl = find_program("kvctl", "KVCTL")?;
+    let kvctl = find_binary("kvctl", "KVCTL")?;
     let mirror = Background::start(&kvctl, &["mirror", &from, &to])?;
     let watch = Background::start(&kvctl, &["--endpoints", &from, "watch", "k", "--tokens"])?;
     let cache = Cache::open(&source).await?;

@@ -12,17 +12,17 @@ use serde_json::Value;
 const PARTITIONS: u32 = 32;
 
 /// Waits until the output of `kvctl status` starts with `prefix`, and returns its first three lines.
-async fn first_lines(cluster: &Cluster, begin: &str) -> anyhow::Result<Vec<String>> {
-    wait_for(begin, READY_DEADLINE, async || {
+async fn first_lines(cluster: &Cluster, prefix: &str) -> anyhow::Result<Vec<String>> {
+    wait_for(prefix, READY_DEADLINE, async || {
         let status = kvctl_ok(cluster, &["status"]).await.map_err(|error| format!("{error:#}"))?;
         let lines: Vec<String> = status.lines().take(3).map(str::to_owned).collect();
-        if status.starts_with(begin) { Ok(lines) } else { Err(status) }
+        if status.starts_with(prefix) { Ok(lines) } else { Err(status) }
     })
     .await
 }
 
 /// Returns the failed checks of `kvctl check`, and its exit code.
-async fn complaints(cluster: &Cluster) -> anyhow::Result<(Vec<String>, Option<i32>)> {
+async fn failed_checks(cluster: &Cluster) -> anyhow::Result<(Vec<String>, Option<i32>)> {
     let output = kvctl(cluster, &["check"]).await?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let failed = text.lines().filter_map(|line| line.strip_prefix("FAIL"));
@@ -35,8 +35,9 @@ async fn a_node_that_has_just_registered_is_listed_with_its_report() -> anyhow::
     for _ in 0..3 {
         let spare = cluster.add_spare_with("z1", &[]).await?;
         // Query the newest node first: a spare learns of the next spare later than the members of the membership service do.
-        for asked in (0..spare).rev() {
-            let output = kvctl_through(&[cluster.node(asked)], &["status", "-o", "json"]).await?;
+        for observer in (0..spare).rev() {
+            let output =
+                kvctl_through(&[cluster.node(observer)], &["status", "-o", "json"]).await?;
             let status: Value = serde_json::from_slice(&output.stdout)?;
             let nodes = status["cluster"]["nodes"].as_array().context("no nodes")?;
             let reported = nodes.iter().filter(|node| node["info"].is_object()).count();
@@ -103,27 +104,27 @@ async fn a_reweight_is_never_reported_as_an_outage_and_shows_in_the_node_list() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dead_nodes_are_told_by_name_with_what_they_stop() -> anyhow::Result<()> {
+async fn dead_nodes_are_reported_by_name_with_their_impact() -> anyhow::Result<()> {
     let options = ClusterOptions { nodes: 6, partitions: PARTITIONS, ..Default::default() };
     let cluster = Cluster::start(options).await?;
     let all = format!("available    all {PARTITIONS} partitions");
     let lines = first_lines(&cluster, &all).await?;
     ensure!(lines[1].contains("if any one node or zone fails"), "{lines:?}");
-    ensure!(complaints(&cluster).await? == (vec![], Some(0)));
+    ensure!(failed_checks(&cluster).await? == (vec![], Some(0)));
 
     let [n2, n4] = [cluster.index_of("n2")?, cluster.index_of("n4")?];
     cluster.node(n4).kill()?;
     let lines = first_lines(&cluster, &format!("{all}; n4 (z1) is down")).await?;
     ensure!(lines[1].contains("if n2, n3, n5 or n6 fails"), "{lines:?}");
     ensure!(lines[2].contains("restart n4; if its disk is lost"), "{lines:?}");
-    let (failed, code) = complaints(&cluster).await?;
+    let (failed, code) = failed_checks(&cluster).await?;
     ensure!(failed.len() == 1 && failed[0].contains("n4 (z1) is down"), "{failed:?}");
     ensure!(code == Some(1), "{code:?}");
 
     cluster.node(n2).kill()?;
     let lines = first_lines(&cluster, "UNAVAILABLE").await?;
     ensure!(lines[0].ends_with("have no leader: n4 (z1) and n2 (z2) are down"), "{lines:?}");
-    let (failed, _) = complaints(&cluster).await?;
+    let (failed, _) = failed_checks(&cluster).await?;
     ensure!(failed[0].contains("have no leader"), "{failed:?}");
     ensure!(failed.iter().filter(|line| line.contains("n2")).count() == 1, "{failed:?}");
     // The other nodes stay ready, so that a load balancer keeps using them for the remaining partitions.
@@ -138,9 +139,9 @@ async fn dead_nodes_are_told_by_name_with_what_they_stop() -> anyhow::Result<()>
         node.kill()?;
     }
     wait_for("n1 to become unready", READY_DEADLINE, async || {
-        match cluster.ask(0, "/readyz").await {
-            Err(refusal)
-                if refusal.to_string().contains("no partition has a reachable majority") =>
+        match cluster.http_get(0, "/readyz").await {
+            Err(rejection)
+                if rejection.to_string().contains("no partition has a reachable majority") =>
             {
                 Ok(())
             }
@@ -152,22 +153,23 @@ async fn dead_nodes_are_told_by_name_with_what_they_stop() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_metric_says_what_it_is_and_none_stands_twice() -> anyhow::Result<()> {
+async fn every_metric_has_exactly_one_help_text() -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     kvctl_ok(&cluster, &["put", "k", "v"]).await?;
     kvctl_ok(&cluster, &["get", "k"]).await?;
     for node in 0..cluster.nodes().len() {
-        let text = String::from_utf8(cluster.ask(node, "/metrics").await?)?;
-        let mut helped = BTreeSet::new();
+        let text = String::from_utf8(cluster.http_get(node, "/metrics").await?)?;
+        let mut documented = BTreeSet::new();
         for line in text.lines().filter_map(|line| line.strip_prefix("# HELP ")) {
             let (name, help) = line.split_once(' ').context("no text")?;
-            ensure!(!help.is_empty() && helped.insert(name), "{line}");
+            ensure!(!help.is_empty() && documented.insert(name), "{line}");
         }
         for line in text.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
             let name = line.split(['{', ' ']).next().unwrap_or_default();
-            let of_a_distribution = ["_bucket", "_sum", "_count"];
-            let family = of_a_distribution.iter().find_map(|it| name.strip_suffix(it));
-            let has_help = helped.contains(name) || family.is_some_and(|it| helped.contains(it));
+            let histogram_suffixes = ["_bucket", "_sum", "_count"];
+            let family = histogram_suffixes.iter().find_map(|it| name.strip_suffix(it));
+            let has_help =
+                documented.contains(name) || family.is_some_and(|it| documented.contains(it));
             ensure!(has_help, "{line} has no help");
         }
         ensure!(text.contains("\nringkv_node_up{node=\"n1\",zone=\"z1\"} 1\n"), "{text}");
@@ -176,7 +178,7 @@ async fn every_metric_says_what_it_is_and_none_stands_twice() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gauges_of_copies_and_plans_return_to_zero() -> anyhow::Result<()> {
+async fn transfer_and_plan_gauges_return_to_zero() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     for number in 0..64 {
         kvctl_ok(&cluster, &["put", &format!("k{number}"), "v"]).await?;
@@ -187,8 +189,9 @@ async fn gauges_of_copies_and_plans_return_to_zero() -> anyhow::Result<()> {
     finish(&cluster, plan.id - 1).await?;
     for node in 0..cluster.nodes().len() {
         wait_for("gauges at zero", READY_DEADLINE, async || {
-            let answer = cluster.ask(node, "/metrics").await.map_err(|it| format!("{it:#}"))?;
-            let text = String::from_utf8(answer).map_err(|error| error.to_string())?;
+            let response =
+                cluster.http_get(node, "/metrics").await.map_err(|it| format!("{it:#}"))?;
+            let text = String::from_utf8(response).map_err(|error| error.to_string())?;
             let names = ["ringkv_copies_running{", "ringkv_plan_"];
             if let Some(name) = names.iter().find(|name| !text.contains(&format!("\n{name}"))) {
                 return Err(format!("{name} is missing"));
@@ -203,24 +206,24 @@ async fn gauges_of_copies_and_plans_return_to_zero() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_reaches_nobody_is_neither_ready_nor_believed() -> anyhow::Result<()> {
+async fn an_isolated_node_is_not_ready_and_clients_ignore_its_status() -> anyhow::Result<()> {
     let single = || {
         Cluster::start(ClusterOptions { nodes: 1, is_secure: false, ..ClusterOptions::default() })
     };
-    let mut cut_off = single().await?;
-    let spare = cut_off.add_spare("z1").await?;
-    cut_off.wait_node_ready(spare).await?;
-    cut_off.node(0).kill()?;
-    cut_off.wait_status(spare, "/readyz", 503).await?;
+    let mut isolated = single().await?;
+    let spare = isolated.add_spare("z1").await?;
+    isolated.wait_node_ready(spare).await?;
+    isolated.node(0).kill()?;
+    isolated.wait_status(spare, "/readyz", 503).await?;
 
     // This cluster stands in for the majority side of a network partition.
-    let well = single().await?;
+    let healthy = single().await?;
     let endpoints =
-        [cut_off.node(spare).client_address().parse()?, well.node(0).client_address().parse()?];
+        [isolated.node(spare).client_address().parse()?, healthy.node(0).client_address().parse()?];
     let client = kvapi::Client::new(&endpoints, kvapi::ClientOptions::default());
     for _ in 0..8 {
         ensure!(client.status().await?.availability.can_change_membership);
     }
-    well.finish()?;
-    cut_off.finish()
+    healthy.finish()?;
+    isolated.finish()
 }

@@ -20,10 +20,10 @@ const DAY_SECONDS: i64 = 86_400;
 async fn wait_line(cluster: &Cluster, topic: &str, text: &str) -> anyhow::Result<String> {
     wait_for(&format!("`check` to say {text:?}"), READY_DEADLINE, async || {
         let check = kvctl(cluster, &["check"]).await.map_err(|error| error.to_string())?;
-        let told = String::from_utf8_lossy(&check.stdout);
-        let words = told.split_whitespace().collect::<Vec<_>>().join(" ");
+        let stdout = String::from_utf8_lossy(&check.stdout);
+        let words = stdout.split_whitespace().collect::<Vec<_>>().join(" ");
         let line = words.split_once(&format!(" {topic} ")).map(|(_, line)| line.to_owned());
-        line.filter(|line| line.contains(text)).ok_or(told.into_owned())
+        line.filter(|line| line.contains(text)).ok_or(stdout.into_owned())
     })
     .await
 }
@@ -103,9 +103,9 @@ async fn the_timeout_can_be_raised_although_a_sync_takes_longer() -> anyhow::Res
     cluster.finish()
 }
 
-async fn answer(cluster: &Cluster, request: Request) -> anyhow::Result<Reply> {
+async fn send(cluster: &Cluster, request: Request) -> anyhow::Result<Reply> {
     match Wire::new(cluster.node(0).client_address()).exchange(&request, READY_DEADLINE).await {
-        Exchange::Answered(reply) if reply.status < 500 => Ok(reply),
+        Exchange::Responded(reply) if reply.status < 500 => Ok(reply),
         other => anyhow::bail!("{} {}: {other:?}", request.method, request.path),
     }
 }
@@ -113,18 +113,18 @@ async fn answer(cluster: &Cluster, request: Request) -> anyhow::Result<Reply> {
 /// Checks that relative and absolute expiry times are accurate.
 async fn check_expiry(cluster: &Cluster) -> anyhow::Result<()> {
     let at = now_ms()? + 3_600_000;
-    answer(cluster, Request::put(format!("/v1/kv/hour?ttl=@{at}"), "v".to_owned())).await?;
-    let read = answer(cluster, Request::get("/v1/kv/hour")).await?;
+    send(cluster, Request::put(format!("/v1/kv/hour?ttl=@{at}"), "v".to_owned())).await?;
+    let read = send(cluster, Request::get("/v1/kv/hour")).await?;
     let expires_ms = read.header("kv-expires-at").and_then(|it| it.parse::<u64>().ok());
     ensure!(expires_ms == Some(at), "expected expiry at {at}: {read:?}");
     let written_at = Instant::now();
-    answer(cluster, Request::put("/v1/kv/lock?ttl=2", "v".to_owned())).await?;
-    let status = answer(cluster, Request::get("/v1/kv/lock")).await?.status;
+    send(cluster, Request::put("/v1/kv/lock?ttl=2", "v".to_owned())).await?;
+    let status = send(cluster, Request::get("/v1/kv/lock")).await?.status;
     let elapsed = written_at.elapsed();
     ensure!(status == 200 || elapsed >= Duration::from_secs(2), "{status} after {elapsed:?}");
     hold(Duration::from_secs(3)).await;
     ensure!(
-        answer(cluster, Request::get("/v1/kv/lock")).await?.status == 404,
+        send(cluster, Request::get("/v1/kv/lock")).await?.status == 404,
         "the lock did not expire"
     );
     Ok(())
@@ -145,12 +145,12 @@ async fn expiry_is_right_after_all_clocks_were_a_day_ahead() -> anyhow::Result<(
     };
     restart(0).await?;
     let put = |key: &str| Request::put(format!("/v1/kv/{key}?ttl=600"), "v".to_owned());
-    let session = || answer(&cluster, Request::get("/v1/kv/session"));
-    answer(&cluster, put("session")).await?;
+    let session = || send(&cluster, Request::get("/v1/kv/session"));
+    send(&cluster, put("session")).await?;
 
     clock.shift(DAY_SECONDS)?;
     hold(Duration::from_secs(2)).await;
-    answer(&cluster, put("meanwhile")).await?;
+    send(&cluster, put("meanwhile")).await?;
     clock.shift(0)?;
     wait_line(&cluster, "clocks", "the jump was ignored").await?;
     ensure!(session().await?.status == 200, "a brief clock jump made a key expire");
@@ -158,7 +158,7 @@ async fn expiry_is_right_after_all_clocks_were_a_day_ahead() -> anyhow::Result<(
 
     // Nodes that start with a wrong clock cannot detect it.
     restart(DAY_SECONDS).await?;
-    answer(&cluster, put("meanwhile")).await?;
+    send(&cluster, put("meanwhile")).await?;
     ensure!(session().await?.status == 404, "a day has passed");
     clock.shift(0)?;
     wait_line(&cluster, "clocks", "1 partition").await?;

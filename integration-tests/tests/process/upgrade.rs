@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use integration_tests::cluster::{
-    Cluster, ClusterOptions, NO_PREVIOUS_PROGRAM, find_program, previous_program,
+    Cluster, ClusterOptions, NO_PREVIOUS_BINARY, find_binary, previous_binary,
 };
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
@@ -34,42 +34,42 @@ const NEWEST: u8 = Level::NEWEST.get();
 const LARGE_VALUE_BYTES: usize = 64 << 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_are_upgraded_one_by_one_under_load_and_may_go_back_until_it_is_finished()
--> anyhow::Result<()> {
-    let Some(old) = previous_program() else { return skip(NO_PREVIOUS_PROGRAM) };
+async fn a_rolling_upgrade_under_load_can_be_rolled_back_until_it_is_finished() -> anyhow::Result<()>
+{
+    let Some(old) = previous_binary() else { return skip(NO_PREVIOUS_BINARY) };
     Box::pin(check_rolling_upgrade(old)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_of_both_versions_begins_at_the_level_of_the_older() -> anyhow::Result<()> {
-    let Some(old) = previous_program() else { return skip(NO_PREVIOUS_PROGRAM) };
+async fn a_mixed_version_cluster_bootstraps_at_the_older_level() -> anyhow::Result<()> {
+    let Some(old) = previous_binary() else { return skip(NO_PREVIOUS_BINARY) };
     Box::pin(check_mixed_bootstrap(old)).await
 }
 
 mod from_b1dad7d {
-    use integration_tests::cluster::{NO_B1DAD7D_PROGRAM, b1dad7d_program};
+    use integration_tests::cluster::{NO_B1DAD7D_BINARY, b1dad7d_binary};
     use integration_tests::skip::skip;
 
     use super::{check_mixed_bootstrap, check_rolling_upgrade};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn nodes_are_upgraded_one_by_one_under_load_and_may_go_back_until_it_is_finished()
+    async fn a_rolling_upgrade_under_load_can_be_rolled_back_until_it_is_finished()
     -> anyhow::Result<()> {
-        let Some(old) = b1dad7d_program() else { return skip(NO_B1DAD7D_PROGRAM) };
+        let Some(old) = b1dad7d_binary() else { return skip(NO_B1DAD7D_BINARY) };
         Box::pin(check_rolling_upgrade(old)).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_cluster_of_both_versions_begins_at_the_level_of_the_older() -> anyhow::Result<()> {
-        let Some(old) = b1dad7d_program() else { return skip(NO_B1DAD7D_PROGRAM) };
+    async fn a_mixed_version_cluster_bootstraps_at_the_older_level() -> anyhow::Result<()> {
+        let Some(old) = b1dad7d_binary() else { return skip(NO_B1DAD7D_BINARY) };
         Box::pin(check_mixed_bootstrap(old)).await
     }
 }
 
 /// Upgrades a cluster under load, with a rollback before and after `kvctl upgrade finish`.
 async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
-    let new = find_program("kvnode", "KVNODE")?;
-    let options = ClusterOptions { program: Some(old.clone()), ..ClusterOptions::default() };
+    let new = find_binary("kvnode", "KVNODE")?;
+    let options = ClusterOptions { binary: Some(old.clone()), ..ClusterOptions::default() };
     let mut cluster = Cluster::start(options).await?;
     let old_level = newest_level_of(&cluster, 0).await?;
     let ledger = Arc::new(Ledger::default());
@@ -108,7 +108,7 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
 
     if old_level < NEWEST {
         check_rollback_is_rejected(&cluster, 2, &old).await?;
-        cluster.node(2).set_program(&new);
+        cluster.node(2).set_binary(&new);
         cluster.restart(2).await?;
     } else {
         restart_with(&mut cluster, 2, &old).await?;
@@ -124,13 +124,13 @@ async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
 
 /// Bootstraps a cluster with two current nodes and one old node.
 async fn check_mixed_bootstrap(old: PathBuf) -> anyhow::Result<()> {
-    let cluster = Cluster::start_unfounded(ClusterOptions::default()).await?;
+    let cluster = Cluster::start_without_bootstrap(ClusterOptions::default()).await?;
     cluster.node(2).terminate(STOP_DEADLINE).await?;
-    cluster.node(2).set_program(&old);
+    cluster.node(2).set_binary(&old);
     cluster.node(2).start()?;
     cluster.wait_status(2, "/livez", 200).await?;
     let old_level = newest_level_of(&cluster, 2).await?;
-    cluster.found().await?;
+    cluster.bootstrap().await?;
     cluster.wait_ready().await?;
     let level = cluster.status(0).await?.feature_level;
     ensure!(level == old_level, "the cluster has level {level}, the older node {old_level}");
@@ -140,9 +140,9 @@ async fn check_mixed_bootstrap(old: PathBuf) -> anyhow::Result<()> {
     cluster.finish()
 }
 
-async fn restart_with(cluster: &mut Cluster, node: usize, program: &Path) -> anyhow::Result<()> {
+async fn restart_with(cluster: &mut Cluster, node: usize, binary: &Path) -> anyhow::Result<()> {
     cluster.node(node).terminate(STOP_DEADLINE).await?;
-    cluster.node(node).set_program(program);
+    cluster.node(node).set_binary(binary);
     cluster.restart(node).await
 }
 
@@ -152,7 +152,7 @@ async fn newest_level_of(cluster: &Cluster, node: usize) -> anyhow::Result<u8> {
     struct Version {
         feature_levels: Vec<u8>,
     }
-    let version: Version = serde_json::from_slice(&cluster.ask(node, "/version").await?)?;
+    let version: Version = serde_json::from_slice(&cluster.http_get(node, "/version").await?)?;
     version.feature_levels.into_iter().max().context("the node supports no feature level")
 }
 
@@ -189,9 +189,9 @@ async fn check_rollback_is_rejected(
 ) -> anyhow::Result<()> {
     let node = cluster.node(node);
     node.terminate(STOP_DEADLINE).await?;
-    node.set_program(old);
+    node.set_binary(old);
     node.start()?;
-    let ended = node.ended(STOP_DEADLINE).await?;
+    let ended = node.wait_exit(STOP_DEADLINE).await?;
     let log = node.log();
     let last = log.lines().last().context("the log is empty")?;
     ensure!(ended.code() == Some(EXIT_NEWER_LEVEL), "it ended with {ended}: {last}");

@@ -92,9 +92,9 @@ async fn open_new_and_resumed_watches_continue_while_partitions_have_no_majority
     let dead = partitions.values().next().context("no partition")?.1[..2].to_vec();
     let alive: Vec<usize> = (0..5).filter(|node| !dead.contains(node)).collect();
     let is_lost = |owners: &[usize]| dead.iter().all(|it| owners.contains(it));
-    let sick_partitions: Vec<u32> =
+    let lost_partitions: Vec<u32> =
         partitions.iter().filter(|(_, (_, owners))| is_lost(owners)).map(|it| it.0.get()).collect();
-    let (sick, healthy): (Vec<_>, Vec<_>) =
+    let (unhealthy, healthy): (Vec<_>, Vec<_>) =
         partitions.into_values().partition(|(_, owners)| is_lost(owners));
     ensure!(!healthy.is_empty());
 
@@ -120,21 +120,21 @@ async fn open_new_and_resumed_watches_continue_while_partitions_have_no_majority
     let status = check().header("KV-Partial-Resume", "true").send().await?.status();
     ensure!(status == 200, "a client that accepts a partial resume got {status}");
 
-    let once = PutOptions { once: true, ..PutOptions::default() };
+    let idempotent = PutOptions { once: true, ..PutOptions::default() };
     let event = |key: &str| format!("\"value\":\"{key}\"");
-    for (keys, is_sick) in [(&healthy, false), (&sick, true)] {
-        if is_sick {
+    for (keys, is_unhealthy) in [(&healthy, false), (&unhealthy, true)] {
+        if is_unhealthy {
             dead.iter().try_for_each(|node| cluster.node(*node).start())?;
             cluster.wait_ready().await?;
         }
         for (key, _) in keys {
-            client.put(key.as_bytes(), key.clone().into(), &once).await?;
+            client.put(key.as_bytes(), key.clone().into(), &idempotent).await?;
             for watch in &mut watches {
                 watch.read_until(&event(key), 0).await?;
             }
         }
         // Progress continues too, and names the partitions without a majority.
-        let unavailable = if is_sick { &[][..] } else { &sick_partitions };
+        let unavailable = if is_unhealthy { &[][..] } else { &lost_partitions };
         for watch in &mut watches {
             let last = watch.received.rfind("event: put").context("no event")?;
             watch
@@ -150,7 +150,10 @@ async fn open_new_and_resumed_watches_continue_while_partitions_have_no_majority
     })
     .await?;
     for Watch { received, .. } in &watches {
-        ensure!(received.matches("event: put").count() == healthy.len() + sick.len(), "{received}");
+        ensure!(
+            received.matches("event: put").count() == healthy.len() + unhealthy.len(),
+            "{received}"
+        );
     }
     cluster.finish()
 }

@@ -17,9 +17,9 @@ use crate::kv::Health;
 use crate::problem::{Outcome, Problem, ProblemCode, Retry};
 
 /// Number of consecutive redirects that are followed without backoff. The limit is needed because two nodes may name each other during a leader change.
-const REDIRECTS_AT_ONCE_MAX: u32 = 2;
+const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
 /// Upper limit of the time reserved for a response to travel back. The margin is this or a tenth of the client's deadline, whichever is less, and is subtracted from the timeout that is sent to the node. No retry starts with less than twice the margin left, because a late response would turn a write that was certainly not applied into an unknown outcome.
-const ANSWER_MARGIN_MAX: Duration = Duration::from_millis(250);
+const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(250);
 
 /// A call's effect on the data, which determines whether it can be retried after an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(super) enum Effect {
     /// A write that must not be retried after an unknown outcome.
     Write,
     /// A write that is applied at most once, however often it is sent.
-    Once,
+    IdempotentWrite,
 }
 
 /// The destination of a call.
@@ -73,34 +73,34 @@ pub(super) struct EarlierUnknown;
 enum Verdict {
     Done(Response<Bytes>),
     Failed(ClientError),
-    Again(Problem, Again),
+    Retry(Problem, RetryAction),
 }
 
 /// How to retry after a rejection.
-enum Again {
+enum RetryAction {
     /// Follow the leader hint in the problem document.
-    Redirected,
+    Redirect,
     /// Try another node after this delay.
-    Elsewhere(Duration),
+    OtherNode(Duration),
     /// Try another node immediately, if there is one. A spare that has just started does not know its cluster yet.
-    ElsewhereAtOnce,
+    OtherNodeImmediately,
     /// Try the same node after this delay.
-    Here(Duration),
+    SameNode(Duration),
 }
 
 /// The state of a call across its attempts.
-struct Progress {
+struct CallState {
     started: Instant,
     deadline: Instant,
-    answer_margin: Duration,
+    response_margin: Duration,
     /// Nodes to skip until all others have been tried.
     avoided: Vec<Arc<str>>,
     backoff: Duration,
     redirects: u32,
     /// The last rejection. It takes precedence over `transport_error`.
-    refusal: Option<Box<Problem>>,
+    rejection: Option<Box<Problem>>,
     /// Why the last unanswered attempt got no response.
-    silence: Option<String>,
+    transport_error: Option<String>,
     /// Whether an earlier attempt may have been applied.
     is_unknown: bool,
 }
@@ -110,76 +110,78 @@ impl Client {
     pub(super) async fn call(&self, call: &Call) -> Result<Response<Bytes>, ClientError> {
         let options = &self.shared.options;
         let started = Instant::now();
-        let mut progress = Progress {
+        let mut state = CallState {
             started,
             deadline: started + self.deadline,
-            answer_margin: ANSWER_MARGIN_MAX.min(self.deadline / 10),
-            avoided: self.avoided_at_first(call, started),
+            response_margin: RESPONSE_MARGIN_MAX.min(self.deadline / 10),
+            avoided: self.initially_avoided(call, started),
             backoff: options.backoff_min,
             redirects: 0,
-            refusal: None,
-            silence: None,
+            rejection: None,
+            transport_error: None,
             is_unknown: false,
         };
         loop {
             let routes = self.routes();
-            let Some(choice) = self.choose(call, routes.as_deref(), &progress.avoided) else {
-                if progress.is_not_founded() {
-                    return Err(progress.give_up());
+            let Some(choice) = self.choose(call, routes.as_deref(), &state.avoided) else {
+                if state.is_not_bootstrapped() {
+                    return Err(state.final_error());
                 }
-                progress.avoided.clear();
-                self.pause(&mut progress, Duration::ZERO).await?;
+                state.avoided.clear();
+                self.back_off(&mut state, Duration::ZERO).await?;
                 continue;
             };
             let pool = self.shared.pool(&choice.authority)?;
-            let mut request = bind(call, &choice, routes.as_deref(), progress.patience());
+            let mut request =
+                build_request(call, &choice, routes.as_deref(), state.server_timeout());
             request.headers_mut().extend(self.claim.map(|claim| (KV_CLAIM, claim.header())));
             self.add_pin(request.headers_mut());
             let deadline = match call.effect {
-                Effect::Read | Effect::Once => {
-                    progress.attempt_deadline(self.attempt_timeout(call))
+                Effect::Read | Effect::IdempotentWrite => {
+                    state.attempt_deadline(self.attempt_timeout(call))
                 }
-                Effect::Write => progress.deadline,
+                Effect::Write => state.deadline,
             };
             match exchange(&pool, &request, options.connect_timeout, deadline).await {
-                Exchange::Answered(answer) => {
-                    self.notice_epoch(&answer, &choice.authority);
-                    match judge(call, &choice.authority, answer) {
-                        Verdict::Done(mut answer) => {
-                            if progress.is_unknown {
-                                answer.extensions_mut().insert(EarlierUnknown);
+                Exchange::Responded(response) => {
+                    self.check_epoch(&response, &choice.authority);
+                    match classify(call, &choice.authority, response) {
+                        Verdict::Done(mut response) => {
+                            if state.is_unknown {
+                                response.extensions_mut().insert(EarlierUnknown);
                             }
-                            self.learn_server(call, routes.as_deref(), &answer);
-                            return Ok(answer);
+                            self.learn_serving_node(call, routes.as_deref(), &response);
+                            return Ok(response);
                         }
-                        Verdict::Failed(error) => return Err(progress.failed(error)),
-                        Verdict::Again(problem, again) => {
-                            progress.is_unknown |=
-                                call.effect == Effect::Once && problem.outcome == Outcome::Unknown;
-                            let wait = self.follow(call, &choice, &problem, again, &mut progress);
-                            progress.refusal = Some(Box::new(problem));
+                        Verdict::Failed(error) => return Err(state.permanent_error(error)),
+                        Verdict::Retry(problem, action) => {
+                            state.is_unknown |= call.effect == Effect::IdempotentWrite
+                                && problem.outcome == Outcome::Unknown;
+                            let wait =
+                                self.prepare_retry(call, &choice, &problem, action, &mut state);
+                            state.rejection = Some(Box::new(problem));
                             if let Some(wait) = wait {
-                                self.pause(&mut progress, wait).await?;
+                                self.back_off(&mut state, wait).await?;
                             }
                         }
                     }
                 }
                 Exchange::NotSent(reason) => {
                     self.note_unreachable(&choice.authority);
-                    self.give_up_on(call, &choice.authority);
-                    progress.avoided.push(choice.authority);
-                    progress.silence = Some(reason);
-                    progress.check_time(Instant::now())?;
+                    self.forget_leader(call, &choice.authority);
+                    state.avoided.push(choice.authority);
+                    state.transport_error = Some(reason);
+                    state.check_time(Instant::now())?;
                     self.refresh_in_background(None);
                 }
                 Exchange::Broken(reason) => match call.effect {
                     Effect::Write => return Err(ClientError::Unknown { reason }),
-                    Effect::Read | Effect::Once => {
-                        progress.is_unknown |= call.effect == Effect::Once;
-                        self.give_up_on(call, &choice.authority);
-                        progress.avoided.push(choice.authority);
-                        progress.silence = Some(reason);
-                        self.pause(&mut progress, Duration::ZERO).await?;
+                    Effect::Read | Effect::IdempotentWrite => {
+                        state.is_unknown |= call.effect == Effect::IdempotentWrite;
+                        self.forget_leader(call, &choice.authority);
+                        state.avoided.push(choice.authority);
+                        state.transport_error = Some(reason);
+                        self.back_off(&mut state, Duration::ZERO).await?;
                     }
                 },
             }
@@ -196,7 +198,7 @@ impl Client {
         }
     }
 
-    fn avoided_at_first(&self, call: &Call, now: Instant) -> Vec<Arc<str>> {
+    fn initially_avoided(&self, call: &Call, now: Instant) -> Vec<Arc<str>> {
         const SKIPPED_FOR: Duration = Duration::from_secs(10);
         let mut avoided = call.avoided.clone();
         if matches!(call.target, Target::Key(_)) {
@@ -218,39 +220,39 @@ impl Client {
     }
 
     /// Updates the routes after a rejection. Returns the minimum delay before the next attempt, or `None` to retry immediately.
-    fn follow(
+    fn prepare_retry(
         &self,
         call: &Call,
         choice: &Choice,
         problem: &Problem,
-        again: Again,
-        progress: &mut Progress,
+        action: RetryAction,
+        state: &mut CallState,
     ) -> Option<Duration> {
-        match again {
-            Again::Here(wait) => Some(wait),
-            Again::Elsewhere(wait) => {
-                self.give_up_on(call, &choice.authority);
-                progress.avoided.push(Arc::clone(&choice.authority));
+        match action {
+            RetryAction::SameNode(wait) => Some(wait),
+            RetryAction::OtherNode(wait) => {
+                self.forget_leader(call, &choice.authority);
+                state.avoided.push(Arc::clone(&choice.authority));
                 Some(wait)
             }
-            Again::ElsewhereAtOnce => {
-                self.give_up_on(call, &choice.authority);
-                progress.avoided.push(Arc::clone(&choice.authority));
+            RetryAction::OtherNodeImmediately => {
+                self.forget_leader(call, &choice.authority);
+                state.avoided.push(Arc::clone(&choice.authority));
                 None
             }
-            Again::Redirected => {
-                self.give_up_on(call, &choice.authority);
-                let learned = self.learn_named(call, problem);
+            RetryAction::Redirect => {
+                self.forget_leader(call, &choice.authority);
+                let learned = self.learn_leader_hint(call, problem);
                 let is_new = learned.is_some_and(|leader| {
-                    leader != choice.authority && !progress.avoided.contains(&leader)
+                    leader != choice.authority && !state.avoided.contains(&leader)
                 });
-                progress.redirects += 1;
-                if is_new && progress.redirects <= REDIRECTS_AT_ONCE_MAX {
+                state.redirects += 1;
+                if is_new && state.redirects <= IMMEDIATE_REDIRECTS_MAX {
                     return None;
                 }
-                progress.redirects = 0;
+                state.redirects = 0;
                 if !is_new {
-                    progress.avoided.push(Arc::clone(&choice.authority));
+                    state.avoided.push(Arc::clone(&choice.authority));
                 }
                 Some(Duration::ZERO)
             }
@@ -278,15 +280,15 @@ impl Client {
         {
             let partition = routes.ring().partition_bits().partition_of(hash);
             if self.is_spread(call) {
-                let address = |place: usize| routes.nodes()[place].client_address.as_str();
+                let address = |index: usize| routes.nodes()[index].client_address.as_str();
                 let replicas = routes.live_owners(partition).map(address);
                 let replicas: Vec<_> = replicas.filter(|address| !is_avoided(address)).collect();
-                if let Some(place) = (jitter(u64::MAX) as usize).checked_rem(replicas.len()) {
-                    return Some(Choice { authority: replicas[place].into(), is_direct: false });
+                if let Some(index) = (jitter(u64::MAX) as usize).checked_rem(replicas.len()) {
+                    return Some(Choice { authority: replicas[index].into(), is_direct: false });
                 }
             }
             let leader_first = routes.leader(partition).into_iter().chain(routes.owners(partition));
-            let mut addresses = leader_first.map(|place| &routes.nodes()[place].client_address);
+            let mut addresses = leader_first.map(|index| &routes.nodes()[index].client_address);
             if let Some(address) = addresses.find(|address| !is_avoided(address)) {
                 return Some(Choice { authority: Arc::from(address.as_str()), is_direct: true });
             }
@@ -294,18 +296,18 @@ impl Client {
         let endpoints = self.shared.endpoints.iter().map(|endpoint| endpoint.authority().as_ref());
         let nodes = routes.map_or(&[][..], RouteTable::nodes);
         let known = nodes.iter().map(|node| node.client_address.as_str());
-        let mut free: Vec<&str> = endpoints.filter(|address| !is_avoided(address)).collect();
+        let mut candidates: Vec<&str> = endpoints.filter(|address| !is_avoided(address)).collect();
         // Skip endpoints that are down: a hung node would use up half of the call's deadline.
         let is_down = |address: &&str| {
             nodes.iter().any(|it| it.health == Health::Down && it.client_address == *address)
         };
-        if !free.iter().all(is_down) {
-            free.retain(|address| !is_down(address));
+        if !candidates.iter().all(is_down) {
+            candidates.retain(|address| !is_down(address));
         }
         let spread = jitter(u64::MAX) as usize;
-        let authority = match free.len() {
+        let authority = match candidates.len() {
             0 => known.into_iter().find(|address| !is_avoided(address))?,
-            count => free[spread % count],
+            count => candidates[spread % count],
         };
         Some(Choice { authority: Arc::from(authority), is_direct: false })
     }
@@ -316,11 +318,11 @@ impl Client {
     }
 
     /// Backs off before the next attempt. Fails the call if too little time would remain.
-    async fn pause(&self, progress: &mut Progress, at_least: Duration) -> Result<(), ClientError> {
-        let delay = jittered(progress.backoff);
-        progress.backoff = (progress.backoff * 2).min(self.shared.options.backoff_max);
+    async fn back_off(&self, state: &mut CallState, at_least: Duration) -> Result<(), ClientError> {
+        let delay = jittered(state.backoff);
+        state.backoff = (state.backoff * 2).min(self.shared.options.backoff_max);
         let until = Instant::now() + delay.max(at_least);
-        progress.check_time(until)?;
+        state.check_time(until)?;
         tokio::time::sleep_until(until).await;
         Ok(())
     }
@@ -335,75 +337,80 @@ impl Client {
     }
 
     /// Removes the node as the partition's cached leader, after it failed to serve the call.
-    fn give_up_on(&self, call: &Call, authority: &str) {
+    fn forget_leader(&self, call: &Call, authority: &str) {
         if let Some((routes, partition)) = self.partition_of(call)
-            && let Some(place) = routes.node_by_address(authority)
+            && let Some(index) = routes.node_by_address(authority)
         {
-            routes.forget(partition, place);
+            routes.forget(partition, index);
         }
     }
 
     /// Caches the leader that a rejection names, and returns its address.
-    fn learn_named(&self, call: &Call, problem: &Problem) -> Option<Arc<str>> {
+    fn learn_leader_hint(&self, call: &Call, problem: &Problem) -> Option<Arc<str>> {
         let (routes, partition) = self.partition_of(call)?;
         let leader = problem.leader.as_ref()?;
-        let place = routes
+        let index = routes
             .node_by_name(leader.name.as_str())
             .or_else(|| routes.node_by_address(&leader.client_address))?;
-        routes.learn(partition, place);
-        Some(Arc::from(routes.nodes()[place].client_address.as_str()))
+        routes.learn(partition, index);
+        Some(Arc::from(routes.nodes()[index].client_address.as_str()))
     }
 
-    fn learn_server(&self, call: &Call, routes: Option<&RouteTable>, answer: &Response<Bytes>) {
+    fn learn_serving_node(
+        &self,
+        call: &Call,
+        routes: Option<&RouteTable>,
+        response: &Response<Bytes>,
+    ) {
         let learns = call.learns_leader && !self.is_spread(call);
         let (Target::Key(hash), Some(routes), true) = (&call.target, routes, learns) else {
             return;
         };
-        let server = answer.headers().get(KV_SERVED_BY).and_then(|name| name.to_str().ok());
-        if let Some(place) = server.and_then(|name| routes.node_by_name(name)) {
-            routes.learn(routes.ring().partition_bits().partition_of(*hash), place);
+        let server = response.headers().get(KV_SERVED_BY).and_then(|name| name.to_str().ok());
+        if let Some(index) = server.and_then(|name| routes.node_by_name(name)) {
+            routes.learn(routes.ring().partition_bits().partition_of(*hash), index);
         }
     }
 
     /// Refreshes the ring in the background if the responding node has a newer epoch.
-    fn notice_epoch(&self, answer: &Response<Bytes>, authority: &Arc<str>) {
-        let Some(theirs) = epoch_of(answer.headers()) else {
+    fn check_epoch(&self, response: &Response<Bytes>, authority: &Arc<str>) {
+        let Some(remote_epoch) = epoch_of(response.headers()) else {
             return;
         };
-        let ours = self.routes().map_or(Epoch::ZERO, |routes| routes.epoch());
-        if theirs > ours {
+        let local_epoch = self.routes().map_or(Epoch::ZERO, |routes| routes.epoch());
+        if remote_epoch > local_epoch {
             self.refresh_in_background(Some(Arc::clone(authority)));
         }
     }
 }
 
-impl Progress {
+impl CallState {
     /// Returns the `KV-Timeout-Ms` for a request that is sent now: the remaining time minus the response margin.
-    fn patience(&self) -> Duration {
+    fn server_timeout(&self) -> Duration {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        left.saturating_sub(self.answer_margin)
+        left.saturating_sub(self.response_margin)
     }
 
     /// Returns the deadline of one attempt. If too little time would remain for another attempt, this attempt gets all the remaining time, so that its response is not missed.
     fn attempt_deadline(&self, timeout: Duration) -> Instant {
         let end = Instant::now() + timeout;
-        let next_at_least = self.backoff + self.answer_margin * 2 + timeout / 4;
+        let next_at_least = self.backoff + self.response_margin * 2 + timeout / 4;
         if end + next_at_least < self.deadline { end } else { self.deadline }
     }
 
-    fn is_not_founded(&self) -> bool {
-        let code = self.refusal.as_ref().map(|problem| problem.code);
+    fn is_not_bootstrapped(&self) -> bool {
+        let code = self.rejection.as_ref().map(|problem| problem.code);
         code == Some(ProblemCode::ClusterNotInitialised)
     }
 
     /// Fails the call if a request sent at `send_at` would leave too little time for its response.
-    fn check_time(&mut self, then: Instant) -> Result<(), ClientError> {
-        let is_early = then + self.answer_margin * 2 < self.deadline;
-        if is_early { Ok(()) } else { Err(self.give_up()) }
+    fn check_time(&mut self, send_at: Instant) -> Result<(), ClientError> {
+        let has_time = send_at + self.response_margin * 2 < self.deadline;
+        if has_time { Ok(()) } else { Err(self.final_error()) }
     }
 
     /// Converts a permanent rejection to the call's error. Rejections for access or disk space cover only the last attempt, so an earlier unknown outcome stays unknown.
-    fn failed(&self, error: ClientError) -> ClientError {
+    fn permanent_error(&self, error: ClientError) -> ClientError {
         let ClientError::Problem(problem) = &error else { return error };
         let concerns_this_attempt = matches!(
             problem.code,
@@ -420,53 +427,53 @@ impl Progress {
         }
     }
 
-    fn give_up(&mut self) -> ClientError {
+    fn final_error(&mut self) -> ClientError {
         if self.is_unknown {
-            let refusal = self.refusal.take().map(|refusal| match refusal.outcome {
-                Outcome::Unknown => refusal.detail,
+            let rejection = self.rejection.take().map(|rejection| match rejection.outcome {
+                Outcome::Unknown => rejection.detail,
                 _ => format!(
                     "one attempt may have been applied, and a retry failed: {}",
-                    without_leader(refusal).detail
+                    without_leader(rejection).detail
                 ),
             });
-            let last = refusal.or(self.silence.take());
+            let last = rejection.or(self.transport_error.take());
             return ClientError::Unknown { reason: last.unwrap_or_default() };
         }
-        if let Some(refusal) = self.refusal.take() {
-            return ClientError::Problem(without_leader(refusal));
+        if let Some(rejection) = self.rejection.take() {
+            return ClientError::Problem(without_leader(rejection));
         }
-        let last = self.silence.take().unwrap_or_else(|| "no more nodes to try".to_owned());
+        let last = self.transport_error.take().unwrap_or_else(|| "no more nodes to try".to_owned());
         ClientError::Unreachable { waited: self.started.elapsed(), last }
     }
 }
 
 /// Converts a final `NotLeader` without a leader hint to `NoLeader`: if no node could name a leader before the deadline, the partition has none.
-fn without_leader(refusal: Box<Problem>) -> Box<Problem> {
-    if refusal.code != ProblemCode::NotLeader || refusal.leader.is_some() {
-        return refusal;
+fn without_leader(rejection: Box<Problem>) -> Box<Problem> {
+    if rejection.code != ProblemCode::NotLeader || rejection.leader.is_some() {
+        return rejection;
     }
     let partition =
-        refusal.partition.map_or("the partition".to_owned(), |it| format!("partition {it}"));
+        rejection.partition.map_or("the partition".to_owned(), |it| format!("partition {it}"));
     let detail = format!("{partition} has no reachable leader");
-    let facts = Problem::new(ProblemCode::NoLeader, detail).with_hint("kvctl status");
-    Box::new(Problem { epoch: refusal.epoch, partition: refusal.partition, ..facts })
+    let problem = Problem::new(ProblemCode::NoLeader, detail).with_hint("kvctl status");
+    Box::new(Problem { epoch: rejection.epoch, partition: rejection.partition, ..problem })
 }
 
 /// Decides whether a response completes the call, fails it, or leads to a retry. A write without an idempotency key is retried only after `not_applied` and `safe`.
-fn judge(call: &Call, authority: &str, answer: Response<Bytes>) -> Verdict {
-    let status = answer.status();
+fn classify(call: &Call, authority: &str, response: Response<Bytes>) -> Verdict {
+    let status = response.status();
     let is_absent = call.method == Method::HEAD && status == StatusCode::NOT_FOUND;
     if status.is_success() || status == StatusCode::NOT_MODIFIED || is_absent {
-        return Verdict::Done(answer);
+        return Verdict::Done(response);
     }
-    let Some(problem) = problem_of(&answer) else {
+    let Some(problem) = problem_of(&response) else {
         let reason = format!("status {status} without a problem document");
         let node = authority.to_owned();
         return Verdict::Failed(match (call.effect, status.is_server_error()) {
-            (Effect::Write | Effect::Once, true) => {
+            (Effect::Write | Effect::IdempotentWrite, true) => {
                 ClientError::Unknown { reason: format!("{node}: {reason}") }
             }
-            (Effect::Write | Effect::Once | Effect::Read, _) => {
+            (Effect::Write | Effect::IdempotentWrite | Effect::Read, _) => {
                 ClientError::Unexpected { node, reason }
             }
         });
@@ -478,29 +485,31 @@ fn judge(call: &Call, authority: &str, answer: Response<Bytes>) -> Verdict {
     }
     // A missing key is a valid result, and the node that served it should be cached as the leader.
     if problem.code == ProblemCode::NotFound {
-        return Verdict::Done(answer);
+        return Verdict::Done(response);
     }
-    let wait = retry_after(answer.headers());
+    let wait = retry_after(response.headers());
     let is_safe = problem.outcome == Outcome::NotApplied && problem.retry == Retry::Safe;
     match problem.code {
-        ProblemCode::OutcomeUnknown => Verdict::Again(problem, Again::Elsewhere(wait)),
+        ProblemCode::OutcomeUnknown => Verdict::Retry(problem, RetryAction::OtherNode(wait)),
         _ if !is_safe => Verdict::Failed(ClientError::Problem(Box::new(problem))),
-        ProblemCode::NotLeader => Verdict::Again(problem, Again::Redirected),
-        ProblemCode::ClusterNotInitialised => Verdict::Again(problem, Again::ElsewhereAtOnce),
+        ProblemCode::NotLeader => Verdict::Retry(problem, RetryAction::Redirect),
+        ProblemCode::ClusterNotInitialised => {
+            Verdict::Retry(problem, RetryAction::OtherNodeImmediately)
+        }
         // A full disk needs an operator, so fail immediately instead of retrying.
         ProblemCode::DiskFull => Verdict::Failed(ClientError::Problem(Box::new(problem))),
         ProblemCode::Overloaded | ProblemCode::RateLimited => {
-            Verdict::Again(problem, Again::Here(wait))
+            Verdict::Retry(problem, RetryAction::SameNode(wait))
         }
-        _ => Verdict::Again(problem, Again::Elsewhere(wait)),
+        _ => Verdict::Retry(problem, RetryAction::OtherNode(wait)),
     }
 }
 
-fn bind(
+fn build_request(
     call: &Call,
     choice: &Choice,
     routes: Option<&RouteTable>,
-    patience: Duration,
+    server_timeout: Duration,
 ) -> Request<Bytes> {
     let mut request = Request::new(call.body.clone());
     *request.method_mut() = call.method.clone();
@@ -509,7 +518,7 @@ fn bind(
     if let Some(routes) = routes {
         request.headers_mut().insert(KV_RING_EPOCH, HeaderValue::from(routes.epoch().get()));
     }
-    let milliseconds = u64::try_from(patience.as_millis()).unwrap_or(u64::MAX).max(1);
+    let milliseconds = u64::try_from(server_timeout.as_millis()).unwrap_or(u64::MAX).max(1);
     request.headers_mut().insert(KV_TIMEOUT_MS, HeaderValue::from(milliseconds));
     if choice.is_direct {
         request.headers_mut().insert(KV_ROUTE, HeaderValue::from_static("direct"));
@@ -524,12 +533,12 @@ pub(super) fn epoch_of(headers: &HeaderMap) -> Option<Epoch> {
 }
 
 /// Parses the response as a problem document, if it has that content type.
-pub(super) fn problem_of(answer: &Response<Bytes>) -> Option<Problem> {
-    let content_type = answer.headers().get(header::CONTENT_TYPE)?.to_str().ok()?;
+pub(super) fn problem_of(response: &Response<Bytes>) -> Option<Problem> {
+    let content_type = response.headers().get(header::CONTENT_TYPE)?.to_str().ok()?;
     if !content_type.starts_with(CONTENT_TYPE_PROBLEM) {
         return None;
     }
-    serde_json::from_slice(answer.body()).ok()
+    serde_json::from_slice(response.body()).ok()
 }
 
 fn retry_after(headers: &HeaderMap) -> Duration {

@@ -57,21 +57,21 @@ impl Client {
             path.push_str(&format!("&bytes_per_second={rate}"));
         }
         *request.uri_mut() = uri(&path)?;
-        pool.address(request.headers_mut());
+        pool.add_headers(request.headers_mut());
         self.add_pin(request.headers_mut());
         // Give the node 90% of the deadline, so that its error response arrives in time.
-        let patience = u64::try_from(self.deadline.as_millis() * 9 / 10).unwrap_or(u64::MAX);
-        request.headers_mut().insert(KV_TIMEOUT_MS, HeaderValue::from(patience.max(1)));
-        let asked = async {
+        let timeout_ms = u64::try_from(self.deadline.as_millis() * 9 / 10).unwrap_or(u64::MAX);
+        request.headers_mut().insert(KV_TIMEOUT_MS, HeaderValue::from(timeout_ms.max(1)));
+        let send = async {
             let mut connection = pool.dial(options.connect_timeout).await?;
-            let answer = connection.send_request(request).await;
-            Ok::<_, String>((answer.map_err(|error| error.to_string())?, connection))
+            let response = connection.send_request(request).await;
+            Ok::<_, String>((response.map_err(|error| error.to_string())?, connection))
         };
-        let (answer, connection) = match timeout(self.deadline, asked).await {
-            Ok(answered) => answered.map_err(unreachable)?,
+        let (response, connection) = match timeout(self.deadline, send).await {
+            Ok(result) => result.map_err(unreachable)?,
             Err(_) => return Err(unreachable(format!("{address}: request timed out"))),
         };
-        let (status, mut body) = (answer.status(), answer.into_body());
+        let (status, mut body) = (response.status(), response.into_body());
         let node = address.to_owned();
         if status != StatusCode::OK {
             let text =
@@ -88,8 +88,8 @@ impl Client {
             if let Some(end) = line.iter().position(|byte| *byte == b'\n') {
                 break end;
             }
-            match piece(&mut body, &node).await? {
-                Some(piece) if line.len() <= HEAD_BYTES_MAX => line.extend_from_slice(&piece),
+            match chunk(&mut body, &node).await? {
+                Some(chunk) if line.len() <= HEAD_BYTES_MAX => line.extend_from_slice(&chunk),
                 Some(_) | None => {
                     let reason = "the response has no header line".to_owned();
                     return Err(ClientError::Unexpected { node, reason });
@@ -116,7 +116,7 @@ impl Client {
             uri: uri(&format!("{CONTENTS_PATH}?above={above}"))?,
             headers: HeaderMap::new(),
             body: records,
-            effect: Effect::Once,
+            effect: Effect::IdempotentWrite,
             target: Target::Any,
             learns_leader: false,
             avoided: Vec::new(),
@@ -133,12 +133,12 @@ impl Contents {
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         match self.first.take() {
             Some(first) if !first.is_empty() => Ok(Some(first)),
-            Some(_) | None => piece(&mut self.body, &self.node).await,
+            Some(_) | None => chunk(&mut self.body, &self.node).await,
         }
     }
 }
 
-async fn piece(body: &mut Incoming, node: &str) -> Result<Option<Bytes>, ClientError> {
+async fn chunk(body: &mut Incoming, node: &str) -> Result<Option<Bytes>, ClientError> {
     let started = Instant::now();
     let broken = |last: String| ClientError::Unreachable {
         waited: started.elapsed(),

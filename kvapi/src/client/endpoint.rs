@@ -61,8 +61,8 @@ impl FromStr for Endpoint {
         let text = text.trim();
         let malformed = || EndpointError::Malformed { text: text.to_owned() };
         let schemes = [("http://", Scheme::Http), ("https://", Scheme::Https)];
-        let said = schemes.iter().find_map(|(name, it)| Some((text.strip_prefix(name)?, *it)));
-        let (rest, scheme) = said.map_or((text, None), |(rest, scheme)| (rest, Some(scheme)));
+        let prefixed = schemes.iter().find_map(|(name, it)| Some((text.strip_prefix(name)?, *it)));
+        let (rest, scheme) = prefixed.map_or((text, None), |(rest, scheme)| (rest, Some(scheme)));
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         let authority: http::uri::Authority = rest.parse().map_err(|_| malformed())?;
         let has_port = authority.port_u16().is_some_and(|port| port > 0);

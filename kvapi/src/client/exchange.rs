@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use super::pool::{Connection, NodePool};
 
 /// Maximum size of a response body. It exceeds the largest value and any ring document.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of connections to try for one request, if the node has already closed them.
 const STALE_CONNECTIONS_MAX: usize = 8;
 
@@ -20,7 +20,7 @@ const STALE_CONNECTIONS_MAX: usize = 8;
 #[derive(Debug)]
 pub(super) enum Exchange {
     /// The node responded.
-    Answered(Response<Bytes>),
+    Responded(Response<Bytes>),
     /// No byte of the request was sent.
     NotSent(String),
     /// The request may have been sent, in part or in full, but no complete response arrived.
@@ -46,7 +46,7 @@ pub(super) async fn exchange(
             }
         };
         match send(pool, connection, request, deadline).await {
-            Some(ended) => return ended,
+            Some(result) => return result,
             None => continue,
         }
     }
@@ -64,9 +64,9 @@ async fn send(
     if !matches!(timeout_at(deadline, ready).await, Ok(Ok(()))) {
         return None;
     }
-    let answer =
+    let response =
         match timeout_at(deadline, connection.try_send_request(outgoing(pool, request))).await {
-            Ok(Ok(answer)) => answer,
+            Ok(Ok(response)) => response,
             Ok(Err(mut error)) => {
                 // hyper returns the request only if it was never written to the connection.
                 if error.take_message().is_some() {
@@ -76,8 +76,8 @@ async fn send(
             }
             Err(_) => return Some(broken(pool, "no response before the deadline")),
         };
-    let (head, body) = answer.into_parts();
-    let body = Limited::new(body, ANSWER_BYTES_MAX).collect();
+    let (head, body) = response.into_parts();
+    let body = Limited::new(body, RESPONSE_BYTES_MAX).collect();
     let body = match timeout_at(deadline, body).await {
         Ok(Ok(body)) => body.to_bytes(),
         Ok(Err(error)) => {
@@ -87,21 +87,21 @@ async fn send(
             return Some(broken(pool, "the response did not complete before the deadline"));
         }
     };
-    pool.give_back(connection);
-    Some(Exchange::Answered(Response::from_parts(head, body)))
+    pool.release(connection);
+    Some(Exchange::Responded(Response::from_parts(head, body)))
 }
 
 fn outgoing(pool: &NodePool, request: &Request<Bytes>) -> Request<Full<Bytes>> {
-    let mut copy = Request::new(Full::new(request.body().clone()));
-    *copy.method_mut() = request.method().clone();
-    *copy.uri_mut() = request.uri().clone();
-    *copy.headers_mut() = request.headers().clone();
+    let mut cloned = Request::new(Full::new(request.body().clone()));
+    *cloned.method_mut() = request.method().clone();
+    *cloned.uri_mut() = request.uri().clone();
+    *cloned.headers_mut() = request.headers().clone();
     // A proxy may pass the request on as HTTP/1.0, where an empty body needs its length too.
     if request.body().is_empty() && matches!(*request.method(), Method::PUT | Method::POST) {
-        copy.headers_mut().insert(CONTENT_LENGTH, 0.into());
+        cloned.headers_mut().insert(CONTENT_LENGTH, 0.into());
     }
-    pool.address(copy.headers_mut());
-    copy
+    pool.add_headers(cloned.headers_mut());
+    cloned
 }
 
 fn broken(pool: &NodePool, reason: &str) -> Exchange {

@@ -41,16 +41,16 @@ impl Client {
     ) -> Result<Option<KeyInfo>, ClientError> {
         let options = GetOptions { consistency, condition: ReadCondition::None };
         match self.call(&self.read_call(Method::HEAD, key, options)?).await {
-            Ok(answer) if answer.status() == StatusCode::NOT_FOUND => {
+            Ok(response) if response.status() == StatusCode::NOT_FOUND => {
                 // A 404 without `KV-Partition` means an unknown route, not a missing key.
-                if meta_of(answer.headers()).partition.is_some() {
+                if meta_of(response.headers()).partition.is_some() {
                     return Ok(None);
                 }
             }
-            Ok(answer) => {
-                let length = text_of(answer.headers(), &header::CONTENT_LENGTH);
+            Ok(response) => {
+                let length = text_of(response.headers(), &header::CONTENT_LENGTH);
                 if let Some(length) = length.and_then(|text| text.parse().ok()) {
-                    return Ok(Some(KeyInfo::of(value_of(answer)?, length)));
+                    return Ok(Some(KeyInfo::of(value_of(response)?, length)));
                 }
             }
             Err(ClientError::Unexpected { .. }) => {}

@@ -25,14 +25,14 @@ pub struct NearCacheOptions {
 /// Cached responses to stale reads, by key.
 #[derive(Debug)]
 pub(super) struct NearCache {
-    answers: Cache<Bytes, Kept, BySize>,
+    entries: Cache<Bytes, CacheEntry, BySize>,
     age_max: Duration,
 }
 
 #[derive(Clone, Debug)]
-struct Kept {
+struct CacheEntry {
     /// `None` marks a key that this client has written.
-    answer: Option<GetAnswer>,
+    response: Option<GetAnswer>,
     /// The response reflects every write committed before this time. Without a response, the time of the client's write.
     complete_at: Instant,
 }
@@ -40,9 +40,9 @@ struct Kept {
 #[derive(Clone, Debug)]
 struct BySize;
 
-impl Weighter<Bytes, Kept> for BySize {
-    fn weight(&self, key: &Bytes, kept: &Kept) -> u64 {
-        let value = match &kept.answer {
+impl Weighter<Bytes, CacheEntry> for BySize {
+    fn weight(&self, key: &Bytes, entry: &CacheEntry) -> u64 {
+        let value = match &entry.response {
             Some(GetAnswer::Found(value)) => value.bytes.len() + value.content_type.len(),
             Some(GetAnswer::Absent(_) | GetAnswer::NotModified(_)) | None => 0,
         };
@@ -54,46 +54,47 @@ impl NearCache {
     pub fn new(options: NearCacheOptions) -> Self {
         let NearCacheOptions { bytes_max, age_max } = options;
         let items = usize::try_from(bytes_max).unwrap_or(usize::MAX) / (4 * OVERHEAD);
-        Self { answers: Cache::with_weighter(items, bytes_max, BySize), age_max }
+        Self { entries: Cache::with_weighter(items, bytes_max, BySize), age_max }
     }
 
     /// Returns the cached response for a key with its current staleness, unless it is older than `age_max`.
     pub fn get(&self, key: &[u8], now: Instant) -> Option<GetAnswer> {
-        let Kept { answer, complete_at } = self.answers.get(key)?;
-        let mut answer = answer?;
+        let CacheEntry { response, complete_at } = self.entries.get(key)?;
+        let mut response = response?;
         let age = now.saturating_duration_since(complete_at);
         if age > self.age_max {
             return None;
         }
-        meta_of(&mut answer).staleness = Some(age);
-        Some(answer)
+        meta_of(&mut response).staleness = Some(age);
+        Some(response)
     }
 
     /// Caches the response to a stale read that was sent at `sent_at`, unless it may predate this client's last write to the key.
-    pub fn put(&self, key: &[u8], sent_at: Instant, answer: &GetAnswer) {
-        let mut answer = answer.clone();
-        let meta = meta_of(&mut answer);
+    pub fn put(&self, key: &[u8], sent_at: Instant, response: &GetAnswer) {
+        let mut response = response.clone();
+        let meta = meta_of(&mut response);
         if meta.consistency != Consistency::Stale {
             return;
         }
         let complete_at = meta.staleness.and_then(|staleness| sent_at.checked_sub(staleness));
         let Some(complete_at) = complete_at else { return };
-        let is_older = |kept: Kept| kept.answer.is_none() && complete_at < kept.complete_at;
-        if !self.answers.get(key).is_some_and(is_older) {
-            let kept = Kept { answer: Some(answer), complete_at };
-            self.answers.insert(Bytes::copy_from_slice(key), kept);
+        let is_older =
+            |entry: CacheEntry| entry.response.is_none() && complete_at < entry.complete_at;
+        if !self.entries.get(key).is_some_and(is_older) {
+            let entry = CacheEntry { response: Some(response), complete_at };
+            self.entries.insert(Bytes::copy_from_slice(key), entry);
         }
     }
 
     /// Invalidates a key that this client has written. Responses that may predate the write are not cached afterward.
-    pub fn forget(&self, key: &[u8], now: Instant) {
-        let kept = Kept { answer: None, complete_at: now };
-        self.answers.insert(Bytes::copy_from_slice(key), kept);
+    pub fn invalidate(&self, key: &[u8], now: Instant) {
+        let entry = CacheEntry { response: None, complete_at: now };
+        self.entries.insert(Bytes::copy_from_slice(key), entry);
     }
 }
 
-fn meta_of(answer: &mut GetAnswer) -> &mut AnswerMeta {
-    match answer {
+fn meta_of(response: &mut GetAnswer) -> &mut AnswerMeta {
+    match response {
         GetAnswer::Found(value) => &mut value.meta,
         GetAnswer::Absent(meta) | GetAnswer::NotModified(meta) => meta,
     }
@@ -103,7 +104,7 @@ fn meta_of(answer: &mut GetAnswer) -> &mut AnswerMeta {
 mod tests {
     use super::*;
 
-    fn answer(staleness: Duration) -> GetAnswer {
+    fn stale_response(staleness: Duration) -> GetAnswer {
         let consistency = Consistency::Stale;
         let staleness = Some(staleness);
         GetAnswer::Absent(AnswerMeta { consistency, staleness, ..AnswerMeta::default() })
@@ -117,23 +118,23 @@ mod tests {
     const MILLISECOND: Duration = Duration::from_millis(1);
 
     #[test]
-    fn an_answer_ages_from_the_state_that_it_tells_of() {
-        let (cache, asked) = (cache(), Instant::now());
-        cache.put(b"key", asked, &answer(300 * MILLISECOND));
-        let later = asked + 600 * MILLISECOND;
-        assert_eq!(cache.get(b"key", later), Some(answer(900 * MILLISECOND)));
+    fn the_age_of_a_cached_response_includes_its_staleness() {
+        let (cache, sent_at) = (cache(), Instant::now());
+        cache.put(b"key", sent_at, &stale_response(300 * MILLISECOND));
+        let later = sent_at + 600 * MILLISECOND;
+        assert_eq!(cache.get(b"key", later), Some(stale_response(900 * MILLISECOND)));
         assert_eq!(cache.get(b"key", later + 101 * MILLISECOND), None);
     }
 
     #[test]
-    fn what_was_read_before_a_write_is_not_kept() {
-        let (cache, asked) = (cache(), Instant::now());
-        let written = asked + 10 * MILLISECOND;
-        cache.forget(b"key", written);
-        cache.put(b"key", asked, &answer(Duration::ZERO));
-        cache.put(b"key", written, &answer(5 * MILLISECOND));
+    fn a_response_from_before_a_write_is_not_cached() {
+        let (cache, sent_at) = (cache(), Instant::now());
+        let written = sent_at + 10 * MILLISECOND;
+        cache.invalidate(b"key", written);
+        cache.put(b"key", sent_at, &stale_response(Duration::ZERO));
+        cache.put(b"key", written, &stale_response(5 * MILLISECOND));
         assert_eq!(cache.get(b"key", written), None);
-        cache.put(b"key", written, &answer(Duration::ZERO));
+        cache.put(b"key", written, &stale_response(Duration::ZERO));
         assert!(cache.get(b"key", written).is_some());
     }
 
@@ -141,9 +142,9 @@ mod tests {
     fn memory_is_bounded() {
         let cache = cache();
         for number in 0..1000u32 {
-            cache.put(&number.to_be_bytes(), Instant::now(), &answer(Duration::ZERO));
+            cache.put(&number.to_be_bytes(), Instant::now(), &stale_response(Duration::ZERO));
         }
-        assert!(cache.answers.weight() <= 10_000);
-        assert!(!cache.answers.is_empty());
+        assert!(cache.entries.weight() <= 10_000);
+        assert!(!cache.entries.is_empty());
     }
 }

@@ -31,7 +31,7 @@ use crate::kv::{LocateAnswer, RingDocument};
 use crate::paths::{KEY_BYTES_MAX, KeyPathError, kv_path, locate_path};
 
 /// Timeout of the liveness probe that is sent to each endpoint before a command.
-const AWAKE_TIMEOUT: Duration = Duration::from_millis(500);
+const LIVENESS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Path of [`RingDocument`].
 pub const RING_PATH: &str = "/v1/ring";
@@ -43,15 +43,15 @@ impl Client {
             && options.condition == ReadCondition::None
             && self.versions.is_none();
         let near = self.shared.near.as_ref().filter(|_| is_near);
-        if let Some(answer) = near.and_then(|near| near.get(key, Instant::now())) {
-            return Ok(answer);
+        if let Some(response) = near.and_then(|near| near.get(key, Instant::now())) {
+            return Ok(response);
         }
         let sent_at = Instant::now();
-        let answer = self.get_from_node(key, options).await?;
+        let response = self.get_from_node(key, options).await?;
         if let Some(near) = near {
-            near.put(key, sent_at, &answer);
+            near.put(key, sent_at, &response);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn get_from_node(
@@ -59,11 +59,11 @@ impl Client {
         key: &[u8],
         options: GetOptions,
     ) -> Result<GetAnswer, ClientError> {
-        let answer = self.call(&self.read_call(Method::GET, key, options)?).await?;
-        match answer.status() {
-            StatusCode::NOT_MODIFIED => Ok(GetAnswer::NotModified(meta_of(answer.headers()))),
-            StatusCode::NOT_FOUND => Ok(GetAnswer::Absent(meta_of(answer.headers()))),
-            _ => value_of(answer).map(GetAnswer::Found),
+        let response = self.call(&self.read_call(Method::GET, key, options)?).await?;
+        match response.status() {
+            StatusCode::NOT_MODIFIED => Ok(GetAnswer::NotModified(meta_of(response.headers()))),
+            StatusCode::NOT_FOUND => Ok(GetAnswer::Absent(meta_of(response.headers()))),
+            _ => value_of(response).map(GetAnswer::Found),
         }
     }
 
@@ -130,13 +130,13 @@ impl Client {
         }
         // A partitioned node reports all other nodes as down, so query every endpoint. Disable retries to avoid waiting for nodes that really are down.
         let options = &self.shared.options;
-        let once = super::ClientOptions {
+        let no_retries = super::ClientOptions {
             deadline: self.deadline,
             backoff_min: self.deadline * 2,
             ..options.clone()
         };
-        let asked = self.endpoints().iter().map(|endpoint| {
-            let client = Self::new(std::slice::from_ref(endpoint), once.clone());
+        let requests = self.endpoints().iter().map(|endpoint| {
+            let client = Self::new(std::slice::from_ref(endpoint), no_retries.clone());
             let target = Target::Node(Arc::clone(endpoint.authority()));
             Box::pin(async move {
                 let status: Option<ClusterStatus> =
@@ -144,7 +144,7 @@ impl Client {
                 status.filter(|it| it.availability.can_change_membership).ok_or(())
             })
         });
-        let found = futures_util::future::select_ok(asked.collect::<Vec<_>>()).await;
+        let found = futures_util::future::select_ok(requests.collect::<Vec<_>>()).await;
         Ok(found.map_or(first, |(status, _)| status))
     }
 
@@ -155,23 +155,23 @@ impl Client {
         let options = &self.shared.options;
         let deadline = Instant::now() + self.deadline;
         match exchange(&pool, &request, options.connect_timeout, deadline).await {
-            Exchange::Answered(response) => Ok(response),
+            Exchange::Responded(response) => Ok(response),
             Exchange::NotSent(reason) | Exchange::Broken(reason) => Err(reason),
         }
     }
 
     /// Sends a `GET` request to any node and parses the JSON response.
-    pub async fn ask<Answer: DeserializeOwned>(&self, path: &str) -> Result<Answer, ClientError> {
+    pub async fn ask<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         self.json(Method::GET, path, Target::Any, None::<&()>).await
     }
 
     /// Sends an `/v1/admin` command to any node. Retries only if the command was certainly not
     /// executed.
-    pub async fn order<Answer: DeserializeOwned>(
+    pub async fn order<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
-    ) -> Result<Answer, ClientError> {
+    ) -> Result<T, ClientError> {
         self.json(Method::POST, path, Target::Any, Some(body)).await
     }
 
@@ -243,8 +243,8 @@ impl Client {
         let options = &self.shared.options;
         let mut failure = None;
         for authority in self.shared.all_addresses(first) {
-            let one_by_one = Instant::now() + options.read_attempt_timeout;
-            let deadline = one_by_one.min(started + self.deadline);
+            let attempt_deadline = Instant::now() + options.read_attempt_timeout;
+            let deadline = attempt_deadline.min(started + self.deadline);
             match self.fetch_ring(&authority, deadline).await {
                 Ok(document) => match self.shared.install(document) {
                     Ok(routes) => return Ok(routes),
@@ -280,10 +280,12 @@ impl Client {
         self.add_pin(request.headers_mut());
         let connect_timeout = self.shared.options.connect_timeout;
         match exchange(&pool, &request, connect_timeout, deadline).await {
-            Exchange::Answered(answer) if answer.status() == StatusCode::OK => parse(&answer),
-            Exchange::Answered(answer) => Err(match problem_of(&answer) {
+            Exchange::Responded(response) if response.status() == StatusCode::OK => {
+                parse(&response)
+            }
+            Exchange::Responded(response) => Err(match problem_of(&response) {
                 Some(problem) => ClientError::Problem(Box::new(problem)),
-                None => unexpected(&answer, &format!("status {}", answer.status())),
+                None => unexpected(&response, &format!("status {}", response.status())),
             }),
             Exchange::NotSent(last) | Exchange::Broken(last) => {
                 Err(ClientError::Unreachable { waited: started.elapsed(), last })
@@ -292,36 +294,36 @@ impl Client {
     }
 
     /// Returns the endpoints that fail a liveness probe while others respond. A command that a node has received cannot be retried on another node, so it must not be sent to a hung node.
-    async fn hanging(&self) -> Vec<Arc<str>> {
+    async fn unresponsive_endpoints(&self) -> Vec<Arc<str>> {
         let endpoints = &self.shared.endpoints;
         if endpoints.len() < 2 {
             return Vec::new();
         }
-        let deadline = Instant::now() + AWAKE_TIMEOUT;
-        let answers = endpoints.iter().map(async |endpoint| {
+        let deadline = Instant::now() + LIVENESS_TIMEOUT;
+        let probes = endpoints.iter().map(async |endpoint| {
             let Ok(pool) = self.shared.pool(endpoint.authority()) else { return false };
             let mut request = Request::new(Bytes::new());
             *request.uri_mut() = Uri::from_static("/livez");
             matches!(
-                exchange(&pool, &request, AWAKE_TIMEOUT, deadline).await,
-                Exchange::Answered(_)
+                exchange(&pool, &request, LIVENESS_TIMEOUT, deadline).await,
+                Exchange::Responded(_)
             )
         });
-        let answers = join_all(answers).await;
-        if !answers.contains(&true) {
+        let probes = join_all(probes).await;
+        if !probes.contains(&true) {
             return Vec::new();
         }
-        let silent = endpoints.iter().zip(answers).filter(|(_, has_answered)| !has_answered);
-        silent.map(|(endpoint, _)| Arc::clone(endpoint.authority())).collect()
+        let unresponsive = endpoints.iter().zip(probes).filter(|(_, has_responded)| !has_responded);
+        unresponsive.map(|(endpoint, _)| Arc::clone(endpoint.authority())).collect()
     }
 
-    async fn json<Answer: DeserializeOwned>(
+    async fn json<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
         target: Target,
         body: Option<&impl Serialize>,
-    ) -> Result<Answer, ClientError> {
+    ) -> Result<T, ClientError> {
         let mut headers = HeaderMap::new();
         let effect = if method == Method::GET { Effect::Read } else { Effect::Write };
         let body = match body {
@@ -335,14 +337,14 @@ impl Client {
         let uri = uri(path)?;
         let avoided = match effect {
             Effect::Read => Vec::new(),
-            Effect::Write | Effect::Once => self.hanging().await,
+            Effect::Write | Effect::IdempotentWrite => self.unresponsive_endpoints().await,
         };
         let call =
             Call { method, uri, headers, body, effect, target, learns_leader: false, avoided };
-        let answer = self.call(&call).await?;
-        match problem_of(&answer) {
+        let response = self.call(&call).await?;
+        match problem_of(&response) {
             Some(problem) => Err(ClientError::Problem(Box::new(problem))),
-            None => parse(&answer),
+            None => parse(&response),
         }
     }
 }
@@ -430,39 +432,41 @@ pub(super) fn uri(path: &str) -> Result<Uri, ClientError> {
     path.parse().map_err(|error| ClientError::Argument { reason: format!("`{path}`: {error}") })
 }
 
-pub(super) fn parse<Answer: DeserializeOwned>(
-    answer: &Response<Bytes>,
-) -> Result<Answer, ClientError> {
-    serde_json::from_slice(answer.body()).map_err(|error| match ring_of_another_hash(answer) {
-        Some(refusal) => ClientError::OtherHash { node: server_of(answer), refusal },
-        None => unexpected(answer, &error.to_string()),
+pub(super) fn parse<T: DeserializeOwned>(response: &Response<Bytes>) -> Result<T, ClientError> {
+    serde_json::from_slice(response.body()).map_err(|error| {
+        match unsupported_hash_error(response) {
+            Some(rejection) => {
+                ClientError::OtherHash { node: server_of(response), refusal: rejection }
+            }
+            None => unexpected(response, &error.to_string()),
+        }
     })
 }
 
 /// Returns the typed error if the ring in a response uses an unsupported hash. Parses the body again, because serde keeps only the error's text.
-fn ring_of_another_hash(answer: &Response<Bytes>) -> Option<SnapshotError> {
-    let document: serde_json::Value = serde_json::from_slice(answer.body()).ok()?;
+fn unsupported_hash_error(response: &Response<Bytes>) -> Option<SnapshotError> {
+    let document: serde_json::Value = serde_json::from_slice(response.body()).ok()?;
     let hash = HashSpec::deserialize(document.pointer("/snapshot/hash")?).ok()?;
     hash.ensure_supported().err()
 }
 
-pub(super) fn unexpected(answer: &Response<Bytes>, reason: &str) -> ClientError {
-    ClientError::Unexpected { node: server_of(answer), reason: reason.to_owned() }
+pub(super) fn unexpected(response: &Response<Bytes>, reason: &str) -> ClientError {
+    ClientError::Unexpected { node: server_of(response), reason: reason.to_owned() }
 }
 
-fn server_of(answer: &Response<Bytes>) -> String {
-    text_of(answer.headers(), &KV_SERVED_BY).unwrap_or("a node").to_owned()
+fn server_of(response: &Response<Bytes>) -> String {
+    text_of(response.headers(), &KV_SERVED_BY).unwrap_or("a node").to_owned()
 }
 
-pub(super) fn value_of(answer: Response<Bytes>) -> Result<Value, ClientError> {
-    let Some(version) = version_of(answer.headers()) else {
-        return Err(unexpected(&answer, "the response has a value but no ETag"));
+pub(super) fn value_of(response: Response<Bytes>) -> Result<Value, ClientError> {
+    let Some(version) = version_of(response.headers()) else {
+        return Err(unexpected(&response, "the response has a value but no ETag"));
     };
-    let content_type = text_of(answer.headers(), &header::CONTENT_TYPE);
+    let content_type = text_of(response.headers(), &header::CONTENT_TYPE);
     let content_type = content_type.unwrap_or(CONTENT_TYPE_DEFAULT).to_owned();
-    let meta = meta_of(answer.headers());
-    let expires_at_ms = text_of(answer.headers(), &KV_EXPIRES_AT).and_then(|it| it.parse().ok());
-    Ok(Value { bytes: answer.into_body(), version, content_type, expires_at_ms, meta })
+    let meta = meta_of(response.headers());
+    let expires_at_ms = text_of(response.headers(), &KV_EXPIRES_AT).and_then(|it| it.parse().ok());
+    Ok(Value { bytes: response.into_body(), version, content_type, expires_at_ms, meta })
 }
 
 pub(super) fn version_of(headers: &HeaderMap) -> Option<u64> {

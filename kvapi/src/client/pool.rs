@@ -45,7 +45,7 @@ impl NodePool {
     }
 
     /// Adds the `Host` and `Authorization` headers.
-    pub(super) fn address(&self, headers: &mut HeaderMap) {
+    pub(super) fn add_headers(&self, headers: &mut HeaderMap) {
         headers.insert(header::HOST, self.host.clone());
         let authorization = self.security.as_ref().and_then(Security::authorization);
         headers.extend(authorization.map(|value| (header::AUTHORIZATION, value.clone())));
@@ -63,7 +63,7 @@ impl NodePool {
     }
 
     /// Returns a connection to the pool. Its response must have been read in full.
-    pub(super) fn give_back(&self, connection: Connection) {
+    pub(super) fn release(&self, connection: Connection) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if !connection.is_closed() && idle.len() < self.idle_max {
             idle.push(connection);

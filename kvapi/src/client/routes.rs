@@ -11,7 +11,7 @@ use placement::{Epoch, PartitionId, Ring};
 use crate::kv::{DirectoryNode, Health, RingDocument};
 
 /// Marks a partition without a learned leader.
-const NOBODY: u32 = u32::MAX;
+const NO_NODE: u32 = u32::MAX;
 
 /// The routes for one ring and one directory.
 #[derive(Debug)]
@@ -30,10 +30,10 @@ impl RouteTable {
     pub fn new(document: RingDocument) -> Self {
         let ring = Ring::new(Arc::new(document.snapshot));
         let nodes = document.directory.nodes;
-        let place = |id| nodes.iter().position(|node| node.id == id).map_or(NOBODY, to_u32);
-        let members = ring.nodes().iter().map(|node| place(node.id)).collect();
+        let index = |id| nodes.iter().position(|node| node.id == id).map_or(NO_NODE, to_u32);
+        let members = ring.nodes().iter().map(|node| index(node.id)).collect();
         let partitions = ring.partition_bits().partitions().count();
-        let leaders = (0..partitions).map(|_| AtomicU32::new(NOBODY)).collect();
+        let leaders = (0..partitions).map(|_| AtomicU32::new(NO_NODE)).collect();
         let directory_revision = document.directory.revision;
         Self { ring, directory_revision, nodes, members, leaders }
     }
@@ -82,7 +82,7 @@ impl RouteTable {
     /// The index in [`RouteTable::nodes`] of a partition's learned leader.
     pub fn leader(&self, partition: PartitionId) -> Option<usize> {
         let leader = self.leaders.get(partition.as_usize())?.load(Ordering::Relaxed);
-        (leader != NOBODY).then_some(leader as usize)
+        (leader != NO_NODE).then_some(leader as usize)
     }
 
     /// The index of the node to try first: the learned leader, or else the primary.
@@ -94,17 +94,17 @@ impl RouteTable {
     /// come last.
     pub fn owners(&self, partition: PartitionId) -> impl Iterator<Item = usize> + '_ {
         let known = self.ring.owners(partition).iter().filter_map(|owner| {
-            let place = *self.members.get(owner.as_usize())?;
-            (place != NOBODY).then_some(place as usize)
+            let index = *self.members.get(owner.as_usize())?;
+            (index != NO_NODE).then_some(index as usize)
         });
-        let is_down = |place: &usize| self.nodes[*place].health == Health::Down;
+        let is_down = |index: &usize| self.nodes[*index].health == Health::Down;
         let down = known.clone().filter(is_down);
-        known.filter(move |place| !is_down(place)).chain(down)
+        known.filter(move |index| !is_down(index)).chain(down)
     }
 
     /// The indexes of the owners that are not down.
     pub fn live_owners(&self, partition: PartitionId) -> impl Iterator<Item = usize> + '_ {
-        self.owners(partition).filter(|place| self.nodes[*place].health != Health::Down)
+        self.owners(partition).filter(|index| self.nodes[*index].health != Health::Down)
     }
 
     /// Records that a node leads a partition.
@@ -119,12 +119,16 @@ impl RouteTable {
     /// Forgets a partition's leader, if it is still this node.
     pub fn forget(&self, partition: PartitionId, node: usize) {
         if let Some(leader) = self.leaders.get(partition.as_usize()) {
-            let _ =
-                leader.compare_exchange(to_u32(node), NOBODY, Ordering::Relaxed, Ordering::Relaxed);
+            let _ = leader.compare_exchange(
+                to_u32(node),
+                NO_NODE,
+                Ordering::Relaxed,
+                Ordering::Relaxed,
+            );
         }
     }
 }
 
-fn to_u32(place: usize) -> u32 {
-    u32::try_from(place).unwrap_or(NOBODY)
+fn to_u32(index: usize) -> u32 {
+    u32::try_from(index).unwrap_or(NO_NODE)
 }

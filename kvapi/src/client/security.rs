@@ -53,25 +53,25 @@ pub enum SecurityError {
 impl Security {
     /// Validates and loads the credentials.
     pub fn new(credentials: &ClientCredentials<'_>) -> Result<Self, SecurityError> {
-        let refused =
+        let rejected =
             |error: &dyn fmt::Display| SecurityError::Certificate { reason: error.to_string() };
         let mut roots = RootCertStore::empty();
         for authority in certificates(credentials.authorities)? {
-            roots.add(authority).map_err(|error| refused(&error))?;
+            roots.add(authority).map_err(|error| rejected(&error))?;
         }
         if roots.is_empty() {
             return Err(SecurityError::NoAuthority);
         }
         let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()
-            .map_err(|error| refused(&error))?
+            .map_err(|error| rejected(&error))?
             .with_root_certificates(roots);
         let mut config = match credentials.certificate {
             None => builder.with_no_client_auth(),
             Some((certificate, key)) => {
-                let key = PrivateKeyDer::from_pem_slice(unmarked(key)).map_err(|_| not_pem())?;
+                let key = PrivateKeyDer::from_pem_slice(strip_bom(key)).map_err(|_| not_pem())?;
                 let configured = builder.with_client_auth_cert(certificates(certificate)?, key);
-                configured.map_err(|error| refused(&error))?
+                configured.map_err(|error| rejected(&error))?
             }
         };
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -90,7 +90,8 @@ impl Security {
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let name = ServerName::try_from(host).map_err(io::Error::other)?;
         let connected = self.connector.connect(name, stream).await;
-        let connected = connected.map_err(|error| io::Error::new(error.kind(), told(&error)))?;
+        let connected =
+            connected.map_err(|error| io::Error::new(error.kind(), describe_tls_error(&error)))?;
         Ok(Stream::Encrypted(Box::new(connected.into())))
     }
 }
@@ -103,7 +104,7 @@ impl fmt::Debug for Security {
 }
 
 fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, SecurityError> {
-    let certificates = CertificateDer::pem_slice_iter(unmarked(pem)).collect::<Result<_, _>>();
+    let certificates = CertificateDer::pem_slice_iter(strip_bom(pem)).collect::<Result<_, _>>();
     certificates.map_err(|_| not_pem())
 }
 
@@ -114,7 +115,7 @@ fn not_pem() -> SecurityError {
 }
 
 /// Strips the byte-order mark that Windows editors add.
-fn unmarked(text: &[u8]) -> &[u8] {
+fn strip_bom(text: &[u8]) -> &[u8] {
     text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
 }
 
@@ -127,7 +128,7 @@ fn bearer(token: &str) -> Result<HeaderValue, SecurityError> {
 }
 
 /// Describes a failed TLS handshake for users.
-fn told(error: &io::Error) -> String {
+fn describe_tls_error(error: &io::Error) -> String {
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match cause {
         Some(rustls::Error::InvalidMessage(_)) => {
@@ -153,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_secret_is_told_by_mistake() {
+    fn debug_output_omits_the_token() {
         let secret = "rk_0123_abcdef";
         let value = bearer(secret).unwrap();
         assert_eq!(value.to_str().unwrap(), "Bearer rk_0123_abcdef");
@@ -162,8 +163,8 @@ mod tests {
     }
 
     #[test]
-    fn credentials_without_an_authority_are_refused() {
-        let made = Security::new(&ClientCredentials::default());
-        assert_eq!(made.err(), Some(SecurityError::NoAuthority));
+    fn credentials_without_a_ca_are_rejected() {
+        let result = Security::new(&ClientCredentials::default());
+        assert_eq!(result.err(), Some(SecurityError::NoAuthority));
     }
 }

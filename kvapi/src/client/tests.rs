@@ -1,6 +1,6 @@
+mod idempotency;
 mod mock;
 mod range;
-mod repeated;
 mod update;
 
 use std::time::{Duration, Instant};
@@ -23,20 +23,20 @@ async fn put(client: &Client) -> Result<WriteAnswer, ClientError> {
 }
 
 #[tokio::test]
-async fn a_write_goes_straight_to_the_primary_and_then_to_whoever_served_it() {
+async fn a_write_goes_to_the_primary_and_then_to_the_node_that_served_it() {
     let cluster = MockCluster::start().await;
     cluster.all_acknowledge();
     let client = cluster.client().await;
-    let [primary, second, third] = cluster.by_ring(KEY);
+    let [primary, second, third] = cluster.owners_of(KEY);
     let leader = second.name;
-    primary.reply(move |_, _| Reply::Answer(acknowledged(leader, 9)));
+    primary.reply(move |_, _| Reply::Respond(acknowledged(leader, 9)));
 
-    let answer = put(&client).await.expect("acknowledged");
-    assert_eq!(answer.version, Some(9));
-    assert_eq!(answer.meta.served_by.as_deref(), Some(leader));
+    let response = put(&client).await.expect("acknowledged");
+    assert_eq!(response.version, Some(9));
+    assert_eq!(response.meta.served_by.as_deref(), Some(leader));
     put(&client).await.expect("acknowledged");
 
-    let seen = (primary.seen(), second.seen(), third.seen());
+    let seen = (primary.requests(), second.requests(), third.requests());
     assert_eq!((seen.0.len(), seen.1.len(), seen.2.len()), (1, 1, 0));
     let call = &seen.0[0];
     assert!(call.is_direct());
@@ -48,21 +48,21 @@ async fn a_write_goes_straight_to_the_primary_and_then_to_whoever_served_it() {
 }
 
 #[tokio::test]
-async fn a_refusal_that_names_the_leader_is_followed_once_and_remembered() {
+async fn a_leader_hint_is_followed_once_and_cached() {
     let cluster = MockCluster::start().await;
     cluster.all_acknowledge();
     let client = cluster.client().await;
-    let [primary, second, third] = cluster.by_ring(KEY);
+    let [primary, second, third] = cluster.owners_of(KEY);
     let leader = cluster.document.directory.by_name(third.name).cloned();
-    primary.reply(move |_, _| Reply::Answer(not_leader(leader.as_ref())));
+    primary.reply(move |_, _| Reply::Respond(not_leader(leader.as_ref())));
 
     for _ in 0..3 {
         put(&client).await.expect("acknowledged by the named leader");
     }
-    assert_eq!(primary.seen().len(), 1);
-    assert_eq!(second.seen().len(), 0);
-    assert_eq!(third.seen().len(), 3);
-    assert!(third.seen().iter().all(mock::Seen::is_direct));
+    assert_eq!(primary.requests().len(), 1);
+    assert_eq!(second.requests().len(), 0);
+    assert_eq!(third.requests().len(), 3);
+    assert!(third.requests().iter().all(mock::ReceivedRequest::is_direct));
 }
 
 #[tokio::test]
@@ -70,7 +70,7 @@ async fn owners_that_cannot_be_reached_are_not_tried_for_every_call() {
     let mut cluster = MockCluster::start().await;
     let service = MockNode::start("service").await;
     service.publish(&cluster.document);
-    service.reply(|_, _| Reply::Answer(acknowledged("n1", 1)));
+    service.reply(|_, _| Reply::Respond(acknowledged("n1", 1)));
     let endpoint = service.address.parse().expect("an address");
     let client = Client::connect(&[endpoint], options()).await.expect("it has the ring");
     let mut listeners = Vec::new();
@@ -87,16 +87,16 @@ async fn owners_that_cannot_be_reached_are_not_tried_for_every_call() {
 }
 
 #[tokio::test]
-async fn two_nodes_that_name_each_other_are_not_stormed() {
+async fn a_redirect_loop_backs_off() {
     let cluster = MockCluster::start().await;
     let client = cluster.client().await;
-    let [primary, second, third] = cluster.by_ring(KEY);
+    let [primary, second, third] = cluster.owners_of(KEY);
     let (first_node, second_node) = (primary.name, second.name);
     let node = |name| cluster.document.directory.by_name(name).cloned();
     let (to_second, to_first) = (node(second_node), node(first_node));
-    primary.reply(move |_, _| Reply::Answer(not_leader(to_second.as_ref())));
-    second.reply(move |_, _| Reply::Answer(not_leader(to_first.as_ref())));
-    third.reply(|_, _| Reply::Answer(not_leader(None)));
+    primary.reply(move |_, _| Reply::Respond(not_leader(to_second.as_ref())));
+    second.reply(move |_, _| Reply::Respond(not_leader(to_first.as_ref())));
+    third.reply(|_, _| Reply::Respond(not_leader(None)));
 
     let error = put(&client).await.expect_err("there is no leader");
     assert_eq!(error.problem().map(|problem| problem.code), Some(ProblemCode::NotLeader));
@@ -106,7 +106,7 @@ async fn two_nodes_that_name_each_other_are_not_stormed() {
 }
 
 #[tokio::test]
-async fn a_partition_without_a_leader_is_reported_as_that_by_every_call() {
+async fn every_call_reports_a_leaderless_partition_as_no_leader() {
     let cluster = MockCluster::start().await;
     for node in &cluster.nodes {
         node.reply(|_, _| Reply::AtDeadline(problem(ProblemCode::NoLeader)));
@@ -117,14 +117,14 @@ async fn a_partition_without_a_leader_is_reported_as_that_by_every_call() {
         let client = Client::new(&cluster.endpoints(), options);
         let order = async || client.order::<serde_json::Value>("/v1/admin/x", &()).await;
         let ask = async || client.ask::<serde_json::Value>("/v1/admin/x").await;
-        let ends = [
+        let errors = [
             ("get", client.get(KEY, GetOptions::default()).await.err()),
             ("put", put(&client).await.err()),
             ("delete", client.delete(KEY, Precondition::None).await.err()),
             ("order", order().await.err()),
             ("ask", ask().await.err()),
         ];
-        for (call, error) in ends {
+        for (call, error) in errors {
             let error = error.expect("there is no leader");
             let code = error.problem().map(|problem| problem.code);
             assert_eq!(code, Some(ProblemCode::NoLeader), "{call}: {error}");
@@ -133,36 +133,36 @@ async fn a_partition_without_a_leader_is_reported_as_that_by_every_call() {
 }
 
 #[tokio::test]
-async fn an_order_does_not_go_to_a_node_that_hangs() {
+async fn a_command_is_not_sent_to_a_hung_node() {
     let cluster = MockCluster::start().await;
     for node in &cluster.nodes[1..] {
-        node.reply(|_, _| Reply::Answer(Response::new(Bytes::from_static(b"{}"))));
+        node.reply(|_, _| Reply::Respond(Response::new(Bytes::from_static(b"{}"))));
     }
     cluster.nodes[0].reply(|_, _| Reply::Hang);
     for _ in 0..8 {
         let client = Client::new(&cluster.endpoints(), options());
         client.order::<serde_json::Value>("/v1/admin/x", &()).await.expect("two nodes respond");
     }
-    assert!(cluster.nodes[0].seen().iter().all(|call| call.method == Method::GET));
+    assert!(cluster.nodes[0].requests().iter().all(|call| call.method == Method::GET));
 }
 
 #[tokio::test]
-async fn refusals_that_name_no_leader_until_the_deadline_mean_that_there_is_none() {
+async fn not_leader_without_a_hint_becomes_no_leader_at_the_deadline() {
     let cluster = MockCluster::start().await;
     let client = cluster.client().await;
     for node in &cluster.nodes {
-        node.reply(|_, _| Reply::Answer(not_leader(None)));
+        node.reply(|_, _| Reply::Respond(not_leader(None)));
     }
     let error = client.get(KEY, GetOptions::default()).await.expect_err("there is no leader");
     assert_eq!(error.problem().map(|problem| problem.code), Some(ProblemCode::NoLeader));
 }
 
 #[tokio::test]
-async fn what_a_node_says_outweighs_that_others_are_silent() {
+async fn a_rejection_takes_precedence_over_transport_errors() {
     let mut cluster = MockCluster::start().await;
     let options = ClientOptions { routing: Routing::Any, ..options() };
     let client = Client::new(&cluster.endpoints(), options);
-    cluster.nodes[0].reply(|_, _| Reply::Answer(problem(ProblemCode::NoLeader)));
+    cluster.nodes[0].reply(|_, _| Reply::Respond(problem(ProblemCode::NoLeader)));
     cluster.nodes[1].reply(|_, _| Reply::Reset);
     cluster.nodes[2].stop().await;
     let error = client.get(KEY, GetOptions::default()).await.expect_err("there is no leader");
@@ -170,26 +170,26 @@ async fn what_a_node_says_outweighs_that_others_are_silent() {
 }
 
 #[tokio::test]
-async fn a_write_refused_as_not_applied_is_sent_again() {
+async fn a_write_rejected_as_not_applied_is_retried() {
     let cluster = MockCluster::start().await;
     let client = cluster.client().await;
-    let [primary, _, _] = cluster.by_ring(KEY);
+    let [primary, _, _] = cluster.owners_of(KEY);
     let name = primary.name;
     primary.reply(move |_, before| match before {
-        0..=2 => Reply::Answer(problem(ProblemCode::Overloaded)),
-        _ => Reply::Answer(acknowledged(name, 4)),
+        0..=2 => Reply::Respond(problem(ProblemCode::Overloaded)),
+        _ => Reply::Respond(acknowledged(name, 4)),
     });
-    let answer = put(&client).await.expect("acknowledged at the fourth attempt");
-    assert_eq!(answer.version, Some(4));
+    let response = put(&client).await.expect("acknowledged at the fourth attempt");
+    assert_eq!(response.version, Some(4));
     assert_eq!(cluster.calls(), 4);
 }
 
 #[tokio::test]
-async fn a_write_whose_connection_broke_is_unknown_and_never_sent_again() {
+async fn a_write_whose_connection_broke_is_unknown_and_never_retried() {
     let cluster = MockCluster::start().await;
     cluster.all_acknowledge();
     let client = cluster.client().await;
-    let [primary, _, _] = cluster.by_ring(KEY);
+    let [primary, _, _] = cluster.owners_of(KEY);
     primary.reply(|_, _| Reply::Reset);
     let error = put(&client).await.expect_err("the outcome is unknown");
     assert!(matches!(error, ClientError::Unknown { .. }), "{error}");
@@ -199,28 +199,28 @@ async fn a_write_whose_connection_broke_is_unknown_and_never_sent_again() {
 }
 
 #[tokio::test]
-async fn a_write_without_an_answer_is_unknown_at_the_deadline() {
+async fn a_write_without_a_response_is_unknown_at_the_deadline() {
     let cluster = MockCluster::start().await;
     cluster.all_acknowledge();
     let client = cluster.client().await;
-    let [primary, _, _] = cluster.by_ring(KEY);
+    let [primary, _, _] = cluster.owners_of(KEY);
     primary.reply(|_, _| Reply::Hang);
     let started = Instant::now();
     let error = put(&client).await.expect_err("the outcome is unknown");
     assert!(matches!(error, ClientError::Unknown { .. }), "{error}");
     assert!(started.elapsed() >= options().deadline, "the client gave up early");
     assert_eq!(cluster.calls(), 1);
-    let announced = crate::headers::timeout(&primary.seen()[0].headers).expect("a number");
+    let announced = crate::headers::timeout(&primary.requests()[0].headers).expect("a number");
     assert!(announced.is_some_and(|timeout| timeout < options().deadline), "{announced:?}");
 }
 
 #[tokio::test]
-async fn a_write_answered_with_an_unknown_outcome_is_never_sent_again() {
+async fn a_write_with_an_unknown_outcome_is_never_retried() {
     for code in [ProblemCode::OutcomeUnknown, ProblemCode::Internal] {
         let cluster = MockCluster::start().await;
         cluster.all_acknowledge();
         let client = cluster.client().await;
-        cluster.by_ring(KEY)[0].reply(move |_, _| Reply::Answer(problem(code)));
+        cluster.owners_of(KEY)[0].reply(move |_, _| Reply::Respond(problem(code)));
         let error = put(&client).await.expect_err("the outcome is unknown");
         assert!(matches!(error, ClientError::Unknown { .. }), "{error}");
         assert_eq!(cluster.calls(), 1);
@@ -231,10 +231,10 @@ async fn a_write_answered_with_an_unknown_outcome_is_never_sent_again() {
 async fn a_failed_write_without_a_problem_document_is_unknown() {
     let cluster = MockCluster::start().await;
     let client = cluster.client().await;
-    cluster.by_ring(KEY)[0].reply(|_, _| {
-        let mut answer = http::Response::new(Bytes::from_static(b"<html>"));
-        *answer.status_mut() = http::StatusCode::BAD_GATEWAY;
-        Reply::Answer(answer)
+    cluster.owners_of(KEY)[0].reply(|_, _| {
+        let mut response = http::Response::new(Bytes::from_static(b"<html>"));
+        *response.status_mut() = http::StatusCode::BAD_GATEWAY;
+        Reply::Respond(response)
     });
     let error = put(&client).await.expect_err("a proxy returned 502");
     assert!(matches!(error, ClientError::Unknown { .. }), "{error}");
@@ -242,18 +242,18 @@ async fn a_failed_write_without_a_problem_document_is_unknown() {
 }
 
 #[tokio::test]
-async fn a_read_is_sent_again_whatever_broke() {
+async fn a_read_is_retried_after_any_failure() {
     let cluster = MockCluster::start().await;
     for node in &cluster.nodes {
         let name = node.name;
-        node.reply(move |_, _| Reply::Answer(value(name, b"found")));
+        node.reply(move |_, _| Reply::Respond(value(name, b"found")));
     }
     let client = cluster.client().await;
-    let [primary, second, _] = cluster.by_ring(KEY);
+    let [primary, second, _] = cluster.owners_of(KEY);
     primary.reply(|_, _| Reply::Reset);
-    second.reply(|_, _| Reply::Answer(problem(ProblemCode::OutcomeUnknown)));
-    let answer = client.get(KEY, GetOptions::default()).await.expect("the third node responds");
-    let found = answer.into_value().expect("a value");
+    second.reply(|_, _| Reply::Respond(problem(ProblemCode::OutcomeUnknown)));
+    let response = client.get(KEY, GetOptions::default()).await.expect("the third node responds");
+    let found = response.into_value().expect("a value");
     assert_eq!(found.bytes, "found");
     assert_eq!((found.version, found.content_type.as_str()), (5, "text/plain"));
     assert_eq!(cluster.calls(), 3);
@@ -265,41 +265,41 @@ async fn a_read_does_not_wait_for_a_node_that_hangs() {
     let short = Duration::from_millis(50);
     let options = ClientOptions { read_attempt_timeout: short, ..options() };
     let client = Client::connect(&cluster.endpoints(), options).await.expect("up");
-    let [primary, second, third] = cluster.by_ring(KEY);
+    let [primary, second, third] = cluster.owners_of(KEY);
     primary.reply(|_, _| Reply::Hang);
     for node in [second, third] {
         let name = node.name;
-        node.reply(move |_, _| Reply::Answer(value(name, b"found")));
+        node.reply(move |_, _| Reply::Respond(value(name, b"found")));
     }
-    let answer = client.get(KEY, GetOptions::default()).await.expect("another node responds");
-    assert!(matches!(answer, GetAnswer::Found(_)));
-    assert_eq!(primary.seen().len(), 1);
+    let response = client.get(KEY, GetOptions::default()).await.expect("another node responds");
+    assert!(matches!(response, GetAnswer::Found(_)));
+    assert_eq!(primary.requests().len(), 1);
 }
 
 #[tokio::test]
-async fn a_node_that_refuses_connections_is_passed_over() {
+async fn a_node_that_is_not_listening_is_skipped() {
     let mut cluster = MockCluster::start().await;
     cluster.all_acknowledge();
     let client = cluster.client().await;
-    let dead = cluster.by_ring(KEY)[0].name;
+    let dead = cluster.owners_of(KEY)[0].name;
     let dead = cluster.nodes.iter_mut().find(|node| node.name == dead).expect("a mock");
     // Only a connection that was never opened proves that nothing was sent.
     client.shared.pools.lock().unwrap().clear();
     dead.stop().await;
     put(&client).await.expect("another owner responds");
     put(&client).await.expect("that owner is cached as the leader");
-    let [primary, second, _] = cluster.by_ring(KEY);
-    assert_eq!(primary.seen().len(), 0);
-    assert_eq!(second.seen().len(), 2);
+    let [primary, second, _] = cluster.owners_of(KEY);
+    assert_eq!(primary.requests().len(), 0);
+    assert_eq!(second.requests().len(), 2);
 }
 
 #[tokio::test]
-async fn a_connection_that_the_node_closed_while_idle_costs_nothing() {
+async fn a_closed_idle_connection_does_not_fail_a_write() {
     let cluster = MockCluster::start().await;
     let client = cluster.client().await;
     for node in &cluster.nodes {
         let name = node.name;
-        node.reply(move |_, _| Reply::AnswerAndClose(acknowledged(name, 1)));
+        node.reply(move |_, _| Reply::RespondAndClose(acknowledged(name, 1)));
     }
     for _ in 0..20 {
         put(&client).await.expect("acknowledged over a new connection");
@@ -315,11 +315,11 @@ async fn connections_are_kept_alive() {
     for _ in 0..20 {
         put(&client).await.expect("acknowledged");
     }
-    assert!(cluster.by_ring(KEY)[0].connections() <= 2);
+    assert!(cluster.owners_of(KEY)[0].connections() <= 2);
 }
 
 #[tokio::test]
-async fn a_newer_epoch_in_an_answer_brings_the_newer_ring() {
+async fn a_newer_epoch_in_a_response_refreshes_the_ring() {
     let cluster = MockCluster::start().await;
     cluster.all_acknowledge();
     let client = cluster.client().await;
@@ -330,9 +330,9 @@ async fn a_newer_epoch_in_an_answer_brings_the_newer_ring() {
         node.publish(&document);
         let name = node.name;
         node.reply(move |_, _| {
-            let mut answer = acknowledged(name, 1);
-            answer.headers_mut().insert("kv-ring-epoch", "2".parse().unwrap());
-            Reply::Answer(answer)
+            let mut response = acknowledged(name, 1);
+            response.headers_mut().insert("kv-ring-epoch", "2".parse().unwrap());
+            Reply::Respond(response)
         });
     }
     put(&client).await.expect("acknowledged");
@@ -341,7 +341,7 @@ async fn a_newer_epoch_in_an_answer_brings_the_newer_ring() {
 }
 
 #[tokio::test]
-async fn a_ring_that_contradicts_the_one_at_hand_is_refused() {
+async fn a_ring_that_conflicts_with_the_cached_ring_is_rejected() {
     let cluster = MockCluster::start().await;
     let client = cluster.client().await;
     let mut other = cluster.document.clone();
@@ -356,7 +356,7 @@ async fn a_ring_that_contradicts_the_one_at_hand_is_refused() {
 }
 
 #[tokio::test]
-async fn a_ring_of_another_hash_is_refused_by_name() {
+async fn a_ring_with_another_hash_is_rejected_with_both_hash_names() {
     let cluster = MockCluster::start().await;
     let mut document = serde_json::to_value(&cluster.document).expect("a document serialises");
     document["snapshot"]["hash"]["key_encoding"] = "raw-bytes".into();
@@ -383,14 +383,14 @@ async fn an_older_ring_is_ignored() {
 }
 
 #[tokio::test]
-async fn a_pause_beyond_the_deadline_is_not_waited_for() {
+async fn a_retry_after_beyond_the_deadline_fails_immediately() {
     let cluster = MockCluster::start().await;
     let deadline = Duration::from_secs(30);
     let options = ClientOptions { deadline, ..options() };
     let client = Client::connect(&cluster.endpoints(), options).await.expect("up");
-    cluster.by_ring(KEY)[0].reply(|_, _| {
+    cluster.owners_of(KEY)[0].reply(|_, _| {
         let busy = Problem::new(ProblemCode::RateLimited, "as scripted").to_response(60);
-        Reply::Answer(busy)
+        Reply::Respond(busy)
     });
     let started = Instant::now();
     let error = put(&client).await.expect_err("rate limited");
@@ -400,71 +400,71 @@ async fn a_pause_beyond_the_deadline_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_was_not_founded_says_so_at_once() {
+async fn a_call_before_bootstrap_fails_immediately() {
     let node = MockNode::start("n1").await;
-    node.reply(|_, _| Reply::Answer(problem(ProblemCode::ClusterNotInitialised)));
+    node.reply(|_, _| Reply::Respond(problem(ProblemCode::ClusterNotInitialised)));
     let endpoints: Vec<Endpoint> = vec![node.address.parse().expect("an endpoint")];
     let client = Client::connect(&endpoints, options()).await.expect("no error");
     assert!(client.routes().is_none());
     let error = put(&client).await.expect_err("not bootstrapped");
     assert!(error.is_not_initialised());
-    assert_eq!(node.seen().len(), 1);
+    assert_eq!(node.requests().len(), 1);
 }
 
 #[tokio::test]
-async fn a_newcomer_that_knows_of_no_cluster_is_passed_over() {
+async fn a_new_node_without_a_cluster_is_skipped() {
     let cluster = MockCluster::start().await;
     for node in &cluster.nodes {
-        node.reply(|_, _| Reply::Answer(problem(ProblemCode::ClusterNotInitialised)));
+        node.reply(|_, _| Reply::Respond(problem(ProblemCode::ClusterNotInitialised)));
     }
     let name = cluster.nodes[1].name;
-    cluster.nodes[1].reply(move |_, _| Reply::Answer(acknowledged(name, 4)));
+    cluster.nodes[1].reply(move |_, _| Reply::Respond(acknowledged(name, 4)));
     let client =
         Client::new(&cluster.endpoints(), ClientOptions { routing: Routing::Any, ..options() });
     for _ in 0..20 {
-        let answer = put(&client).await.expect("one of the nodes knows the cluster");
-        assert_eq!(answer.version, Some(4));
+        let response = put(&client).await.expect("one of the nodes knows the cluster");
+        assert_eq!(response.version, Some(4));
     }
 }
 
 #[tokio::test]
-async fn a_false_condition_is_an_answer_with_the_current_version() {
+async fn a_failed_condition_returns_the_current_version() {
     let cluster = MockCluster::start().await;
     let client = cluster.client().await;
     for node in &cluster.nodes {
         node.reply(|_, _| {
             let problem = Problem::new(ProblemCode::PreconditionFailed, "as scripted");
-            Reply::Answer(problem.with_version(8).to_response(0))
+            Reply::Respond(problem.with_version(8).to_response(0))
         });
     }
     let options = PutOptions { precondition: Precondition::Version(7), ..PutOptions::default() };
     let error = client.put(KEY, Bytes::new(), &options).await.expect_err("the condition is false");
     assert_eq!(error.problem().and_then(|problem| problem.etag.as_deref()), Some("\"8\""));
-    assert_eq!(cluster.by_ring(KEY)[0].seen()[0].headers["if-match"], "\"7\"");
+    assert_eq!(cluster.owners_of(KEY)[0].requests()[0].headers["if-match"], "\"7\"");
     assert_eq!(cluster.calls(), 1);
 }
 
 #[tokio::test]
-async fn an_absent_key_is_an_answer_and_its_server_is_remembered() {
+async fn a_missing_key_is_not_an_error_and_its_server_is_cached() {
     let cluster = MockCluster::start().await;
     let client = cluster.client().await;
-    let [primary, second, _] = cluster.by_ring(KEY);
+    let [primary, second, _] = cluster.owners_of(KEY);
     let leader = second.name;
     primary.reply(move |_, _| {
-        let mut answer = problem(ProblemCode::NotFound);
-        answer.headers_mut().insert("kv-served-by", leader.parse().unwrap());
-        Reply::Answer(answer)
+        let mut response = problem(ProblemCode::NotFound);
+        response.headers_mut().insert("kv-served-by", leader.parse().unwrap());
+        Reply::Respond(response)
     });
-    second.reply(|_, _| Reply::Answer(problem(ProblemCode::NotFound)));
+    second.reply(|_, _| Reply::Respond(problem(ProblemCode::NotFound)));
     for _ in 0..2 {
-        let answer = client.get(KEY, GetOptions::default()).await.expect("an answer");
-        assert!(matches!(answer, GetAnswer::Absent(_)));
+        let response = client.get(KEY, GetOptions::default()).await.expect("an answer");
+        assert!(matches!(response, GetAnswer::Absent(_)));
     }
-    assert_eq!((primary.seen().len(), second.seen().len()), (1, 1));
+    assert_eq!((primary.requests().len(), second.requests().len()), (1, 1));
 }
 
 #[tokio::test]
-async fn nobody_at_the_endpoints_is_unreachable() {
+async fn endpoints_without_a_listener_are_unreachable() {
     let mut node = MockNode::start("n1").await;
     let endpoints: Vec<Endpoint> = vec![node.address.parse().expect("an endpoint")];
     node.stop().await;
@@ -476,7 +476,7 @@ async fn nobody_at_the_endpoints_is_unreachable() {
 }
 
 #[tokio::test]
-async fn keys_that_no_node_takes_are_refused_before_sending() {
+async fn invalid_keys_are_rejected_before_sending() {
     let cluster = MockCluster::start().await;
     let client = cluster.client().await;
     for key in [vec![], vec![b'k'; crate::KEY_BYTES_MAX + 1]] {
@@ -493,14 +493,14 @@ async fn a_rollback_is_not_ruled_out_while_the_token_is_unchecked() {
     for node in &cluster.nodes {
         node.reply(|_, _| {
             let response = Response::builder().header(crate::watch::KV_TOKEN_UNCHECKED, "true");
-            Reply::Answer(response.body(Bytes::new()).expect("a valid response"))
+            Reply::Respond(response.body(Bytes::new()).expect("a valid response"))
         });
     }
     let error = client.is_rolled_back(Bytes::new(), "token").await.expect_err("it is unknown");
     assert!(matches!(error, ClientError::Unreachable { .. }), "{error}");
 
     for node in &cluster.nodes {
-        node.reply(|_, _| Reply::Answer(Response::new(Bytes::new())));
+        node.reply(|_, _| Reply::Respond(Response::new(Bytes::new())));
     }
     assert!(!client.is_rolled_back(Bytes::new(), "token").await.expect("it is checked"));
 }

@@ -27,16 +27,16 @@ use crate::watch::{
     KeyChange, Progress, WATCH_PATH, with_anchor,
 };
 
-/// The interval of `progress` events that the client requests.
+/// The interval of `handle_progress` events that the client requests.
 const PROGRESS_INTERVAL_MS: HeaderValue = HeaderValue::from_static("1000");
 /// A node that has accepted `PROGRESS_INTERVAL_MS` is considered hung after this much silence.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
-/// The silence limit for nodes of release 0.2.0, which send `progress` every ten seconds.
+/// The silence limit for nodes of release 0.2.0, which send `handle_progress` every ten seconds.
 const SILENCE_MAX_WITHOUT_INTERVAL: Duration = Duration::from_secs(25);
 /// Maximum backoff before another node is tried.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum size of an error response, which may contain a resume token.
-const REFUSAL_BYTES_MAX: usize = 256 << 10;
+const REJECTION_BYTES_MAX: usize = 256 << 10;
 /// Maximum size of an event, which contains a base64 value, or a resume token twice.
 const EVENT_BYTES_MAX: usize = 32 << 20;
 
@@ -143,14 +143,14 @@ struct Watcher {
     options: WatchOptions,
     events: Option<Box<Events>>,
     /// The newest version seen in each partition, used to drop duplicates. Events are repeated after a reconnect, even events from before a token if their partition was unavailable.
-    told: HashMap<u32, u64>,
+    last_versions: HashMap<u32, u64>,
     /// The anchor of the last event since the last token.
     anchor: Option<Arc<str>>,
     /// Whether any node has responded yet. Once one has, an outage does not end the watch.
-    has_begun: bool,
+    has_connected: bool,
     /// Whether to retry until a node has checked the token in all partitions.
     needs_checked_token: bool,
-    pause: Duration,
+    backoff: Duration,
     avoided: Vec<Arc<str>>,
     /// The remainder of the listing that follows a restart.
     listing: Option<ScanOptions>,
@@ -219,11 +219,11 @@ impl Watcher {
             client: client.clone(),
             options,
             events: None,
-            told: HashMap::new(),
+            last_versions: HashMap::new(),
             anchor: None,
-            has_begun: false,
+            has_connected: false,
             needs_checked_token: false,
-            pause: client.shared.options.backoff_min,
+            backoff: client.shared.options.backoff_min,
             avoided: Vec::new(),
             listing: None,
             listed: Vec::new().into_iter(),
@@ -248,13 +248,13 @@ impl Watcher {
         loop {
             let last = match self.open().await? {
                 Ok(opened) => {
-                    self.has_begun = true;
+                    self.has_connected = true;
                     return Ok(opened);
                 }
                 Err(last) => last,
             };
             let waited = started.elapsed();
-            if !self.has_begun && waited >= self.client.deadline {
+            if !self.has_connected && waited >= self.client.deadline {
                 return Err(ClientError::Unreachable { waited, last });
             }
             self.wait().await;
@@ -292,7 +292,7 @@ impl Watcher {
                     }
                     Opened::TooOld { token, .. } => {
                         self.status.restart();
-                        self.told.clear();
+                        self.last_versions.clear();
                         self.anchor = None;
                         self.options.from = Some(token);
                         self.listing = Some(ScanOptions {
@@ -307,8 +307,8 @@ impl Watcher {
             };
             match events.next().await {
                 Some(event) => {
-                    self.pause = self.client.shared.options.backoff_min;
-                    if let Some(watched) = self.understand(&event) {
+                    self.backoff = self.client.shared.options.backoff_min;
+                    if let Some(watched) = self.decode(&event) {
                         return Ok(watched);
                     }
                 }
@@ -323,18 +323,18 @@ impl Watcher {
     }
 
     async fn wait(&mut self) {
-        sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        sleep(self.backoff).await;
+        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
     }
 
-    fn understand(&mut self, event: &Event) -> Option<Watched> {
+    fn decode(&mut self, event: &Event) -> Option<Watched> {
         let kind = EventKind::parse(&event.name)?;
         if kind == EventKind::Progress {
-            return self.progress(&event.data).map(Watched::Token);
+            return self.handle_progress(&event.data).map(Watched::Token);
         }
         let change: KeyChange = serde_json::from_str(&event.data).ok()?;
         let KeyChange { key, key_b64, partition, version, value, value_b64, anchor } = change;
-        let last = self.told.entry(partition).or_default();
+        let last = self.last_versions.entry(partition).or_default();
         if version <= *last {
             return None;
         }
@@ -351,8 +351,8 @@ impl Watcher {
         })
     }
 
-    /// Handles a `progress` event. Returns its token, if it has one.
-    fn progress(&mut self, data: &str) -> Option<String> {
+    /// Handles a `handle_progress` event. Returns its token, if it has one.
+    fn handle_progress(&mut self, data: &str) -> Option<String> {
         let (events, now) = (self.events.as_mut()?, Instant::now());
         // Nodes of 0.2.0 do not report freshness.
         let freshness = serde_json::from_str::<Freshness>(data).ok();
@@ -392,23 +392,23 @@ impl Watcher {
         let pool = self.client.shared.pool(&node.authority)?;
         let options = &self.client.shared.options;
         let clock = StreamClock::new(Instant::now());
-        let asked = async {
+        let send = async {
             let mut connection = pool.dial(options.connect_timeout).await?;
             let mut request = Request::new(Full::new(call.body));
             (*request.method_mut(), *request.uri_mut()) = (call.method, call.uri);
-            pool.address(request.headers_mut());
+            pool.add_headers(request.headers_mut());
             self.client.add_pin(request.headers_mut());
             request.headers_mut().insert(KV_PARTIAL_RESUME, HeaderValue::from_static("true"));
             request.headers_mut().insert(KV_PROGRESS_INTERVAL_MS, PROGRESS_INTERVAL_MS);
-            let answer = connection.send_request(request).await;
-            Ok::<_, String>((answer.map_err(|error| error.to_string())?, connection))
+            let response = connection.send_request(request).await;
+            Ok::<_, String>((response.map_err(|error| error.to_string())?, connection))
         };
-        let (answer, connection) = match timeout(self.client.deadline, asked).await {
-            Ok(Ok(answered)) => answered,
+        let (response, connection) = match timeout(self.client.deadline, send).await {
+            Ok(Ok(result)) => result,
             Ok(Err(reason)) => return Ok(Err(reason)),
             Err(_) => return Ok(Err("request timed out".to_owned())),
         };
-        let (head, body) = answer.into_parts();
+        let (head, body) = response.into_parts();
         if matches!(head.status, StatusCode::OK | StatusCode::GONE) {
             // Pin the cluster but not its history: after a recovery, the watch restarts with a listing.
             let cluster =
@@ -432,7 +432,7 @@ impl Watcher {
                 _connection: connection,
             }))));
         }
-        let body = Limited::new(body, REFUSAL_BYTES_MAX).collect();
+        let body = Limited::new(body, REJECTION_BYTES_MAX).collect();
         let problem = match timeout(self.client.deadline, body).await {
             Ok(Ok(body)) => serde_json::from_slice::<Problem>(&body.to_bytes()).ok(),
             Ok(Err(_)) | Err(_) => None,
@@ -509,7 +509,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_taken_once_all_of_it_is_there() {
+    fn an_event_is_parsed_only_when_it_is_complete() {
         let mut buffer = BytesMut::from("id: t\nevent: progress\ndata: {}\n\nevent: put\nda");
         let event = take_event(&mut buffer, 0);
         assert_eq!(event, Some(Event { name: "progress".into(), data: "{}".into() }));

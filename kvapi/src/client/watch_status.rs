@@ -15,7 +15,7 @@ const DRIFT_DELAY_MAX: Duration = Duration::from_secs(1);
 /// A disconnected watch is not reported as a problem until it is this stale.
 const RECONNECT_AGE_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of partitions listed in a message.
-const NAMED_MAX: usize = 8;
+const LISTED_PARTITIONS_MAX: usize = 8;
 
 /// The state of a [`Watch`](super::Watch). Cheap to clone. It advances only while the watch is polled.
 #[derive(Clone, Debug)]
@@ -120,11 +120,12 @@ impl WatchStatus {
 }
 
 fn partitions(numbers: &[u32]) -> String {
-    let named: Vec<String> = numbers.iter().take(NAMED_MAX).map(u32::to_string).collect();
+    let named: Vec<String> =
+        numbers.iter().take(LISTED_PARTITIONS_MAX).map(u32::to_string).collect();
     let named = named.join(", ");
     match numbers.len() {
         1 => format!("partition {named}"),
-        ..=NAMED_MAX => format!("partitions {named}"),
+        ..=LISTED_PARTITIONS_MAX => format!("partitions {named}"),
         count => format!("{} ({named}, ...)", words::count(count as u64, "partition")),
     }
 }
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_that_waited_in_a_buffer_is_not_taken_for_a_new_one() {
+    fn a_buffered_event_is_not_mistaken_for_a_fresh_event() {
         let start = Instant::now();
         let mut clock = StreamClock::new(start);
         let sent_at = clock.sent_at(1000, start + seconds(60));
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn the_delay_of_a_reader_that_stays_behind_does_not_wear_off() {
+    fn the_drift_allowance_does_not_hide_the_lag_of_a_slow_reader() {
         let start = Instant::now();
         let mut clock = StreamClock::new(start);
         for step in 1..100_000 {

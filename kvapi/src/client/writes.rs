@@ -40,7 +40,7 @@ impl Client {
             call.uri = uri(&format!("{}?ttl={ttl}", call.uri.path()))?;
         }
         call.body = value;
-        written(&self.write(key, call, is_conditional || options.once).await?)
+        to_versioned_write_answer(&self.write(key, call, is_conditional || options.once).await?)
     }
 
     /// Deletes a key. Succeeds even if the key does not exist.
@@ -51,8 +51,8 @@ impl Client {
     ) -> Result<WriteAnswer, ClientError> {
         let mut call = key_call(Method::DELETE, key, Effect::Write)?;
         call.headers.extend(precondition.to_header());
-        let answer = self.write(key, call, precondition != Precondition::None).await?;
-        Ok(told(&answer))
+        let response = self.write(key, call, precondition != Precondition::None).await?;
+        Ok(to_write_answer(&response))
     }
 
     /// Adds to a counter and returns its new value. A missing key counts as 0.
@@ -68,11 +68,11 @@ impl Client {
         let ttl = ttl.map(|ttl| format!("&ttl={ttl}")).unwrap_or_default();
         call.uri = uri(&format!("{}?op=incr&by={by}{ttl}", call.uri.path()))?;
         call.headers.extend(options.precondition.to_header());
-        let answer = self.write(key, call, true).await?;
-        let number = std::str::from_utf8(answer.body()).ok().and_then(|text| text.parse().ok());
+        let response = self.write(key, call, true).await?;
+        let number = std::str::from_utf8(response.body()).ok().and_then(|text| text.parse().ok());
         let number =
-            number.ok_or_else(|| unexpected(&answer, "the new counter value is not a number"))?;
-        Ok((number, told(&answer)))
+            number.ok_or_else(|| unexpected(&response, "the new counter value is not a number"))?;
+        Ok((number, to_write_answer(&response)))
     }
 
     /// Appends to a value. A missing key counts as empty.
@@ -92,7 +92,7 @@ impl Client {
         set_content_type(&mut call.headers, options.content_type.as_deref())?;
         call.uri = uri(&format!("{}?op=append", call.uri.path()))?;
         call.body = value;
-        written(&self.write(key, call, true).await?)
+        to_versioned_write_answer(&self.write(key, call, true).await?)
     }
 
     /// Changes only a key's expiry. Fails if the key does not exist.
@@ -105,10 +105,10 @@ impl Client {
         let mut call = key_call(Method::POST, key, Effect::Write)?;
         call.uri = uri(&format!("{}?op=touch&ttl={ttl}", call.uri.path()))?;
         call.headers.extend(precondition.to_header());
-        let answer = self.write(key, call, true).await?;
-        match problem_of(&answer) {
+        let response = self.write(key, call, true).await?;
+        match problem_of(&response) {
             Some(problem) => Err(ClientError::Problem(Box::new(problem))),
-            None => written(&answer),
+            None => to_versioned_write_answer(&response),
         }
     }
 
@@ -120,11 +120,11 @@ impl Client {
     pub async fn batch(&self, request: &BatchRequest) -> Result<BatchAnswer, ClientError> {
         let call = self.batch_call(request, Effect::Write)?;
         let (idempotency_key, started) = (self.next_idempotency_key(), Instant::now());
-        let mut told: Option<Vec<OpResult>> = None;
+        let mut earlier_results: Option<Vec<OpResult>> = None;
         let mut was_lost = false;
         loop {
-            let sent = self.write_as(call.clone(), &idempotency_key);
-            let answer = match &told {
+            let sent = self.write_idempotent(call.clone(), &idempotency_key);
+            let response = match &earlier_results {
                 None => sent.await,
                 Some(_) => {
                     timeout_at(started + self.deadline, sent).await.unwrap_or_else(|_late| {
@@ -133,27 +133,29 @@ impl Client {
                 }
             };
             for key in request.ops.iter().filter_map(BatchOp::key_bytes) {
-                self.shared.near.iter().for_each(|near| near.forget(&key, Instant::now()));
+                self.shared.near.iter().for_each(|near| near.invalidate(&key, Instant::now()));
             }
-            let (results, is_last) = match (answer, &told) {
-                (Ok(answer), _) => {
-                    was_lost |= answer.extensions().get::<EarlierUnknown>().is_some();
-                    (results_of(request, &answer)?, false)
+            let (results, is_last) = match (response, &earlier_results) {
+                (Ok(response), _) => {
+                    was_lost |= response.extensions().get::<EarlierUnknown>().is_some();
+                    (results_of(request, &response)?, false)
                 }
                 (Err(error), None) => return Err(error),
-                (Err(error), Some(told)) => {
+                (Err(error), Some(earlier_results)) => {
                     was_lost |= error.outcome() == Outcome::Unknown;
-                    (told.clone(), true)
+                    (earlier_results.clone(), true)
                 }
             };
-            let results = settle(&request.ops, told.unwrap_or_default(), results, was_lost);
+            let results =
+                merge_results(&request.ops, earlier_results.unwrap_or_default(), results, was_lost);
             let is_known = results.iter().all(|result| result.outcome != Outcome::Unknown);
             let options = &self.shared.options;
             let is_last = is_last || started.elapsed() + options.backoff_max >= self.deadline;
-            if is_known || is_last || !self.shared.are_writes_remembered.load(Ordering::Relaxed) {
+            if is_known || is_last || !self.shared.supports_idempotency_keys.load(Ordering::Relaxed)
+            {
                 return Ok(BatchAnswer { results });
             }
-            told = Some(results);
+            earlier_results = Some(results);
             // On the retry, operations that were already applied return their stored results.
             tokio::time::sleep(options.backoff_max).await;
         }
@@ -172,11 +174,11 @@ impl Client {
             ..BatchOp::new(OpKind::Delete)
         };
         let request = BatchRequest { ops: keys.iter().map(deletion).collect(), atomic: false };
-        let answer = self.call(&self.batch_call(&request, Effect::Once)?).await;
+        let response = self.call(&self.batch_call(&request, Effect::IdempotentWrite)?).await;
         for listed in keys {
-            self.shared.near.iter().for_each(|near| near.forget(&listed.key, Instant::now()));
+            self.shared.near.iter().for_each(|near| near.invalidate(&listed.key, Instant::now()));
         }
-        results_of(&request, &answer?)
+        results_of(&request, &response?)
     }
 
     /// Sends a single-key write. An idempotent write is retried until its outcome is known.
@@ -184,7 +186,7 @@ impl Client {
         &self,
         key: &[u8],
         mut call: Call,
-        once: bool,
+        is_idempotent: bool,
     ) -> Result<Response<Bytes>, ClientError> {
         let conditions = [header::IF_MATCH, header::IF_NONE_MATCH];
         if self.versions.is_some() && conditions.iter().any(|it| call.headers.contains_key(it)) {
@@ -192,12 +194,13 @@ impl Client {
             return Err(ClientError::Argument { reason });
         }
         self.add_versions(&mut call.headers)?;
-        let answer = match once || self.versions.is_some() || self.idempotency_key.is_some() {
-            true => self.write_as(call, &self.next_idempotency_key()).await,
-            false => self.call(&call).await,
-        };
-        self.shared.near.iter().for_each(|near| near.forget(key, Instant::now()));
-        answer
+        let response =
+            match is_idempotent || self.versions.is_some() || self.idempotency_key.is_some() {
+                true => self.write_idempotent(call, &self.next_idempotency_key()).await,
+                false => self.call(&call).await,
+            };
+        self.shared.near.iter().for_each(|near| near.invalidate(key, Instant::now()));
+        response
     }
 
     /// Returns the caller's idempotency key, or else a random key.
@@ -206,22 +209,22 @@ impl Client {
     }
 
     /// Sends a write with an idempotency key. If the cluster does not support idempotency keys, the write is resent without a random key, but fails with a caller's key.
-    async fn write_as(
+    async fn write_idempotent(
         &self,
         mut call: Call,
         idempotency_key: &IdempotencyKey,
     ) -> Result<Response<Bytes>, ClientError> {
-        let are_remembered = &self.shared.are_writes_remembered;
+        let is_supported = &self.shared.supports_idempotency_keys;
         let is_optional = self.idempotency_key.is_none();
-        if is_optional && !are_remembered.load(Ordering::Relaxed) {
+        if is_optional && !is_supported.load(Ordering::Relaxed) {
             return self.call(&call).await;
         }
         let plain = call.clone();
-        call.effect = Effect::Once;
+        call.effect = Effect::IdempotentWrite;
         idempotency_key.add_to(&mut call.headers, self.deadline);
         match self.call(&call).await {
-            Err(error) if is_optional && is_too_old(&error) => {
-                are_remembered.store(false, Ordering::Relaxed);
+            Err(error) if is_optional && is_idempotency_unsupported(&error) => {
+                is_supported.store(false, Ordering::Relaxed);
                 self.call(&plain).await
             }
             result => result,
@@ -254,32 +257,32 @@ impl Client {
 /// Parses the response to a batch, which must have one result per operation.
 fn results_of(
     request: &BatchRequest,
-    answer: &Response<Bytes>,
+    response: &Response<Bytes>,
 ) -> Result<Vec<OpResult>, ClientError> {
-    if let Some(problem) = problem_of(answer) {
+    if let Some(problem) = problem_of(response) {
         return Err(ClientError::Problem(Box::new(problem)));
     }
-    let results = parse::<BatchAnswer>(answer)?.results;
+    let results = parse::<BatchAnswer>(response)?.results;
     if results.len() != request.ops.len() {
-        return Err(unexpected(answer, "the batch response lacks results for some operations"));
+        return Err(unexpected(response, "the batch response lacks results for some operations"));
     }
     Ok(results)
 }
 
 /// Merges the results of a retried batch. If the last attempt did not execute an operation, an earlier attempt may still have applied it, and its response may have been lost.
-fn settle(
+fn merge_results(
     ops: &[BatchOp],
     before: Vec<OpResult>,
     now: Vec<OpResult>,
     was_lost: bool,
 ) -> Vec<OpResult> {
     let mut before = before.into_iter();
-    let settled = now.into_iter().enumerate().map(|(place, now)| {
+    let merged = now.into_iter().enumerate().map(|(index, now)| {
         let before = before.next().filter(|before| before.outcome != Outcome::NotApplied);
         if now.outcome != Outcome::NotApplied || !is_for_now(now.status) {
             return now;
         }
-        let is_write = ops.get(place).is_some_and(|op| op.op != OpKind::Get);
+        let is_write = ops.get(index).is_some_and(|op| op.op != OpKind::Get);
         match before {
             Some(before) => before,
             None if was_lost && is_write => {
@@ -291,11 +294,11 @@ fn settle(
             None => now,
         }
     });
-    settled.collect()
+    merged.collect()
 }
 
 /// Returns whether the error means that the cluster does not support idempotency keys yet.
-fn is_too_old(error: &ClientError) -> bool {
+fn is_idempotency_unsupported(error: &ClientError) -> bool {
     error.problem().is_some_and(|problem| {
         problem.code == ProblemCode::NotImplemented && problem.detail.contains("Idempotency-Key")
     })
@@ -310,15 +313,15 @@ fn set_content_type(headers: &mut HeaderMap, text: Option<&str>) -> Result<(), C
     Ok(())
 }
 
-fn written(answer: &Response<Bytes>) -> Result<WriteAnswer, ClientError> {
-    match version_of(answer.headers()) {
-        Some(_) => Ok(told(answer)),
-        None => Err(unexpected(answer, "a write was acknowledged without an ETag")),
+fn to_versioned_write_answer(response: &Response<Bytes>) -> Result<WriteAnswer, ClientError> {
+    match version_of(response.headers()) {
+        Some(_) => Ok(to_write_answer(response)),
+        None => Err(unexpected(response, "a write was acknowledged without an ETag")),
     }
 }
 
-fn told(answer: &Response<Bytes>) -> WriteAnswer {
-    let headers = answer.headers();
+fn to_write_answer(response: &Response<Bytes>) -> WriteAnswer {
+    let headers = response.headers();
     let is_repeat = text_of(headers, &KV_IDEMPOTENT_REPLAY) == Some("true");
     WriteAnswer { version: version_of(headers), is_repeat, meta: meta_of(headers) }
 }

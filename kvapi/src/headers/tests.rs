@@ -34,7 +34,7 @@ fn tags_are_parsed_exactly() {
 }
 
 #[test]
-fn the_conditions_of_a_put_are_taken_or_refused_but_never_guessed() {
+fn the_conditions_of_a_put_are_parsed_strictly() {
     use header::{IF_MATCH, IF_NONE_MATCH};
     let weak = || Err(ConditionError::WeakTag { header: IF_MATCH });
     let list = || Err(ConditionError::List { header: IF_MATCH });
@@ -61,7 +61,7 @@ fn the_conditions_of_a_put_are_taken_or_refused_but_never_guessed() {
 }
 
 #[test]
-fn headers_that_do_not_apply_are_refused() {
+fn headers_that_do_not_apply_are_rejected() {
     let none_match = headers(&[(header::IF_NONE_MATCH, "*")]);
     let want = ConditionError::NotApplicable { header: header::IF_NONE_MATCH };
     assert_eq!(Precondition::for_delete(&none_match), Err(want));
@@ -102,7 +102,7 @@ fn a_read_is_not_modified_when_the_version_is_known() {
 }
 
 #[test]
-fn consistency_and_route_take_their_names_alone() {
+fn consistency_and_route_accept_only_their_exact_names() {
     assert_eq!(Consistency::parse("linearizable"), Some(Consistency::Linearizable));
     assert_eq!(Consistency::parse("stale"), Some(Consistency::Stale));
     assert_eq!(Consistency::parse("Stale"), None);

@@ -35,7 +35,7 @@ fn percent_decoding_is_strict_and_literal() {
 }
 
 #[test]
-fn base64_decoding_refuses_what_is_not_canonical() {
+fn base64_decoding_rejects_non_canonical_input() {
     let table: &[(&str, Result<&[u8], KeyPathError>)] = &[
         ("YQ", Ok(b"a")),
         ("Li4", Ok(b"..")),
@@ -73,7 +73,7 @@ fn a_key_of_the_largest_length_passes_and_one_byte_more_does_not() {
 }
 
 #[test]
-fn keys_that_url_libraries_rewrite_travel_as_base64() {
+fn keys_that_url_libraries_rewrite_are_sent_as_base64() {
     let table: &[(&[u8], &str)] = &[
         (b"plain", "/v1/kv/plain"),
         (b"a/b", "/v1/kv/a%2Fb"),
@@ -95,7 +95,7 @@ fn keys_that_url_libraries_rewrite_travel_as_base64() {
 }
 
 #[test]
-fn only_key_paths_are_taken_apart() {
+fn only_key_paths_are_split() {
     for path in ["/v1/kv", "/v1/ring", "/v1/kv6/a", "/v1//kv/a", "/livez", "", "v1/kv/a"] {
         assert_eq!(KeyPath::split(path), None, "{path}");
     }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use super::*;
 
 #[test]
-fn every_code_has_one_name_that_survives_the_wire() {
+fn every_code_has_a_unique_name_that_round_trips() {
     let mut names = HashSet::new();
     for code in ProblemCode::ALL {
         let json = serde_json::to_string(code).expect("a code serialises");
@@ -33,7 +33,7 @@ fn a_503_is_never_ambiguous_and_a_504_always_is() {
 }
 
 #[test]
-fn a_problem_of_a_newer_server_is_read_as_far_as_it_is_known() {
+fn unknown_codes_and_fields_from_a_newer_server_are_tolerated() {
     let json = r#"{"type":"urn:ringkv:problem:moon-phase","title":"T","status":499,
         "detail":"d","code":"moon-phase","outcome":"half","retry":"maybe","epoch":3,"extra":[1]}"#;
     let problem: Problem = serde_json::from_str(json).expect("unknown names are tolerated");
@@ -46,7 +46,7 @@ fn a_problem_of_a_newer_server_is_read_as_far_as_it_is_known() {
 }
 
 #[test]
-fn a_problem_stands_on_the_wire_as_the_contract_says() {
+fn a_problem_has_the_documented_wire_format() {
     let problem = Problem::new(ProblemCode::PreconditionFailed, "the key has version 7")
         .with_version(7)
         .with_epoch(Epoch::new(4));
@@ -74,7 +74,7 @@ fn a_problem_stands_on_the_wire_as_the_contract_says() {
 }
 
 #[test]
-fn an_overloaded_node_says_when_to_come_back() {
+fn an_overloaded_response_has_retry_after() {
     let response = Problem::new(ProblemCode::Overloaded, "the queue is full").to_response(2);
     assert_eq!(response.status(), 503);
     assert_eq!(response.headers()["retry-after"], "2");

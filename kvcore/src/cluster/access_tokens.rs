@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::command::{ClusterOutcome, ClusterRefusal};
+use super::command::{ClusterOutcome, ClusterRejection};
 
 /// A token's ID. It is not secret.
 #[derive(
@@ -99,15 +99,15 @@ impl AccessTokens {
         &mut self,
         id: AccessTokenId,
         token: AccessToken,
-    ) -> Result<ClusterOutcome, ClusterRefusal> {
+    ) -> Result<ClusterOutcome, ClusterRejection> {
         if self.by_id.get(&id) == Some(&token) {
             return Ok(ClusterOutcome::Done);
         }
         if self.by_id.contains_key(&id) || self.named(&token.name).is_some() {
-            return Err(ClusterRefusal::TokenNameTaken { name: token.name });
+            return Err(ClusterRejection::TokenNameTaken { name: token.name });
         }
         if self.by_id.len() >= AccessToken::COUNT_MAX {
-            return Err(ClusterRefusal::TooManyTokens);
+            return Err(ClusterRejection::TooManyTokens);
         }
         self.by_id.insert(id, token);
         Ok(ClusterOutcome::Done)
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scope_covers_whatever_begins_with_its_prefix_and_nothing_else() {
+    fn a_scope_covers_exactly_the_keys_with_its_prefix() {
         let scopes = Scopes {
             read: vec![Bytes::from_static(b"app/"), Bytes::from_static(b"x")],
             write: vec![Bytes::from_static(b"app/w/")],
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_token_of_operators_is_taken_over_once_and_never_comes_back() {
+    fn the_initial_admin_token_is_imported_once_and_stays_revoked() {
         let mut tokens = AccessTokens::default();
         let admin = || token("admin", Scopes { admin: true, ..Scopes::default() });
         let _ = tokens.set_up(AccessTokenId(1), admin());
@@ -155,19 +155,19 @@ mod tests {
     }
 
     #[test]
-    fn names_are_unique_and_an_order_that_comes_twice_is_one() {
+    fn names_are_unique_and_creation_is_idempotent() {
         let mut tokens = AccessTokens::default();
-        let made = |tokens: &mut AccessTokens, id| {
+        let create = |tokens: &mut AccessTokens, id| {
             tokens.create(AccessTokenId(id), token("app", Scopes::default()))
         };
-        assert_eq!(made(&mut tokens, 1), Ok(ClusterOutcome::Done));
-        assert_eq!(made(&mut tokens, 1), Ok(ClusterOutcome::Done));
-        assert!(matches!(made(&mut tokens, 2), Err(ClusterRefusal::TokenNameTaken { .. })));
+        assert_eq!(create(&mut tokens, 1), Ok(ClusterOutcome::Done));
+        assert_eq!(create(&mut tokens, 1), Ok(ClusterOutcome::Done));
+        assert!(matches!(create(&mut tokens, 2), Err(ClusterRejection::TokenNameTaken { .. })));
         assert_eq!(tokens.by_id.len(), 1);
     }
 
     #[test]
-    fn a_token_ends_at_its_time() {
+    fn a_token_expires_at_its_expiry_time() {
         let token = token("app", Scopes::default());
         assert_eq!([999, 1000, 1001].map(|now| token.is_expired(now)), [false, true, true]);
     }

@@ -5,12 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use migration::{
-    AbortReason, Advance, LAG_MAX, Member, Move, MoveId, Observed, Obstacle, Plan, ReplicaId,
-    Standing, Step, Transition, next_advance, verification_wanted,
+    AbortReason, Advance, AdvanceContext, LAG_MAX, Member, Move, MoveId, Observed, Obstacle, Plan,
+    ReplicaId, Step, Transition, next_advance, verification_wanted,
 };
 use placement::{NodeId, PartitionId};
 
-use super::rules::returned;
+use super::rules::returned_node;
 use super::state::ClusterState;
 use crate::level::Level;
 
@@ -20,10 +20,10 @@ pub type NextAdvance = (MoveId, Option<Step>, Advance);
 impl ClusterState {
     /// Returns the nodes that are down or evicted.
     #[must_use]
-    pub fn down_or_lost(&self) -> BTreeSet<NodeId> {
-        let lost = self.departed.iter().filter(|(_, departure)| departure.is_lost);
-        let known = self.nodes.keys().filter(|node| self.is_down(**node));
-        known.chain(lost.map(|(node, _)| node)).copied().collect()
+    pub fn down_or_evicted(&self) -> BTreeSet<NodeId> {
+        let lost = self.departed.iter().filter(|(_, departure)| departure.is_evicted);
+        let down = self.nodes.keys().filter(|node| self.is_down(**node));
+        down.chain(lost.map(|(node, _)| node)).copied().collect()
     }
 }
 
@@ -38,16 +38,16 @@ pub fn advances<'a>(
     let grace_over = plan.is_grace_over(state.settings.grace_ms, now_ms);
     let leaving = Leaving::of(plan);
     let moving = state.plans.iter().filter(|plan| plan.is_moving());
-    let coming = moving.flat_map(|plan| &plan.moves).filter_map(|moved| moved.gain);
-    let coming: BTreeSet<ReplicaId> = coming.map(|member| member.replica).collect();
+    let targets = moving.flat_map(|plan| &plan.moves).filter_map(|moved| moved.gain);
+    let targets: BTreeSet<ReplicaId> = targets.map(|member| member.replica).collect();
     plan.numbered().filter(|(_, moved)| !moved.is_over()).filter_map(move |(id, moved)| {
         let observed = reports(moved.partition)?;
         let owners = state.replicas_of(moved.partition);
         let staying = leaving.staying(owners);
-        let comes_back = moved.lose.is_some_and(|lose| coming.contains(&lose.replica));
-        let grace_over = grace_over && !comes_back;
-        let standing = Standing { owners, staying: &staying, down, grace_over, now_ms };
-        Some((id, moved, next_advance(moved, observed, &standing)))
+        let is_reused = moved.lose.is_some_and(|lose| targets.contains(&lose.replica));
+        let grace_over = grace_over && !is_reused;
+        let context = AdvanceContext { owners, staying: &staying, down, grace_over, now_ms };
+        Some((id, moved, next_advance(moved, observed, &context)))
     })
 }
 
@@ -61,7 +61,7 @@ pub fn stuck_moves<'a>(
     if stuck.is_empty() || state.level < Level::REPAIRS {
         return Vec::new();
     }
-    let is_news = |moved: &Move| {
+    let is_newly_stuck = |moved: &Move| {
         stuck.contains_key(&moved.partition)
             && !moved.stage.is_ended()
             && !moved.stage.lacks_majority()
@@ -69,13 +69,13 @@ pub fn stuck_moves<'a>(
     };
     let block = || Advance::to(Transition::Block(Obstacle::NoMajority));
     plan.numbered()
-        .filter(|(_, moved)| is_news(moved))
+        .filter(|(_, moved)| is_newly_stuck(moved))
         .map(|(id, moved)| (id, moved.stage.step(), block()))
         .collect()
 }
 
 /// Returns whether all new replicas and remaining voters of a plan are live and caught up, according to the latest reports. The ring is not published otherwise.
-pub fn are_copies_close<'a>(
+pub fn are_replicas_caught_up<'a>(
     state: &ClusterState,
     plan: &Plan,
     down: &BTreeSet<NodeId>,
@@ -87,15 +87,15 @@ pub fn are_copies_close<'a>(
         reports(moved.partition).is_some_and(|observed| {
             let mut needed = moved.gain.iter().chain(&staying);
             needed.all(|member| {
-                !down.contains(&member.node) && observed.is_close(member.replica, LAG_MAX)
+                !down.contains(&member.node) && observed.is_caught_up(member.replica, LAG_MAX)
             })
         })
     })
 }
 
 /// Returns an update that aborts an unpublished plan, if a member that the plan evicts is up again.
-pub fn end_of_repair(state: &ClusterState, plan: &Plan) -> Option<NextAdvance> {
-    let node = returned(state, &plan.changes).filter(|_| plan.is_moving())?;
+pub fn abort_obsolete_repair(state: &ClusterState, plan: &Plan) -> Option<NextAdvance> {
+    let node = returned_node(state, &plan.changes).filter(|_| plan.is_moving())?;
     let (id, moved) = plan.numbered().find(|(_, moved)| !moved.stage.is_ended())?;
     let reason = AbortReason::Returned(node);
     Some((id, moved.stage.step(), Advance::to(Transition::Abort(reason))))

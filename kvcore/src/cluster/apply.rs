@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use placement::NodeId;
 
-use super::command::{ClusterCommand, ClusterOutcome, ClusterRefusal};
+use super::command::{ClusterCommand, ClusterOutcome, ClusterRejection};
+use super::idempotent::IdempotentCommand;
 use super::names;
-use super::once::OnceCommand;
 use super::plans;
 use super::rate_limits;
 use super::recovery;
@@ -29,7 +29,7 @@ pub fn apply(
 ) -> ClusterOutcome {
     let directory_before = state.directory_revision;
     let (outcome, has_changed) = match command {
-        ClusterCommand::Once(once) => apply_once(state, revision, *once),
+        ClusterCommand::Idempotent(idempotent) => apply_idempotent(state, revision, *idempotent),
         ClusterCommand::Register(registration) => (register(state, registration), false),
         ClusterCommand::SetHealth(changes) => {
             for (node, health) in changes {
@@ -40,20 +40,20 @@ pub fn apply(
                     state.directory_revision += 1;
                 }
             }
-            names::keep_returned(state);
+            names::deregister_obsolete_replacements(state);
             (ClusterOutcome::Done, false)
         }
         ClusterCommand::Truncate { through } => (ClusterOutcome::Truncate(through), false),
         ClusterCommand::Advance { epoch, moves, at_ms } => {
             let changed = epoch == state.epoch() && plans::advance(state, moves, at_ms);
             if changed {
-                names::keep_returned(state);
+                names::deregister_obsolete_replacements(state);
             }
             (ClusterOutcome::Done, changed)
         }
         other => match change_plans(state, revision, other) {
             Ok(outcome) => (outcome, true),
-            Err(refusal) => (ClusterOutcome::Refused(refusal), false),
+            Err(rejection) => (ClusterOutcome::Rejected(rejection), false),
         },
     };
     if has_changed || state.directory_revision != directory_before {
@@ -63,16 +63,16 @@ pub fn apply(
 }
 
 /// Applies the first attempt of a command, and records its outcome. A rejection is recorded too, because a late duplicate could otherwise succeed. Also returns whether the state changed.
-fn apply_once(
+fn apply_idempotent(
     state: &mut ClusterState,
     revision: Revision,
-    once: OnceCommand,
+    idempotent: IdempotentCommand,
 ) -> (ClusterOutcome, bool) {
-    if let Some(outcome) = state.recent_outcomes.of(&once) {
+    if let Some(outcome) = state.recent_outcomes.of(&idempotent) {
         return (outcome, false);
     }
-    let outcome = apply(state, revision, once.command);
-    state.recent_outcomes.record(once.id, revision, outcome.clone());
+    let outcome = apply(state, revision, idempotent.command);
+    state.recent_outcomes.record(idempotent.id, revision, outcome.clone());
     (outcome, true)
 }
 
@@ -81,7 +81,7 @@ fn change_plans(
     state: &mut ClusterState,
     revision: Revision,
     command: ClusterCommand,
-) -> Result<ClusterOutcome, ClusterRefusal> {
+) -> Result<ClusterOutcome, ClusterRejection> {
     match command {
         ClusterCommand::Stage(change) => plans::stage(state, vec![change]),
         ClusterCommand::StageAll(changes) => plans::stage(state, changes),
@@ -89,7 +89,7 @@ fn change_plans(
             state.draft.clear();
             Ok(ClusterOutcome::Done)
         }
-        ClusterCommand::Apply(order) => plans::apply_order(state, *order),
+        ClusterCommand::Apply(proposal) => plans::apply_proposal(state, *proposal),
         ClusterCommand::Publish { plan, base_epoch, at_ms } => {
             plans::publish(state, plan, base_epoch, at_ms)
         }
@@ -100,10 +100,10 @@ fn change_plans(
             state.settings.change(change);
             Ok(ClusterOutcome::Done)
         }
-        ClusterCommand::NoteSignals { plan, signals, at_ms } => {
-            plans::note_signals(state, plan, signals, at_ms)
+        ClusterCommand::RecordSignals { plan, signals, at_ms } => {
+            plans::record_signals(state, plan, signals, at_ms)
         }
-        ClusterCommand::GiveUp(node) => plans::give_up(state, node),
+        ClusterCommand::Evict(node) => plans::evict(state, node),
         ClusterCommand::RetireGroup0 { epoch } => voters::retire_group0(state, epoch),
         ClusterCommand::ChooseGroup0 { without } => voters::choose_again(state, &without),
         ClusterCommand::RaiseLevel { to, supported_by } => raise_level(state, to, &supported_by),
@@ -113,7 +113,7 @@ fn change_plans(
                     state.maintenance.insert(node);
                     Ok(ClusterOutcome::Done)
                 }
-                false => Err(ClusterRefusal::NoSuchNode { node }),
+                false => Err(ClusterRejection::NoSuchNode { node }),
             }
         }
         ClusterCommand::SetMaintenance { node, on: false } => {
@@ -127,17 +127,17 @@ fn change_plans(
         ClusterCommand::CreateAccessToken { id, token } => state.access_tokens.create(id, token),
         ClusterCommand::RevokeAccessToken(id) => Ok(state.access_tokens.revoke(id)),
         ClusterCommand::Scrub { at_ms } => {
-            let last = state.scrub_ordered_ms;
+            let last = state.scrub_requested_ms;
             // From feature level 4 the timestamp always increases, so the request counts as new even if the previous request was stamped by a fast clock.
             let is_new = u64::from(state.level >= Level::MONOTONIC_SCRUB_REQUESTS);
-            state.scrub_ordered_ms = at_ms.max(last.saturating_add(is_new));
+            state.scrub_requested_ms = at_ms.max(last.saturating_add(is_new));
             Ok(ClusterOutcome::Done)
         }
-        ClusterCommand::Recover { gone, survivors, at_ms } => {
-            recovery::recover(state, revision, (&gone, &BTreeSet::new()), &survivors, at_ms)
+        ClusterCommand::Recover { lost_nodes, survivors, at_ms } => {
+            recovery::recover(state, revision, (&lost_nodes, &BTreeSet::new()), &survivors, at_ms)
         }
-        ClusterCommand::RecoverPartitions(order) => {
-            recovery::recover_in_order(state, revision, &order)
+        ClusterCommand::RecoverPartitions(proposal) => {
+            recovery::recover_with_origin(state, revision, &proposal)
         }
         ClusterCommand::KeepLaterRing(lost) => {
             keep_later_ring(state, *lost);
@@ -151,7 +151,7 @@ fn change_plans(
             state.overtaken_at = revision;
             Ok(ClusterOutcome::Done)
         }
-        ClusterCommand::Once(_)
+        ClusterCommand::Idempotent(_)
         | ClusterCommand::Register(_)
         | ClusterCommand::SetHealth(_)
         | ClusterCommand::Truncate { .. }
@@ -185,9 +185,9 @@ fn raise_level(
     state: &mut ClusterState,
     to: Level,
     supported_by: &BTreeSet<NodeId>,
-) -> Result<ClusterOutcome, ClusterRefusal> {
+) -> Result<ClusterOutcome, ClusterRejection> {
     match state.nodes.keys().find(|node| !supported_by.contains(node)) {
-        Some(&node) => Err(ClusterRefusal::LevelNotAsked { node }),
+        Some(&node) => Err(ClusterRejection::LevelNotConfirmed { node }),
         None => {
             state.level = state.level.max(to);
             Ok(ClusterOutcome::Done)
@@ -197,21 +197,21 @@ fn raise_level(
 
 fn register(state: &mut ClusterState, registration: Registration) -> ClusterOutcome {
     let node = registration.id;
-    if state.is_barred(node) {
-        return ClusterOutcome::Refused(ClusterRefusal::Barred { node });
+    if state.is_evicted(node) {
+        return ClusterOutcome::Rejected(ClusterRejection::Evicted { node });
     }
-    let known = state.nodes.get(&node);
-    if known.is_some_and(|known| known.registration == registration) {
+    let existing = state.nodes.get(&node);
+    if existing.is_some_and(|existing| existing.registration == registration) {
         return ClusterOutcome::Done;
     }
-    let health = known.map_or(Health::Up, |known| known.health);
+    let health = existing.map_or(Health::Up, |existing| existing.health);
     let admitted =
-        keep_zone(state, &registration).and_then(|()| names::claim(state, &registration));
-    if let Err(refusal) = admitted {
+        check_zone(state, &registration).and_then(|()| names::claim(state, &registration));
+    if let Err(rejection) = admitted {
         if state.level >= Level::STRICT_MEMBERSHIP {
-            follow(state, &registration);
+            update_addresses(state, &registration);
         }
-        return ClusterOutcome::Refused(refusal);
+        return ClusterOutcome::Rejected(rejection);
     }
     state.departed.remove(&node);
     state.nodes.insert(node, NodeRecord { registration, health });
@@ -220,24 +220,24 @@ fn register(state: &mut ClusterState, registration: Registration) -> ClusterOutc
 }
 
 /// Rejects a zone change for a node that is in use, because replicas are spread over zones.
-fn keep_zone(state: &ClusterState, registration: &Registration) -> Result<(), ClusterRefusal> {
+fn check_zone(state: &ClusterState, registration: &Registration) -> Result<(), ClusterRejection> {
     let node = registration.id;
-    match state.nodes.get(&node).map(|known| &known.registration.zone) {
+    match state.nodes.get(&node).map(|existing| &existing.registration.zone) {
         Some(zone) if state.is_needed(node) && *zone != registration.zone => {
-            Err(ClusterRefusal::ZoneInUse { node, zone: zone.to_string() })
+            Err(ClusterRejection::ZoneInUse { node, zone: zone.to_string() })
         }
         Some(_) | None => Ok(()),
     }
 }
 
 /// Updates a node's addresses even though the rest of its registration was rejected. The node is running, and its replicas must stay reachable.
-fn follow(state: &mut ClusterState, registration: &Registration) {
-    let Some(known) = state.nodes.get_mut(&registration.id) else { return };
-    let known = &mut known.registration;
+fn update_addresses(state: &mut ClusterState, registration: &Registration) {
+    let Some(existing) = state.nodes.get_mut(&registration.id) else { return };
+    let existing = &mut existing.registration;
     let Registration { client_address, peer_address, .. } = registration;
-    if known.client_address != *client_address || known.peer_address != *peer_address {
-        known.client_address.clone_from(client_address);
-        known.peer_address.clone_from(peer_address);
+    if existing.client_address != *client_address || existing.peer_address != *peer_address {
+        existing.client_address.clone_from(client_address);
+        existing.peer_address.clone_from(peer_address);
         state.directory_revision += 1;
     }
 }

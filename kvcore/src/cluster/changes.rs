@@ -53,8 +53,8 @@ impl RecentChanges {
 
     /// Returns the changes from `base` to `newest`, or `None` if some of them are not retained.
     #[must_use]
-    pub fn between(&self, known: Revision, newest: Revision) -> Option<Vec<ViewChange>> {
-        let first = self.changes.iter().position(|change| change.from == known)?;
+    pub fn between(&self, base: Revision, newest: Revision) -> Option<Vec<ViewChange>> {
+        let first = self.changes.iter().position(|change| change.from == base)?;
         let is_complete = self.changes.back().is_some_and(|last| last.to == newest);
         is_complete.then(|| self.changes.range(first..).cloned().collect())
     }
@@ -62,7 +62,7 @@ impl RecentChanges {
 
 /// Returns the state after `changes`. Returns `None` if they do not continue from `state`, or if the result does not match `checksum`.
 #[must_use]
-pub fn changed(
+pub fn apply_changes(
     state: &ClusterState,
     changes: &[ViewChange],
     checksum: u64,
@@ -105,18 +105,18 @@ mod tests {
         ViewChange { from: Revision(from), to: Revision(to), commands }
     }
 
-    fn steps(recent: &RecentChanges, known: u64, newest: u64) -> Option<usize> {
-        recent.between(Revision(known), Revision(newest)).map(|changes| changes.len())
+    fn steps(recent: &RecentChanges, base: u64, newest: u64) -> Option<usize> {
+        recent.between(Revision(base), Revision(newest)).map(|changes| changes.len())
     }
 
     #[test]
-    fn only_a_row_without_gaps_is_handed_out() {
+    fn only_a_contiguous_sequence_is_returned() {
         let mut recent = RecentChanges::default();
         for (from, to) in [(1, 4), (4, 5), (5, 9), (4, 5)] {
             recent.push(change(from, to, 10));
         }
         assert_eq!(
-            [1, 4, 5, 9, 2].map(|known| steps(&recent, known, 9)),
+            [1, 4, 5, 9, 2].map(|base| steps(&recent, base, 9)),
             [Some(3), Some(2), Some(1), None, None]
         );
         assert_eq!(steps(&recent, 4, 10), None, "the newest revision is not retained");
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn old_changes_are_forgotten_when_they_take_much_room() {
+    fn old_changes_are_dropped_at_the_size_limit() {
         let mut recent = RecentChanges::default();
         for from in 0..10 {
             recent.push(change(from, from + 1, BYTES_MAX / 4));

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::access_tokens::{AccessToken, AccessTokenId};
-use super::once::OnceCommand;
+use super::idempotent::IdempotentCommand;
 use super::rate_limits::RateLimit;
-use super::recovery::RecoveryOrder;
+use super::recovery::RecoveryProposal;
 use super::settings::SettingsChange;
 use super::state::{ClusterState, Health, Registration};
 use crate::codec::Since;
@@ -66,13 +66,13 @@ pub enum ClusterCommand {
     /// Changes cluster settings.
     Configure(SettingsChange),
     /// Records a published plan's signals. The plan finishes when all of them pass.
-    NoteSignals {
+    RecordSignals {
         plan: PlanId,
         signals: Signals,
         at_ms: u64,
     },
     /// Evicts a node that is in no ring. Moves stop waiting for it to destroy its data, and its ID can never rejoin.
-    GiveUp(NodeId),
+    Evict(NodeId),
     /// Removes group 0's former voters, once the voters chosen in this epoch have taken over.
     RetireGroup0 {
         epoch: Epoch,
@@ -98,7 +98,7 @@ pub enum ClusterCommand {
     /// Restarts partitions that have permanently lost their majority, each from one surviving replica.
     Recover {
         /// The nodes to evict.
-        gone: BTreeSet<NodeId>,
+        lost_nodes: BTreeSet<NodeId>,
         /// The replica that each partition continues from.
         survivors: Vec<(PartitionId, ReplicaId)>,
         at_ms: u64,
@@ -123,27 +123,27 @@ pub enum ClusterCommand {
     },
     RevokeAccessToken(AccessTokenId),
     /// Like [`ClusterCommand::Recover`], but also records the history that the recovery continues.
-    RecoverPartitions(RecoveryOrder),
+    RecoverPartitions(RecoveryProposal),
     /// Raises the revision, so that this history replaces views from a lost history.
     Overtake,
     /// Adopts the ring, nodes and plans from a lost history's view with a later ring, because nodes have already acted on them.
     KeepLaterRing(Box<ClusterState>),
     /// Applies a command, unless an earlier attempt with the same ID was applied.
-    Once(Box<OnceCommand>),
+    Idempotent(Box<IdempotentCommand>),
 }
 
 impl ClusterCommand {
     /// Sets the command's `at_ms` to the time of group 0's leader, in Unix milliseconds. The sender's clock may be wrong.
-    pub fn stamp(&mut self, now_ms: u64) {
+    pub fn set_time(&mut self, now_ms: u64) {
         match self {
-            Self::Once(once) => once.command.stamp(now_ms),
+            Self::Idempotent(idempotent) => idempotent.command.set_time(now_ms),
             Self::Apply(proposal) => proposal.at_ms = now_ms,
             Self::Advance { at_ms, .. }
             | Self::Publish { at_ms, .. }
             | Self::Cancel { at_ms, .. }
-            | Self::NoteSignals { at_ms, .. }
+            | Self::RecordSignals { at_ms, .. }
             | Self::Recover { at_ms, .. }
-            | Self::RecoverPartitions(RecoveryOrder { at_ms, .. })
+            | Self::RecoverPartitions(RecoveryProposal { at_ms, .. })
             | Self::Scrub { at_ms } => *at_ms = now_ms,
             Self::Register(_)
             | Self::SetHealth(_)
@@ -153,7 +153,7 @@ impl ClusterCommand {
             | Self::Pause { .. }
             | Self::EndGrace { .. }
             | Self::Configure(_)
-            | Self::GiveUp(_)
+            | Self::Evict(_)
             | Self::RetireGroup0 { .. }
             | Self::StageAll(_)
             | Self::RaiseLevel { .. }
@@ -186,7 +186,7 @@ impl ClusterCommand {
             Self::Apply(proposal) if has_rezone(&proposal.changes) => Level::REZONING,
             Self::Apply(proposal) if proposal.kind == PlanKind::Repair => Level::REPAIRS,
             Self::Configure(change) => change.since(),
-            Self::Once(once) => once.command.since().max(Level::IDEMPOTENT_COMMANDS),
+            Self::Idempotent(idempotent) => idempotent.command.since().max(Level::IDEMPOTENT_COMMANDS),
             Self::Register(_)
             | Self::SetHealth(_)
             | Self::Truncate { .. }
@@ -198,8 +198,8 @@ impl ClusterCommand {
             | Self::Cancel { .. }
             | Self::Pause { .. }
             | Self::EndGrace { .. }
-            | Self::NoteSignals { .. }
-            | Self::GiveUp(_)
+            | Self::RecordSignals { .. }
+            | Self::Evict(_)
             | Self::RetireGroup0 { .. }
             | Self::StageAll(_)
             // The proposer has already checked that every node supports the level.
@@ -259,7 +259,7 @@ impl PlanProposal {
 pub enum ClusterOutcome {
     /// The command took effect, or had nothing to do.
     Done,
-    Refused(ClusterRefusal),
+    Rejected(ClusterRejection),
     /// The log may be truncated through this index.
     Truncate(LogIndex),
     /// A plan was created with this ID.
@@ -270,7 +270,7 @@ pub enum ClusterOutcome {
 
 /// The reason why a command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
-pub enum ClusterRefusal {
+pub enum ClusterRejection {
     #[error("another node named {name} is alive")]
     NameTaken {
         name: String,
@@ -285,7 +285,7 @@ pub enum ClusterRefusal {
         "node {node} was removed or replaced as lost: to join as a new node, start it with \
          a new, empty data directory"
     )]
-    Barred { node: NodeId },
+    Evicted { node: NodeId },
     #[error(
         "the plan was made for epoch {base}, but the current epoch is {epoch}: review it again"
     )]
@@ -299,12 +299,12 @@ pub enum ClusterRefusal {
     #[error("the staged changes have changed since the plan was made: review it again")]
     StaleDraft,
     #[error("node {node} already has a staged change")]
-    StagedAlready { node: NodeId },
+    AlreadyStaged { node: NodeId },
     #[error("the plan already has the maximum number of staged changes")]
     DraftFull,
     /// Another plan is not serving yet.
     #[error("plan {plan} is in progress: wait for it, or cancel it")]
-    PlanUnderWay { plan: PlanId },
+    PlanInProgress { plan: PlanId },
     /// The plan does not exist, or is no longer on record.
     #[error("plan {plan} not found")]
     NoSuchPlan { plan: PlanId },
@@ -331,7 +331,7 @@ pub enum ClusterRefusal {
     LevelTooLow { needed: Level },
     /// A node in the directory has not confirmed support for the next feature level.
     #[error("node {node} joined in the meantime: try again")]
-    LevelNotAsked { node: NodeId },
+    LevelNotConfirmed { node: NodeId },
     /// Only a node that is down can be evicted.
     #[error(
         "node {node} is up, or was until a few seconds ago, and cannot be evicted; if it was just \

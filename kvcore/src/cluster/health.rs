@@ -15,7 +15,7 @@ const RECOVERY_BEATS: u32 = 2;
 /// The most consecutive heartbeats required of a flapping node.
 const RECOVERY_BEATS_MAX: u32 = 64;
 /// A node's flap penalty is reset after it has been up for this long.
-const TRUST_AFTER: Duration = Duration::from_secs(300);
+const FLAP_RESET_AFTER: Duration = Duration::from_secs(300);
 
 /// The thresholds of the failure detector.
 #[derive(Clone, Copy, Debug)]
@@ -34,11 +34,11 @@ pub struct HealthSettings {
 #[derive(Debug)]
 pub struct HealthMonitor {
     pub settings: HealthSettings,
-    nodes: BTreeMap<NodeId, Pulse>,
+    nodes: BTreeMap<NodeId, Heartbeats>,
 }
 
 #[derive(Debug)]
-struct Pulse {
+struct Heartbeats {
     last_beat: Time,
     beats_in_row: u32,
     beats_needed: u32,
@@ -52,56 +52,56 @@ impl HealthMonitor {
     }
 
     /// Records a heartbeat. A heartbeat that reports a stalled disk counts as missed.
-    pub fn beat(&mut self, node: NodeId, disk_ok: bool, now: Time) {
+    pub fn record_heartbeat(&mut self, node: NodeId, disk_ok: bool, now: Time) {
         let missed_after = self.settings.interval * 2;
-        let pulse = self.nodes.entry(node).or_insert_with(|| Pulse::new(now));
+        let heartbeats = self.nodes.entry(node).or_insert_with(|| Heartbeats::new(now));
         if !disk_ok {
-            pulse.beats_in_row = 0;
+            heartbeats.beats_in_row = 0;
             return;
         }
-        if now.since(pulse.last_beat) > missed_after {
-            pulse.beats_in_row = 0;
+        if now.since(heartbeats.last_beat) > missed_after {
+            heartbeats.beats_in_row = 0;
         }
-        pulse.beats_in_row = pulse.beats_in_row.saturating_add(1);
-        pulse.last_beat = now;
+        heartbeats.beats_in_row = heartbeats.beats_in_row.saturating_add(1);
+        heartbeats.last_beat = now;
     }
 
     /// Returns the nodes whose health differs from `recorded`, each with its new health.
-    pub fn judge(
+    pub fn evaluate(
         &mut self,
         recorded: impl Iterator<Item = (NodeId, Health)>,
         now: Time,
     ) -> Vec<(NodeId, Health)> {
         let settings = self.settings;
         let mut changes = Vec::new();
-        for (node, was) in recorded {
-            let pulse = self.nodes.entry(node).or_insert_with(|| Pulse::new(now));
-            let is = pulse.judge(was, settings, now);
-            if is != was {
-                changes.push((node, is));
+        for (node, previous) in recorded {
+            let heartbeats = self.nodes.entry(node).or_insert_with(|| Heartbeats::new(now));
+            let current = heartbeats.evaluate(previous, settings, now);
+            if current != previous {
+                changes.push((node, current));
             }
         }
         changes
     }
 }
 
-impl Pulse {
+impl Heartbeats {
     fn new(now: Time) -> Self {
         Self { last_beat: now, beats_in_row: 0, beats_needed: RECOVERY_BEATS, up_since: now }
     }
 
-    fn judge(&mut self, was: Health, settings: HealthSettings, now: Time) -> Health {
-        let silent = now.since(self.last_beat);
-        let overdue = if silent >= settings.interval * settings.down_misses {
+    fn evaluate(&mut self, previous: Health, settings: HealthSettings, now: Time) -> Health {
+        let silence = now.since(self.last_beat);
+        let overdue = if silence >= settings.interval * settings.down_misses {
             Some(Health::Down)
-        } else if silent >= settings.interval * settings.suspect_misses {
+        } else if silence >= settings.interval * settings.suspect_misses {
             Some(Health::Suspect)
         } else {
             None
         };
-        match (was, overdue) {
+        match (previous, overdue) {
             (Health::Up, Some(worse)) => {
-                if now.since(self.up_since) >= TRUST_AFTER {
+                if now.since(self.up_since) >= FLAP_RESET_AFTER {
                     self.beats_needed = RECOVERY_BEATS;
                 } else {
                     self.beats_needed = (self.beats_needed * 2).min(RECOVERY_BEATS_MAX);
@@ -115,7 +115,7 @@ impl Pulse {
             }
             // A node that sends heartbeats must not be evicted, however often it has flapped.
             (Health::Down, None) if self.beats_in_row > 0 => Health::Suspect,
-            (Health::Up | Health::Suspect | Health::Down, _) => was,
+            (Health::Up | Health::Suspect | Health::Down, _) => previous,
         }
     }
 }

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::recovery::{Recovery, era};
 use super::state::ClusterState;
-use super::survivors::Remnant;
+use super::survivors::SurvivingReplica;
 use crate::codec;
 use crate::ids::Revision;
 
@@ -25,7 +25,7 @@ impl fmt::Display for RecoveryId {
 
 /// The description of a recovery that is sent to peers and shown to operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecoveryName {
+pub struct RecoveryInfo {
     pub id: RecoveryId,
     /// In Unix milliseconds.
     pub at_ms: u64,
@@ -35,30 +35,30 @@ pub struct RecoveryName {
 
 /// The first recoveries in which two histories differ. A side is `None` if its history ends before that point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Parting {
+pub struct Divergence {
     /// The recovery in this node's history.
-    pub ours: Option<RecoveryName>,
+    pub local: Option<RecoveryInfo>,
     /// The recovery in the other history.
-    pub theirs: Option<RecoveryName>,
+    pub remote: Option<RecoveryInfo>,
 }
 
-impl Parting {
+impl Divergence {
     /// Returns where two histories diverge, or `None` if they are the same.
     #[must_use]
-    pub fn of(ours: &[RecoveryName], theirs: &[RecoveryName]) -> Option<Self> {
-        let shared = ours.iter().zip(theirs).take_while(|(one, other)| one.id == other.id).count();
-        let (ours, theirs) = (ours.get(shared).cloned(), theirs.get(shared).cloned());
-        (ours.is_some() || theirs.is_some()).then_some(Self { ours, theirs })
+    pub fn of(local: &[RecoveryInfo], remote: &[RecoveryInfo]) -> Option<Self> {
+        let shared = local.iter().zip(remote).take_while(|(one, other)| one.id == other.id).count();
+        let (local, remote) = (local.get(shared).cloned(), remote.get(shared).cloned());
+        (local.is_some() || remote.is_some()).then_some(Self { local, remote })
     }
 
     /// Returns whether the histories are rivals: neither continues the other.
     #[must_use]
     pub fn is_rivalry(&self) -> bool {
-        self.ours.is_some() && self.theirs.is_some()
+        self.local.is_some() && self.remote.is_some()
     }
 
     pub(crate) fn ids(&self) -> impl Iterator<Item = RecoveryId> {
-        self.ours.iter().chain(&self.theirs).map(|recovery| recovery.id)
+        self.local.iter().chain(&self.remote).map(|recovery| recovery.id)
     }
 }
 
@@ -71,13 +71,13 @@ impl Recovery {
     }
 
     #[must_use]
-    pub fn name(&self) -> RecoveryName {
-        RecoveryName { id: self.id(), at_ms: self.at_ms, survivor: self.group0 }
+    pub fn info(&self) -> RecoveryInfo {
+        RecoveryInfo { id: self.id(), at_ms: self.at_ms, survivor: self.group0 }
     }
 
     /// Returns whether a replica that has not applied this recovery may hold writes that the recovery lacks.
     #[must_use]
-    pub fn leaves_out(&self, partition: PartitionId, replica: &Remnant) -> bool {
+    pub fn leaves_out(&self, partition: PartitionId, replica: &SurvivingReplica) -> bool {
         let Some(origin) = self.origin.as_ref().filter(|_| replica.rank().is_some()) else {
             return false;
         };
@@ -95,8 +95,8 @@ impl Recovery {
 impl ClusterState {
     /// Returns the recoveries of group 0, oldest first.
     #[must_use]
-    pub fn refoundings(&self) -> Vec<RecoveryName> {
-        self.recoveries.iter().filter(|it| it.group0.is_some()).map(Recovery::name).collect()
+    pub fn group0_recoveries(&self) -> Vec<RecoveryInfo> {
+        self.recoveries.iter().filter(|it| it.group0.is_some()).map(Recovery::info).collect()
     }
 
     /// Returns the recoveries in `next` that this state does not have.

@@ -24,11 +24,11 @@ impl ClusterState {
     #[must_use]
     pub fn voters(&self, partition: PartitionId) -> Vec<Member> {
         let swaps = self.open_moves().filter(|moved| moved.partition == partition);
-        self.voters_until(partition, swaps.filter(|moved| is_swapping(moved)).collect())
+        self.voters_before(partition, swaps.filter(|moved| is_swapping(moved)).collect())
     }
 
     /// Returns a partition's voters before these swaps.
-    fn voters_until(&self, partition: PartitionId, mut swaps: Vec<&Move>) -> Vec<Member> {
+    fn voters_before(&self, partition: PartitionId, mut swaps: Vec<&Move>) -> Vec<Member> {
         if self.level >= Level::OVERLAPPING_PLANS {
             // Undo the latest plan first. Below feature level 4, the oldest plan is undone first.
             swaps.reverse();
@@ -57,21 +57,25 @@ impl ClusterState {
             swaps.entry(moved.partition).or_default().push(moved);
         }
         self.ring.partition_bits().partitions().map(move |partition| {
-            (partition, self.voters_until(partition, swaps.remove(&partition).unwrap_or_default()))
+            (partition, self.voters_before(partition, swaps.remove(&partition).unwrap_or_default()))
         })
     }
 
     /// Returns all possible voters of a partition that may have lost its majority, or `None` if it has a majority.
     ///
     /// During a swap, the partition may also need a majority of the new voters, and only its replicas know whether the swap has begun. Below feature level 4, only the old voters count.
-    pub(crate) fn needed_by(&self, partition: PartitionId) -> Option<Vec<Member>> {
+    pub(crate) fn required_voters(&self, partition: PartitionId) -> Option<Vec<Member>> {
         let swaps = self.swaps().filter(|(_, moved)| moved.partition == partition);
-        self.needed_during(partition, swaps.collect())
+        self.required_voters_during(partition, swaps.collect())
     }
 
-    fn needed_during(&self, partition: PartitionId, swaps: Swaps<'_>) -> Option<Vec<Member>> {
+    fn required_voters_during(
+        &self,
+        partition: PartitionId,
+        swaps: Swaps<'_>,
+    ) -> Option<Vec<Member>> {
         let before = |first: usize| {
-            self.voters_until(partition, swaps[first..].iter().map(|(_, moved)| *moved).collect())
+            self.voters_before(partition, swaps[first..].iter().map(|(_, moved)| *moved).collect())
         };
         let mut possible = vec![before(0)];
         if self.level >= Level::OVERLAPPING_PLAN_RECOVERY {
@@ -96,7 +100,7 @@ impl ClusterState {
 
     /// Returns the nodes whose return would help partitions that have lost their majority. Empty below feature level 2.
     #[must_use]
-    pub fn waited_for(&self) -> BTreeSet<NodeId> {
+    pub fn awaited_nodes(&self) -> BTreeSet<NodeId> {
         if self.level < Level::REPAIRS {
             return BTreeSet::new();
         }
@@ -108,10 +112,10 @@ impl ClusterState {
                 swaps.entry(moved.partition).or_default().push((plan, moved));
             }
             for (partition, swaps) in swaps {
-                voters.extend(self.needed_during(partition, swaps).unwrap_or_default());
+                voters.extend(self.required_voters_during(partition, swaps).unwrap_or_default());
             }
         }
-        let may_return = |node: &NodeId| self.is_down(*node) && !self.is_barred(*node);
+        let may_return = |node: &NodeId| self.is_down(*node) && !self.is_evicted(*node);
         voters.iter().map(|member| member.node).filter(may_return).collect()
     }
 

@@ -5,15 +5,15 @@
 mod access_tokens;
 mod advances;
 mod apply;
+mod bootstrap;
 mod changes;
 mod command;
-mod founding;
 mod health;
 mod histories;
+mod idempotent;
 mod majorities;
 mod names;
 mod node_state;
-mod once;
 mod plans;
 mod rate_limits;
 mod recovery;
@@ -25,26 +25,31 @@ mod voters;
 
 pub use access_tokens::{AccessToken, AccessTokenId, AccessTokens, Scopes};
 pub use advances::{
-    NextAdvance, advances, are_copies_close, end_of_repair, is_comparison_wanted, stuck_moves,
+    NextAdvance, abort_obsolete_repair, advances, are_replicas_caught_up, is_comparison_wanted,
+    stuck_moves,
 };
 pub use apply::apply;
-pub use changes::{RecentChanges, ViewChange, changed, checksum};
-pub use command::{ClusterCommand, ClusterOutcome, ClusterRefusal, PlanProposal};
-pub use founding::{FOUNDING_REVISION, Founder, Founding, FoundingError, found};
+pub use bootstrap::{
+    BOOTSTRAP_REVISION, BootstrapError, BootstrapSpec, InitialNode, bootstrap_state,
+};
+pub use changes::{RecentChanges, ViewChange, apply_changes, checksum};
+pub use command::{ClusterCommand, ClusterOutcome, ClusterRejection, PlanProposal};
 pub use health::{HealthMonitor, HealthSettings};
-pub use histories::{Parting, RecoveryId, RecoveryName};
+pub use histories::{Divergence, RecoveryId, RecoveryInfo};
+pub use idempotent::{CommandId, IdempotentCommand, RecentOutcomes};
 pub use node_state::node_state;
-pub use once::{CommandId, OnceCommand, RecentOutcomes};
-pub use plans::{leads_nowhere, rollback_order};
+pub use plans::{has_only_evicted_nodes, rollback_proposal};
 pub use rate_limits::{RateLimit, RateLimits};
-pub use recovery::{Continuation, Recovery, RecoveryOrder, RecoveryOrigin, Survivor, refounded};
-pub use rules::{is_repair, returned};
-pub use settings::{ClusterSettings, CopyLimits, SettingsChange};
+pub use recovery::{
+    Continuation, Recovery, RecoveryOrigin, RecoveryProposal, Survivor, recover_cluster_state,
+};
+pub use rules::{is_repair, returned_node};
+pub use settings::{ClusterSettings, SettingsChange, TransferLimits};
 pub use state::{
     ClusterState, Departure, EpochRecord, Health, NodeRecord, Registration, ViewError,
     check_successor,
 };
-pub use survivors::{Remnant, history_of, is_part_of, newest_state};
+pub use survivors::{SurvivingReplica, history_of, is_part_of, newest_state};
 pub(crate) use voters::group0_without;
 
 #[cfg(test)]

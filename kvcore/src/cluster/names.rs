@@ -6,31 +6,31 @@
 
 use placement::{Change, NodeId, NodeName, NodeSpec, NodeState};
 
-use super::command::ClusterRefusal;
-use super::plans::{depart, strike_off};
+use super::command::ClusterRejection;
+use super::plans::{record_departure, remove_from_directory};
 use super::state::{ClusterState, Health, NodeRecord, Registration};
 
 impl ClusterState {
     /// Returns whether a node has left the directory, or is down while a live node has its address, as after a lost disk.
     #[must_use]
-    pub fn is_gone(&self, node: NodeId) -> bool {
+    pub fn is_departed_or_replaced(&self, node: NodeId) -> bool {
         let Some(record) = self.nodes.get(&node) else { return true };
         let address = &record.registration.peer_address;
-        let has_it = |other: &NodeRecord| {
+        let has_address = |other: &NodeRecord| {
             other.health != Health::Down && other.registration.peer_address == *address
         };
-        record.health == Health::Down && self.nodes.values().any(has_it)
+        record.health == Health::Down && self.nodes.values().any(has_address)
     }
 
     /// Returns the ring entry for a node in the directory.
     #[must_use]
     pub fn spec(&self, node: NodeId) -> Option<NodeSpec> {
-        let said = &self.nodes.get(&node)?.registration;
+        let registration = &self.nodes.get(&node)?.registration;
         Some(NodeSpec {
             id: node,
-            name: said.name.clone(),
-            zone: said.zone.clone(),
-            weight: said.weight,
+            name: registration.name.clone(),
+            zone: registration.zone.clone(),
+            weight: registration.weight,
             state: NodeState::Active,
         })
     }
@@ -42,7 +42,7 @@ impl ClusterState {
         self.nodes
             .iter()
             .filter(|(_, record)| record.registration.name == *name)
-            .min_by_key(|(node, _)| (self.is_barred(**node), !in_ring(**node), **node))
+            .min_by_key(|(node, _)| (self.is_evicted(**node), !in_ring(**node), **node))
             .map(|(_, record)| record)
     }
 
@@ -50,19 +50,19 @@ impl ClusterState {
     #[must_use]
     pub fn predecessor(&self, node: NodeId) -> Option<NodeId> {
         let in_ring = |node: NodeId| self.ring.topology().get(node).is_some();
-        if in_ring(node) || self.is_barred(node) {
+        if in_ring(node) || self.is_evicted(node) {
             return None;
         }
         let name = &self.nodes.get(&node)?.registration.name;
-        let mut namesakes = self.namesakes(name, node);
-        namesakes.find(|other| in_ring(*other) && !self.is_barred(*other))
+        let mut others_named = self.others_named(name, node);
+        others_named.find(|other| in_ring(*other) && !self.is_evicted(*other))
     }
 
     /// Returns the node that would replace `member`, preferring a node that is up.
     #[must_use]
     pub fn successor(&self, member: NodeId) -> Option<NodeId> {
         let name = &self.nodes.get(&member)?.registration.name;
-        self.namesakes(name, member)
+        self.others_named(name, member)
             .filter(|node| self.predecessor(*node) == Some(member))
             .min_by_key(|node| self.nodes[node].health != Health::Up)
     }
@@ -72,16 +72,16 @@ impl ClusterState {
     pub fn restarted_empty(&self, node: NodeId) -> Option<NodeId> {
         let is_outside = |node: NodeId| self.ring.topology().get(node).is_none();
         let record = self.nodes.get(&node).filter(|_| self.is_down(node) && is_outside(node))?;
-        self.namesakes(&record.registration.name, node).find(|other| {
+        self.others_named(&record.registration.name, node).find(|other| {
             is_outside(*other)
                 && !self.is_down(*other)
-                && !self.is_barred(*other)
+                && !self.is_evicted(*other)
                 && self.predecessor(*other).is_none()
         })
     }
 
     /// Returns the other nodes in the directory that have this name.
-    fn namesakes<'a>(
+    fn others_named<'a>(
         &'a self,
         name: &'a NodeName,
         node: NodeId,
@@ -97,47 +97,48 @@ impl ClusterState {
 pub(super) fn claim(
     state: &mut ClusterState,
     registration: &Registration,
-) -> Result<(), ClusterRefusal> {
+) -> Result<(), ClusterRejection> {
     let node = registration.id;
     let name = &registration.name;
     if state.nodes.get(&node).is_some_and(|known| known.registration.name == *name) {
         return Ok(());
     }
-    let rivals: Vec<NodeId> =
-        state.namesakes(name, node).filter(|other| !state.is_barred(*other)).collect();
-    for rival in &rivals {
-        if state.nodes[rival].health != Health::Down || state.is_needed(node) {
-            return Err(ClusterRefusal::NameTaken { name: name.to_string(), owner: *rival });
+    let holders: Vec<NodeId> =
+        state.others_named(name, node).filter(|other| !state.is_evicted(*other)).collect();
+    for holder in &holders {
+        if state.nodes[holder].health != Health::Down || state.is_needed(node) {
+            return Err(ClusterRejection::NameTaken { name: name.to_string(), owner: *holder });
         }
-        let is_leaving = !state.is_needed(*rival) && state.predecessor(*rival).is_none();
-        if is_leaving && state.open_moves().any(|moved| moved.is_on(*rival)) {
-            return Err(ClusterRefusal::NameLeaving { name: name.to_string() });
+        let is_leaving = !state.is_needed(*holder) && state.predecessor(*holder).is_none();
+        if is_leaving && state.open_moves().any(|moved| moved.is_on(*holder)) {
+            return Err(ClusterRejection::NameLeaving { name: name.to_string() });
         }
     }
-    for rival in rivals.into_iter().filter(|rival| !state.is_needed(*rival)).collect::<Vec<_>>() {
-        dismiss(state, rival);
+    for holder in holders.into_iter().filter(|holder| !state.is_needed(*holder)).collect::<Vec<_>>()
+    {
+        deregister(state, holder);
     }
     Ok(())
 }
 
 /// Deregisters the replacements of members that are up again. Such a member keeps its name and stays in the ring.
-pub(super) fn keep_returned(state: &mut ClusterState) {
+pub(super) fn deregister_obsolete_replacements(state: &mut ClusterState) {
     let is_up = |node: NodeId| state.nodes[&node].health == Health::Up;
-    let superfluous =
+    let is_obsolete =
         |node: &NodeId| !state.is_needed(*node) && state.predecessor(*node).is_some_and(is_up);
-    for node in state.nodes.keys().copied().filter(superfluous).collect::<Vec<_>>() {
-        dismiss(state, node);
+    for node in state.nodes.keys().copied().filter(is_obsolete).collect::<Vec<_>>() {
+        deregister(state, node);
     }
 }
 
 /// Deregisters the candidates to replace a member that a plan did not choose.
-pub(super) fn dismiss_others(state: &mut ClusterState, changes: &[Change]) {
+pub(super) fn deregister_unused_replacements(state: &mut ClusterState, changes: &[Change]) {
     let members: Vec<NodeId> = replaced(changes).collect();
-    let passed_over = |node: &NodeId| {
+    let is_unused = |node: &NodeId| {
         !state.is_needed(*node) && state.predecessor(*node).is_some_and(|it| members.contains(&it))
     };
-    for node in state.nodes.keys().copied().filter(passed_over).collect::<Vec<_>>() {
-        dismiss(state, node);
+    for node in state.nodes.keys().copied().filter(is_unused).collect::<Vec<_>>() {
+        deregister(state, node);
     }
 }
 
@@ -155,12 +156,12 @@ fn replaced(changes: &[Change]) -> impl Iterator<Item = NodeId> {
 }
 
 /// Removes a node that owns nothing from the directory. A node without replicas may register again. Otherwise the node is evicted, so that the data that a plan left on its disk is never used.
-fn dismiss(state: &mut ClusterState, node: NodeId) {
+fn deregister(state: &mut ClusterState, node: NodeId) {
     state.draft.retain(|change| change.nodes().all(|named| named != node));
     if state.open_moves().any(|moved| moved.is_on(node)) {
         let epoch = state.epoch();
-        depart(state, node, true, epoch);
+        record_departure(state, node, true, epoch);
     } else {
-        strike_off(state, node);
+        remove_from_directory(state, node);
     }
 }

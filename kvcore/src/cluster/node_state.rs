@@ -14,7 +14,8 @@ use super::state::ClusterState;
 /// A member stays active while it gains more replicas. A node that has left the ring is draining until its last replica is destroyed.
 #[must_use]
 pub fn node_state(state: &ClusterState, node: NodeId) -> NodeState {
-    if !state.nodes.contains_key(&node) || state.departed.get(&node).is_some_and(|it| it.is_lost) {
+    if !state.nodes.contains_key(&node) || state.departed.get(&node).is_some_and(|it| it.is_evicted)
+    {
         return NodeState::Removed;
     }
     let moving = state.plans.iter().find(|plan| matches!(plan.phase, Phase::Moving));
@@ -26,17 +27,17 @@ pub fn node_state(state: &ClusterState, node: NodeId) -> NodeState {
         };
     }
     if let Some(plan) = moving.filter(is_wanted) {
-        return arriving(plan, node);
+        return joining_state(plan, node);
     }
-    let is_here = |member: Option<migration::Member>| member.is_some_and(|it| it.node == node);
-    match state.open_moves().any(|moved| is_here(moved.lose) || is_here(moved.residue)) {
+    let is_on_node = |member: Option<migration::Member>| member.is_some_and(|it| it.node == node);
+    match state.open_moves().any(|moved| is_on_node(moved.lose) || is_on_node(moved.residue)) {
         true => NodeState::Draining,
         false => NodeState::Spare,
     }
 }
 
 /// Returns the state of a node that a plan is adding to the ring.
-fn arriving(plan: &Plan, node: NodeId) -> NodeState {
+fn joining_state(plan: &Plan, node: NodeId) -> NodeState {
     let gains = plan.moves.iter().filter(|moved| moved.gain.is_some_and(|gain| gain.node == node));
     let steps: Vec<Option<Step>> = gains.map(|moved| moved.stage.step()).collect();
     let has = |step: Step| steps.contains(&Some(step));

@@ -12,10 +12,11 @@ use placement::{
     RingSnapshot, SnapshotParts, Topology,
 };
 
-use super::command::{ClusterOutcome, ClusterRefusal, PlanProposal};
-use super::names::dismiss_others;
+use super::command::{ClusterOutcome, ClusterRejection, PlanProposal};
+use super::names::deregister_unused_replacements;
 use super::rules::{
-    check_alone, check_down, check_lost, check_nodes, check_protected, follow_zones, is_repair,
+    check_down, check_lost, check_nodes, check_protected, check_single_eviction, is_repair,
+    sync_zones,
 };
 use super::state::{ClusterState, Departure, EpochRecord, NodeRecord};
 use super::voters::choose_group0;
@@ -24,16 +25,16 @@ use crate::level::Level;
 /// The number of ended plans that stay on record.
 const ENDED_PLANS_KEPT: usize = 8;
 
-type Applied = Result<ClusterOutcome, ClusterRefusal>;
+type Applied = Result<ClusterOutcome, ClusterRejection>;
 
 /// Adds changes to the draft atomically.
 pub(super) fn stage(state: &mut ClusterState, changes: Vec<Change>) -> Applied {
     let mut named: BTreeSet<NodeId> = state.draft.iter().flat_map(Change::nodes).collect();
     if let Some(node) = changes.iter().flat_map(Change::nodes).find(|node| !named.insert(*node)) {
-        return Err(ClusterRefusal::StagedAlready { node });
+        return Err(ClusterRejection::AlreadyStaged { node });
     }
     if state.draft.len() + changes.len() > CHANGES_MAX {
-        return Err(ClusterRefusal::DraftFull);
+        return Err(ClusterRejection::DraftFull);
     }
     check_lost(state, &changes)?;
     state.draft.extend(changes);
@@ -41,47 +42,52 @@ pub(super) fn stage(state: &mut ClusterState, changes: Vec<Change>) -> Applied {
 }
 
 /// Creates a plan from a proposal, if the base epoch and the draft have not changed since the proposal was computed.
-pub(super) fn apply_order(state: &mut ClusterState, order: PlanProposal) -> Applied {
-    if order.base_epoch != state.epoch() {
-        let (base, epoch) = (order.base_epoch, state.epoch());
-        return Err(ClusterRefusal::StaleEpoch { base, epoch });
+pub(super) fn apply_proposal(state: &mut ClusterState, proposal: PlanProposal) -> Applied {
+    if proposal.base_epoch != state.epoch() {
+        let (base, epoch) = (proposal.base_epoch, state.epoch());
+        return Err(ClusterRejection::StaleEpoch { base, epoch });
     }
-    if matches!(order.kind, PlanKind::Changes) && !is_same_draft(&order.changes, &state.draft) {
-        return Err(ClusterRefusal::StaleDraft);
+    if matches!(proposal.kind, PlanKind::Changes) && !is_same_draft(&proposal.changes, &state.draft)
+    {
+        return Err(ClusterRejection::StaleDraft);
     }
-    let repairs = is_repair(&order.changes);
-    let is_automatic = order.kind == PlanKind::Repair;
-    check_lost(state, &order.changes)?;
+    let repairs = is_repair(&proposal.changes);
+    let is_automatic = proposal.kind == PlanKind::Repair;
+    check_lost(state, &proposal.changes)?;
     if is_automatic {
-        check_alone(state, &order.changes)?;
+        check_single_eviction(state, &proposal.changes)?;
     }
-    make_room(state, &order, repairs)?;
-    check_nodes(state, &order.topology)?;
-    let illegal = |reason: String| ClusterRefusal::IllegalRing { reason };
-    let target = next_ring(state, &order.topology, &order.tokens, order.at_ms)
+    check_no_plan_in_progress(state, &proposal, repairs)?;
+    check_nodes(state, &proposal.topology)?;
+    let illegal = |reason: String| ClusterRejection::IllegalRing { reason };
+    let target = next_ring(state, &proposal.topology, &proposal.tokens, proposal.at_ms)
         .map_err(|error| illegal(error.to_string()))?;
     let base = Ring::new(Arc::new(state.ring.clone()));
     let target = Ring::new(Arc::new(target));
     // An operator may accept fewer replicas when nodes are lost. An automatic repair must restore all replicas, except those on nodes that are already evicted.
-    let gone: Vec<Change> =
-        order.changes.iter().filter(|it| !is_automatic || is_barred(state, it)).cloned().collect();
-    check_protected(&base, &target, &gone)?;
+    let accepted_losses: Vec<Change> = proposal
+        .changes
+        .iter()
+        .filter(|it| !is_automatic || is_already_evicted(state, it))
+        .cloned()
+        .collect();
+    check_protected(&base, &target, &accepted_losses)?;
     let diff = RingDiff::between(&base, &target).map_err(|error| illegal(error.to_string()))?;
 
     let id = state.next_plan;
     state.next_plan = PlanId(id.get() + 1);
-    let restaged = if repairs { supersede_moving(state, id, &order) } else { Vec::new() };
+    let restaged = if repairs { supersede_moving(state, id, &proposal) } else { Vec::new() };
     let mut plan = Plan {
         id,
-        kind: order.kind,
-        changes: order.changes,
-        base_epoch: order.base_epoch,
-        digest: order.digest,
-        topology: order.topology,
-        tokens: order.tokens,
+        kind: proposal.kind,
+        changes: proposal.changes,
+        base_epoch: proposal.base_epoch,
+        digest: proposal.digest,
+        topology: proposal.topology,
+        tokens: proposal.tokens,
         base: None,
-        copies_min: order.copies_min,
-        applied_at_ms: order.at_ms,
+        copies_min: proposal.copies_min,
+        applied_at_ms: proposal.at_ms,
         phase: Phase::Moving,
         paused: false,
         grace_ended: false,
@@ -90,12 +96,12 @@ pub(super) fn apply_order(state: &mut ClusterState, order: PlanProposal) -> Appl
     };
     let lost: Vec<NodeId> = plan.lost().collect();
     for partition in &diff.partitions {
-        plan.moves.extend(moves_of(state, partition, &lost, order.at_ms));
+        plan.moves.extend(moves_of(state, partition, &lost, proposal.at_ms));
     }
     for moved in &mut plan.moves {
         if moved.gain.is_some() && moved.stage == Stage::Running(Step::Pending) {
             moved.progress.bytes_total =
-                order.snapshot_bytes.get(&moved.partition).copied().unwrap_or(0);
+                proposal.snapshot_bytes.get(&moved.partition).copied().unwrap_or(0);
         }
     }
     inherit_gates(state, &mut plan);
@@ -105,12 +111,12 @@ pub(super) fn apply_order(state: &mut ClusterState, order: PlanProposal) -> Appl
     }
     let changes = plan.changes.clone();
     match is_automatic {
-        true => stage_beside(state, restaged, &changes),
+        true => restage_for_repair(state, restaged, &changes),
         false => state.draft = restaged,
     }
     state.plans.push(plan);
-    dismiss_others(state, &changes);
-    forget_old_plans(state);
+    deregister_unused_replacements(state, &changes);
+    prune_old_plans(state);
     Ok(ClusterOutcome::Planned(id))
 }
 
@@ -125,12 +131,12 @@ fn inherit_gates(state: &ClusterState, plan: &mut Plan) {
     }
 }
 
-fn is_barred(state: &ClusterState, change: &Change) -> bool {
-    change.lost().is_some_and(|node| state.is_barred(node))
+fn is_already_evicted(state: &ClusterState, change: &Change) -> bool {
+    change.lost().is_some_and(|node| state.is_evicted(node))
 }
 
 /// Updates the draft for an automatic repair. Keeps the staged changes and restages those of the superseded plan, except for changes to the repaired nodes.
-fn stage_beside(state: &mut ClusterState, restaged: Vec<Change>, repair: &[Change]) {
+fn restage_for_repair(state: &mut ClusterState, restaged: Vec<Change>, repair: &[Change]) {
     let repaired: BTreeSet<NodeId> = repair.iter().flat_map(Change::nodes).collect();
     state.draft.retain(|change| change.nodes().all(|node| !repaired.contains(&node)));
     let mut named: BTreeSet<NodeId> = state.draft.iter().flat_map(Change::nodes).collect();
@@ -141,42 +147,42 @@ fn stage_beside(state: &mut ClusterState, restaged: Vec<Change>, repair: &[Chang
     }
 }
 
-fn is_same_draft(ordered: &[Change], draft: &[Change]) -> bool {
-    ordered.len() == draft.len() && draft.iter().all(|change| ordered.contains(change))
+fn is_same_draft(proposed: &[Change], draft: &[Change]) -> bool {
+    proposed.len() == draft.len() && draft.iter().all(|change| proposed.contains(change))
 }
 
 /// Rejects a proposal while another plan is not serving yet, unless the proposal is a repair. Also checks that a rollback undoes the current, serving plan.
-fn make_room(
+fn check_no_plan_in_progress(
     state: &ClusterState,
-    order: &PlanProposal,
+    proposal: &PlanProposal,
     repairs: bool,
-) -> Result<(), ClusterRefusal> {
+) -> Result<(), ClusterRejection> {
     for plan in &state.plans {
         let done = plan.is_over()
             || plan.is_serving()
             || matches!(plan.phase, Phase::Aborted { .. })
-            || leads_nowhere(state, plan);
+            || has_only_evicted_nodes(state, plan);
         if !done && !repairs {
-            return Err(ClusterRefusal::PlanUnderWay { plan: plan.id });
+            return Err(ClusterRejection::PlanInProgress { plan: plan.id });
         }
     }
-    if let PlanKind::Rollback(of) = order.kind {
+    if let PlanKind::Rollback(of) = proposal.kind {
         let last = state.current_plan().filter(|plan| plan.id == of && plan.is_serving());
         if last.is_none_or(|plan| plan.base.is_none()) {
             let phase = state.plan(of).map_or("unknown", |plan| plan.phase.name()).to_owned();
-            return Err(ClusterRefusal::WrongPhase { plan: of, phase });
+            return Err(ClusterRejection::WrongPhase { plan: of, phase });
         }
     }
     Ok(())
 }
 
 /// Aborts the unpublished plan in favor of a repair. Returns the changes to stage again.
-fn supersede_moving(state: &mut ClusterState, by: PlanId, order: &PlanProposal) -> Vec<Change> {
-    let lost: Vec<NodeId> = order.changes.iter().flat_map(Change::nodes).collect();
+fn supersede_moving(state: &mut ClusterState, by: PlanId, proposal: &PlanProposal) -> Vec<Change> {
+    let lost: Vec<NodeId> = proposal.changes.iter().flat_map(Change::nodes).collect();
     let mut restaged = Vec::new();
     let moving = state.plans.iter().filter(|plan| plan.is_moving()).map(|plan| plan.id);
     for id in moving.collect::<Vec<_>>() {
-        abort(state, id, &AbortReason::Superseded(by), order.at_ms);
+        abort(state, id, &AbortReason::Superseded(by), proposal.at_ms);
         let unaffected = |change: &&Change| change.nodes().all(|node| !lost.contains(&node));
         let plan = state.plan(id).expect("it was found above");
         restaged.extend(plan.changes.iter().filter(unaffected).cloned());
@@ -204,8 +210,8 @@ fn moves_of(
     let mut moves = Vec::new();
     for node in &partition.gained {
         let same_zone = lost.iter().position(|it| zone(state, it.node) == zone(state, *node));
-        let lose = same_zone.map(|place| lost.remove(place));
-        moves.push(match returning(state, number, *node) {
+        let lose = same_zone.map(|index| lost.remove(index));
+        moves.push(match reusable_replica(state, number, *node) {
             Some(gain) => Move::back_to(number, gain, lose, now_ms),
             None => {
                 let gain = Member { replica: new_replica(state), node: *node };
@@ -228,7 +234,7 @@ fn moves_of(
 /// Returns an existing replica on `node` that a new plan can reuse under its ID: a former owner that is still a voter or learner, or the survivor of a recovered partition without owners.
 ///
 /// The earlier move does not retire that replica while the new plan is moving, and has nothing to retire once the new plan is published.
-fn returning(state: &ClusterState, partition: PartitionId, node: NodeId) -> Option<Member> {
+fn reusable_replica(state: &ClusterState, partition: PartitionId, node: NodeId) -> Option<Member> {
     let moves = state.plans.iter().flat_map(|plan| &plan.moves);
     let mut moves = moves.filter(|moved| moved.partition == partition);
     let follows = |moved: &Move| {
@@ -239,15 +245,16 @@ fn returning(state: &ClusterState, partition: PartitionId, node: NodeId) -> Opti
             && state.replicas_of(partition).is_empty()
             && state.survivor(partition).is_some_and(|(survivor, _)| survivor.member == *member)
     };
-    let stays = |moved: &Move| follows(moved).or(moved.condemned().filter(leads_alone));
+    let stays = |moved: &Move| follows(moved).or(moved.replica_to_destroy().filter(leads_alone));
     moves.find_map(|moved| stays(moved).filter(|member| member.node == node))
 }
 
 /// Aborts an unpublished plan. A replica that the plan reused is not its residue: the earlier move stays responsible for it.
 fn abort(state: &mut ClusterState, id: PlanId, reason: &AbortReason, at_ms: u64) {
     let others = state.plans.iter().filter(|plan| plan.id != id).flat_map(|plan| &plan.moves);
-    let left = |moved: &Move| if moved.stage.is_ended() { moved.residue } else { moved.lose };
-    let sources: Vec<Member> = others.filter_map(left).collect();
+    let old_replica =
+        |moved: &Move| if moved.stage.is_ended() { moved.residue } else { moved.lose };
+    let sources: Vec<Member> = others.filter_map(old_replica).collect();
     if let Some(plan) = state.plans.iter_mut().find(|plan| plan.id == id) {
         plan.abort(reason, at_ms);
         for moved in &mut plan.moves {
@@ -288,7 +295,7 @@ pub(super) fn advance(
     for (id, from, advance) in moves {
         let retires = advance.transition == Some(Transition::Retire);
         let lose = state.plan(id.plan).and_then(|plan| plan.moves.get(id.number as usize)?.lose);
-        if retires && lose.is_some_and(|lose| state.comes_back(lose)) {
+        if retires && lose.is_some_and(|lose| state.is_reused(lose)) {
             continue;
         }
         let Some(plan) = state.plans.iter_mut().find(|plan| plan.id == id.plan) else { continue };
@@ -303,7 +310,7 @@ pub(super) fn advance(
         {
             abort(state, id.plan, &reason, at_ms);
             if matches!(reason, AbortReason::Mismatch { .. }) {
-                forget_gates(state, partition);
+                invalidate_gates(state, partition);
             }
         }
     }
@@ -311,15 +318,15 @@ pub(super) fn advance(
 }
 
 /// After a mismatch, no rollback may reuse an earlier gate of the partition.
-fn forget_gates(state: &mut ClusterState, partition: PartitionId) {
+fn invalidate_gates(state: &mut ClusterState, partition: PartitionId) {
     let moves = state.plans.iter_mut().flat_map(|plan| &mut plan.moves);
     moves.filter(|it| it.partition == partition).for_each(|it| it.lose_generation = None);
 }
 
 /// Returns whether a recovery has evicted all nodes of a plan's ring. Always `false` below feature level 4.
-pub fn leads_nowhere(state: &ClusterState, plan: &Plan) -> bool {
+pub fn has_only_evicted_nodes(state: &ClusterState, plan: &Plan) -> bool {
     state.level >= Level::STRICT_MEMBERSHIP
-        && plan.topology.nodes().iter().all(|it| state.is_barred(it.id))
+        && plan.topology.nodes().iter().all(|it| state.is_evicted(it.id))
 }
 
 /// Makes a plan's ring the current ring.
@@ -330,20 +337,22 @@ pub(super) fn publish(
     at_ms: u64,
 ) -> Applied {
     if base_epoch != state.epoch() {
-        return Err(ClusterRefusal::StaleEpoch { base: base_epoch, epoch: state.epoch() });
+        return Err(ClusterRejection::StaleEpoch { base: base_epoch, epoch: state.epoch() });
     }
-    let plan = state.plan(id).ok_or(ClusterRefusal::NoSuchPlan { plan: id })?;
+    let plan = state.plan(id).ok_or(ClusterRejection::NoSuchPlan { plan: id })?;
     if plan.base_epoch != base_epoch {
-        return Err(ClusterRefusal::StaleEpoch { base: plan.base_epoch, epoch: base_epoch });
+        return Err(ClusterRejection::StaleEpoch { base: plan.base_epoch, epoch: base_epoch });
     }
     check_lost(state, &plan.changes)?;
-    may_publish(plan)
-        .map_err(|bar| ClusterRefusal::NotReady { plan: id, reason: bar.to_string() })?;
-    if leads_nowhere(state, plan) {
+    may_publish(plan).map_err(|obstacle| ClusterRejection::NotReady {
+        plan: id,
+        reason: obstacle.to_string(),
+    })?;
+    if has_only_evicted_nodes(state, plan) {
         let reason = "all nodes of its ring were evicted".to_owned();
-        return Err(ClusterRefusal::NotReady { plan: id, reason });
+        return Err(ClusterRejection::NotReady { plan: id, reason });
     }
-    let illegal = |reason: String| ClusterRefusal::IllegalRing { reason };
+    let illegal = |reason: String| ClusterRejection::IllegalRing { reason };
     let ring = next_ring(state, &plan.topology, &plan.tokens, at_ms)
         .map_err(|error| illegal(error.to_string()))?;
     let replicas = next_replicas(state, plan, &ring)
@@ -351,7 +360,7 @@ pub(super) fn publish(
     assert_eq!(ring.epoch(), base_epoch.next(), "epochs go up by one");
     assert_eq!(replicas.len(), state.replicas.len(), "the number of partitions never changes");
 
-    let waited_for = state.waited_for();
+    let awaited = state.awaited_nodes();
     state.replicas = replicas;
     state.history.push(EpochRecord {
         epoch: ring.epoch(),
@@ -377,8 +386,8 @@ pub(super) fn publish(
             moved.residue = moved.residue.filter(|residue| !gains.contains(residue));
         }
     }
-    follow_zones(state);
-    bar_lost(state, id, epoch, &waited_for);
+    sync_zones(state);
+    evict_lost_nodes(state, id, epoch, &awaited);
     choose_group0(state);
     Ok(ClusterOutcome::Done)
 }
@@ -405,12 +414,17 @@ fn next_replicas(
 }
 
 /// Marks a plan's lost nodes as evicted, so that they cannot rejoin. Nodes that a partition without a majority is waiting for are exempt: they may return to that partition, and then leave like drained nodes.
-fn bar_lost(state: &mut ClusterState, id: PlanId, epoch: Epoch, waited_for: &BTreeSet<NodeId>) {
+fn evict_lost_nodes(
+    state: &mut ClusterState,
+    id: PlanId,
+    epoch: Epoch,
+    awaited: &BTreeSet<NodeId>,
+) {
     let lost: Vec<NodeId> = state.plan(id).map(|plan| plan.lost().collect()).unwrap_or_default();
-    for node in lost.into_iter().filter(|node| !waited_for.contains(node)) {
+    for node in lost.into_iter().filter(|node| !awaited.contains(node)) {
         if let Some(record) = state.nodes.get(&node) {
             let name = record.registration.name.clone();
-            state.departed.insert(node, Departure { name, is_lost: true, epoch });
+            state.departed.insert(node, Departure { name, is_evicted: true, epoch });
         }
     }
 }
@@ -420,7 +434,7 @@ pub(super) fn cancel(state: &mut ClusterState, id: PlanId, at_ms: u64) -> Applie
     let plan = plan_mut(state, id)?;
     if !plan.is_moving() {
         let phase = plan.phase.name().to_owned();
-        return Err(ClusterRefusal::WrongPhase { plan: id, phase });
+        return Err(ClusterRejection::WrongPhase { plan: id, phase });
     }
     abort(state, id, &AbortReason::Cancelled, at_ms);
     Ok(ClusterOutcome::Done)
@@ -431,7 +445,7 @@ pub(super) fn pause(state: &mut ClusterState, id: PlanId, paused: bool) -> Appli
     let plan = plan_mut(state, id)?;
     if plan.is_over() {
         let phase = plan.phase.name().to_owned();
-        return Err(ClusterRefusal::WrongPhase { plan: id, phase });
+        return Err(ClusterRejection::WrongPhase { plan: id, phase });
     }
     plan.paused = paused;
     Ok(ClusterOutcome::Done)
@@ -447,18 +461,18 @@ pub(super) fn end_grace(state: &mut ClusterState, id: PlanId) -> Applied {
         }
         Phase::Moving | Phase::Finished { .. } | Phase::Aborted { .. } => {
             let phase = plan.phase.name().to_owned();
-            Err(ClusterRefusal::WrongPhase { plan: id, phase })
+            Err(ClusterRejection::WrongPhase { plan: id, phase })
         }
     }
 }
 
-fn plan_mut(state: &mut ClusterState, id: PlanId) -> Result<&mut Plan, ClusterRefusal> {
+fn plan_mut(state: &mut ClusterState, id: PlanId) -> Result<&mut Plan, ClusterRejection> {
     let found = state.plans.iter_mut().find(|plan| plan.id == id);
-    found.ok_or(ClusterRefusal::NoSuchPlan { plan: id })
+    found.ok_or(ClusterRejection::NoSuchPlan { plan: id })
 }
 
 /// Records a published plan's signals. Finishes the plan if all signals pass and all moves are over.
-pub(super) fn note_signals(
+pub(super) fn record_signals(
     state: &mut ClusterState,
     id: PlanId,
     signals: Signals,
@@ -467,13 +481,15 @@ pub(super) fn note_signals(
     let partitions = state.ring.partition_bits().count();
     // A lost node cannot confirm that its replicas are destroyed, so the plan does not wait for it.
     let cleared = state.plan(id).is_some_and(|plan| {
-        let asked = |node: &NodeId| !is_gone(state, plan, *node);
-        plan.leaving().filter(asked).all(|node| !state.open_moves().any(|moved| moved.is_on(node)))
+        let must_confirm = |node: &NodeId| !is_still_lost(state, plan, *node);
+        plan.leaving()
+            .filter(must_confirm)
+            .all(|node| !state.open_moves().any(|moved| moved.is_on(node)))
     });
     let plan = plan_mut(state, id)?;
     let Phase::Published { epoch, .. } = plan.phase else {
         let phase = plan.phase.name().to_owned();
-        return Err(ClusterRefusal::WrongPhase { plan: id, phase });
+        return Err(ClusterRejection::WrongPhase { plan: id, phase });
     };
     plan.signals = Some(signals);
     if signals.pass(partitions) && cleared && plan.moves.iter().all(Move::is_over) {
@@ -481,52 +497,57 @@ pub(super) fn note_signals(
         plan.base = None;
         let plan = plan.clone();
         for node in plan.leaving() {
-            let is_lost = is_gone(state, &plan, node);
-            depart(state, node, is_lost, epoch);
+            let is_evicted = is_still_lost(state, &plan, node);
+            record_departure(state, node, is_evicted, epoch);
         }
     }
     Ok(ClusterOutcome::Done)
 }
 
 /// Returns whether a plan evicts a node, and the node has not returned to help a partition without a majority.
-fn is_gone(state: &ClusterState, plan: &Plan, node: NodeId) -> bool {
-    plan.lost().any(|lost| lost == node) && (state.is_down(node) || state.is_barred(node))
+fn is_still_lost(state: &ClusterState, plan: &Plan, node: NodeId) -> bool {
+    plan.lost().any(|lost| lost == node) && (state.is_down(node) || state.is_evicted(node))
 }
 
 /// Evicts a node that is in no ring.
-pub(super) fn give_up(state: &mut ClusterState, node: NodeId) -> Applied {
+pub(super) fn evict(state: &mut ClusterState, node: NodeId) -> Applied {
     if !state.nodes.contains_key(&node) {
-        return Err(ClusterRefusal::NoSuchNode { node });
+        return Err(ClusterRejection::NoSuchNode { node });
     }
     if state.is_needed(node) {
-        return Err(ClusterRefusal::InRing { node });
+        return Err(ClusterRejection::InRing { node });
     }
     check_down(state, node)?;
-    if state.waited_for().contains(&node) {
-        return Err(ClusterRefusal::StillNeeded { node });
+    if state.awaited_nodes().contains(&node) {
+        return Err(ClusterRejection::StillNeeded { node });
     }
     let epoch = state.epoch();
-    depart(state, node, true, epoch);
+    record_departure(state, node, true, epoch);
     // A staged change for an evicted node would keep the whole draft from being applied.
     state.draft.retain(|change| change.nodes().all(|named| named != node));
     Ok(ClusterOutcome::Done)
 }
 
 /// Removes a node from the directory and records its departure, unless the node is still needed.
-pub(super) fn depart(state: &mut ClusterState, node: NodeId, is_lost: bool, epoch: Epoch) {
+pub(super) fn record_departure(
+    state: &mut ClusterState,
+    node: NodeId,
+    is_evicted: bool,
+    epoch: Epoch,
+) {
     if state.is_needed(node) {
         return;
     }
-    if is_lost {
-        wait_no_more(state, node);
+    if is_evicted {
+        stop_waiting_for(state, node);
     }
-    if let Some(record) = strike_off(state, node) {
+    if let Some(record) = remove_from_directory(state, node) {
         let name = record.registration.name;
-        state.departed.insert(node, Departure { name, is_lost, epoch });
+        state.departed.insert(node, Departure { name, is_evicted, epoch });
     }
 }
 
-pub(super) fn strike_off(state: &mut ClusterState, node: NodeId) -> Option<NodeRecord> {
+pub(super) fn remove_from_directory(state: &mut ClusterState, node: NodeId) -> Option<NodeRecord> {
     let record = state.nodes.remove(&node)?;
     state.directory_revision += 1;
     if state.level >= Level::STRICT_MEMBERSHIP {
@@ -536,7 +557,7 @@ pub(super) fn strike_off(state: &mut ClusterState, node: NodeId) -> Option<NodeR
 }
 
 /// Stops moves from waiting for a lost node to confirm that its replicas are destroyed.
-pub(super) fn wait_no_more(state: &mut ClusterState, node: NodeId) {
+pub(super) fn stop_waiting_for(state: &mut ClusterState, node: NodeId) {
     for moved in state.plans.iter_mut().flat_map(|plan| &mut plan.moves) {
         moved.lose_is_dead |= moved.lose.is_some_and(|lose| lose.node == node);
         moved.residue = moved.residue.filter(|residue| residue.node != node);
@@ -544,13 +565,13 @@ pub(super) fn wait_no_more(state: &mut ClusterState, node: NodeId) {
 }
 
 /// Drops the oldest ended plans, and clears the fields that only a running plan needs from the other ended plans.
-fn forget_old_plans(state: &mut ClusterState) {
+fn prune_old_plans(state: &mut ClusterState) {
     let ended = state.plans.iter().filter(|plan| plan.is_over()).count();
     let mut surplus = ended.saturating_sub(ENDED_PLANS_KEPT);
     state.plans.retain(|plan| {
-        let goes = surplus > 0 && plan.is_over();
-        surplus -= usize::from(goes);
-        !goes
+        let is_pruned = surplus > 0 && plan.is_over();
+        surplus -= usize::from(is_pruned);
+        !is_pruned
     });
     for plan in state.plans.iter_mut().filter(|plan| plan.is_over()) {
         plan.tokens = Vec::new();
@@ -562,15 +583,15 @@ fn forget_old_plans(state: &mut ClusterState) {
 ///
 /// # Errors
 /// Returns [`ClusterRejection`] if the plan is finished or unpublished, if the previous ring has nodes that have since left, or if it protects data less well than the current ring.
-pub fn rollback_order(
+pub fn rollback_proposal(
     state: &ClusterState,
     of: PlanId,
     at_ms: u64,
-) -> Result<PlanProposal, ClusterRefusal> {
-    let plan = state.plan(of).ok_or(ClusterRefusal::NoSuchPlan { plan: of })?;
+) -> Result<PlanProposal, ClusterRejection> {
+    let plan = state.plan(of).ok_or(ClusterRejection::NoSuchPlan { plan: of })?;
     let Some(base) = &plan.base else {
         let phase = plan.phase.name().to_owned();
-        return Err(ClusterRefusal::WrongPhase { plan: of, phase });
+        return Err(ClusterRejection::WrongPhase { plan: of, phase });
     };
     check_nodes(state, base.topology())?;
     let ring = |snapshot: &RingSnapshot| Ring::new(Arc::new(snapshot.clone()));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::command::{ClusterOutcome, ClusterRefusal};
+use super::command::{ClusterOutcome, ClusterRejection};
 
 /// The current limits, by key prefix.
 pub type RateLimits = BTreeMap<Bytes, RateLimit>;
@@ -30,11 +30,11 @@ pub(super) fn set(
     limits: &mut RateLimits,
     prefix: Bytes,
     limit: RateLimit,
-) -> Result<ClusterOutcome, ClusterRefusal> {
+) -> Result<ClusterOutcome, ClusterRejection> {
     if limit == RateLimit::default() {
         limits.remove(&prefix);
     } else if limits.len() >= RateLimit::COUNT_MAX && !limits.contains_key(&prefix) {
-        return Err(ClusterRefusal::TooManyRateLimits);
+        return Err(ClusterRejection::TooManyRateLimits);
     } else {
         limits.insert(prefix, limit);
     }

@@ -9,9 +9,9 @@ use placement::{NodeId, NodeName, PartitionId};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::command::{ClusterCommand, ClusterOutcome, ClusterRefusal};
+use super::command::{ClusterCommand, ClusterOutcome, ClusterRejection};
 use super::histories::RecoveryId;
-use super::plans::{depart, new_replica, wait_no_more};
+use super::plans::{new_replica, record_departure, stop_waiting_for};
 use super::rules::check_down;
 use super::state::{ClusterState, Departure, Health};
 use crate::codec::Since;
@@ -19,16 +19,16 @@ use crate::ids::{Incarnation, LogPosition, Revision};
 use crate::level::Level;
 
 /// A recovery of group 0 advances revisions and replica IDs to the next multiple of this value. Anything that the old majority decided without the survivor therefore has a lower revision, and uses different replica IDs.
-const LEAP: u64 = 1 << 32;
+const ERA_LENGTH: u64 = 1 << 32;
 
 /// Returns the value at which a revision or replica ID continues after a recovery of group 0.
-fn leap(number: u64) -> u64 {
-    (number / LEAP + 1).saturating_mul(LEAP)
+fn next_era_start(number: u64) -> u64 {
+    (number / ERA_LENGTH + 1).saturating_mul(ERA_LENGTH)
 }
 
 /// Returns how many recoveries of group 0 precede a revision.
 pub(super) fn era(revision: Revision) -> u64 {
-    revision.get() / LEAP
+    revision.get() / ERA_LENGTH
 }
 
 /// The record of a recovery. The surviving nodes act on it.
@@ -39,7 +39,7 @@ pub struct Recovery {
     /// When the recovery was requested, in Unix milliseconds.
     pub at_ms: u64,
     /// The nodes that the recovery evicted.
-    pub gone: BTreeMap<NodeId, NodeName>,
+    pub lost_nodes: BTreeMap<NodeId, NodeName>,
     /// The node that group 0 continued from, if group 0 had lost its majority.
     pub group0: Option<NodeId>,
     /// The replica that each partition continued from.
@@ -54,7 +54,8 @@ impl Recovery {
     #[must_use]
     pub fn drops(&self, partition: PartitionId, replica: ReplicaId) -> bool {
         let is_unknown = |origin: &RecoveryOrigin| {
-            (origin.next_replica.get()..leap(origin.next_replica.get())).contains(&replica.get())
+            (origin.next_replica.get()..next_era_start(origin.next_replica.get()))
+                .contains(&replica.get())
         };
         self.supersedes(partition, replica)
             || (self.group0.is_some() && self.origin.as_ref().is_some_and(is_unknown))
@@ -78,15 +79,15 @@ pub struct RecoveryOrigin {
 
 /// An operator's command to recover partitions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecoveryOrder {
+pub struct RecoveryProposal {
     /// A random ID.
     pub id: RecoveryId,
     /// The nodes to evict.
-    pub gone: BTreeSet<NodeId>,
+    pub lost_nodes: BTreeSet<NodeId>,
     /// What each partition continues from.
     pub partitions: Vec<(PartitionId, Continuation)>,
     /// Replicas on live nodes that do not count toward a majority. See [`super::SurvivingReplica::can_vote`].
-    pub voteless: BTreeSet<ReplicaId>,
+    pub non_voting: BTreeSet<ReplicaId>,
     /// The current time, in Unix milliseconds.
     pub at_ms: u64,
 }
@@ -100,10 +101,10 @@ pub enum Continuation {
     Empty,
 }
 
-impl RecoveryOrder {
+impl RecoveryProposal {
     /// Returns the command for a cluster at this feature level. Below level 8, partitions cannot restart empty.
     #[must_use]
-    pub fn command(self, level: Level) -> ClusterCommand {
+    pub fn into_command(self, level: Level) -> ClusterCommand {
         if level >= Level::RECOVERY_HISTORY {
             return ClusterCommand::RecoverPartitions(self);
         }
@@ -112,7 +113,7 @@ impl RecoveryOrder {
             Continuation::Empty => None,
         });
         ClusterCommand::Recover {
-            gone: self.gone,
+            lost_nodes: self.lost_nodes,
             survivors: survivors.collect(),
             at_ms: self.at_ms,
         }
@@ -123,27 +124,27 @@ impl RecoveryOrder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survivor {
     /// The replica's ID before the recovery, or [`Survivor::NO_REPLICA`].
-    pub was: ReplicaId,
+    pub old_id: ReplicaId,
     /// The replica's identity after the recovery.
     pub member: Member,
 }
 
 impl Survivor {
     /// The `old_id` of a partition that restarts empty. No replica has this ID.
-    pub const NOTHING: ReplicaId = ReplicaId(0);
+    pub const NO_REPLICA: ReplicaId = ReplicaId(0);
 }
 
 impl ClusterState {
     /// Returns a node on which a partition can restart empty: a live owner, or the live target of a move.
     #[must_use]
-    pub fn home_of_empty(&self, partition: PartitionId) -> Option<NodeId> {
+    pub fn node_for_empty_restart(&self, partition: PartitionId) -> Option<NodeId> {
         let moves =
             self.open_moves().filter(|it| it.partition == partition && !it.stage.is_ended());
         let members =
             self.replicas_of(partition).iter().copied().chain(moves.filter_map(|it| it.gain));
         members
             .map(|member| member.node)
-            .find(|node| !self.is_down(*node) && !self.is_barred(*node))
+            .find(|node| !self.is_down(*node) && !self.is_evicted(*node))
     }
 
     fn origin(&self, id: RecoveryId, incarnation: Option<Incarnation>) -> RecoveryOrigin {
@@ -166,30 +167,35 @@ impl ClusterState {
 
     /// Returns the ring members that a recovery evicted, and whose replicas have not been rebuilt elsewhere yet.
     #[must_use]
-    pub fn barred_members(&self) -> BTreeSet<NodeId> {
+    pub fn evicted_members(&self) -> BTreeSet<NodeId> {
         let members = self.ring.nodes().iter().map(|node| node.id);
-        members.filter(|node| self.is_barred(*node)).collect()
+        members.filter(|node| self.is_evicted(*node)).collect()
     }
 }
 
 /// Like [`recover`], but also records the recovery's origin.
-pub(super) fn recover_in_order(
+pub(super) fn recover_with_origin(
     state: &mut ClusterState,
     revision: Revision,
-    order: &RecoveryOrder,
-) -> Result<ClusterOutcome, ClusterRefusal> {
-    let mut origin = state.origin(order.id, None);
+    proposal: &RecoveryProposal,
+) -> Result<ClusterOutcome, ClusterRejection> {
+    let mut origin = state.origin(proposal.id, None);
     let mut survivors = Vec::new();
-    for &(partition, from) in &order.partitions {
+    for &(partition, from) in &proposal.partitions {
         let (replica, end) = match from {
             Continuation::Replica(replica, end) => (replica, end),
-            Continuation::Empty => (Survivor::NOTHING, LogPosition::default()),
+            Continuation::Empty => (Survivor::NO_REPLICA, LogPosition::default()),
         };
         survivors.push((partition, replica));
         origin.log_ends.insert(partition, end);
     }
-    let outcome =
-        recover(state, revision, (&order.gone, &order.voteless), &survivors, order.at_ms)?;
+    let outcome = recover(
+        state,
+        revision,
+        (&proposal.lost_nodes, &proposal.non_voting),
+        &survivors,
+        proposal.at_ms,
+    )?;
     state.recoveries.last_mut().expect("it was just recorded").origin = Some(origin);
     Ok(outcome)
 }
@@ -198,13 +204,13 @@ pub(super) fn recover_in_order(
 pub(super) fn recover(
     state: &mut ClusterState,
     revision: Revision,
-    (gone, voteless): (&BTreeSet<NodeId>, &BTreeSet<ReplicaId>),
+    (lost_nodes, non_voting): (&BTreeSet<NodeId>, &BTreeSet<ReplicaId>),
     survivors: &[(PartitionId, ReplicaId)],
     at_ms: u64,
-) -> Result<ClusterOutcome, ClusterRefusal> {
-    for &node in gone.iter().filter(|node| !state.is_barred(**node)) {
+) -> Result<ClusterOutcome, ClusterRejection> {
+    for &node in lost_nodes.iter().filter(|node| !state.is_evicted(**node)) {
         if !state.nodes.contains_key(&node) {
-            return Err(ClusterRefusal::NoSuchNode { node });
+            return Err(ClusterRejection::NoSuchNode { node });
         }
         check_down(state, node)?;
     }
@@ -213,38 +219,41 @@ pub(super) fn recover(
         let lacks_votes = |voters: &Vec<Member>| {
             let votes = voters
                 .iter()
-                .filter(|it| !state.is_down(it.node) && !voteless.contains(&it.replica));
-            !voteless.is_empty() && votes.count() <= voters.len() / 2
+                .filter(|it| !state.is_down(it.node) && !non_voting.contains(&it.replica));
+            !non_voting.is_empty() && votes.count() <= voters.len() / 2
         };
         let voters = state
-            .needed_by(partition)
+            .required_voters(partition)
             .or_else(|| Some(state.voters(partition)).filter(lacks_votes));
-        let voters = voters.ok_or(ClusterRefusal::HasMajority { partition })?;
+        let voters = voters.ok_or(ClusterRejection::HasMajority { partition })?;
         let may_return = |voter: &&Member| {
-            state.is_down(voter.node) && !gone.contains(&voter.node) && !state.is_barred(voter.node)
+            state.is_down(voter.node)
+                && !lost_nodes.contains(&voter.node)
+                && !state.is_evicted(voter.node)
         };
         if let Some(&Member { node, replica: _ }) = voters.iter().find(may_return) {
-            return Err(ClusterRefusal::StillNeeded { node });
+            return Err(ClusterRejection::StillNeeded { node });
         }
         let is_survivor = |it: &Member| it.replica == replica && !state.is_down(it.node);
-        let survivor = match replica == Survivor::NOTHING && state.level >= Level::RECOVERY_HISTORY
+        let survivor = match replica == Survivor::NO_REPLICA
+            && state.level >= Level::RECOVERY_HISTORY
         {
-            true => state.home_of_empty(partition).map(|node| Member { replica, node }),
-            false => state.copies(partition).into_iter().find(is_survivor),
+            true => state.node_for_empty_restart(partition).map(|node| Member { replica, node }),
+            false => state.known_replicas(partition).into_iter().find(is_survivor),
         };
-        let survivor = survivor.ok_or(ClusterRefusal::NoSuchReplica { partition, replica })?;
+        let survivor = survivor.ok_or(ClusterRejection::NoSuchReplica { partition, replica })?;
         chosen.insert(partition, survivor);
     }
-    let names = bar(state, gone);
-    let survivors = chosen.into_iter().map(|(partition, left)| {
-        let member = start_anew(state, partition, left, at_ms);
-        (partition, Survivor { was: left.replica, member })
+    let names = evict_nodes(state, lost_nodes);
+    let survivors = chosen.into_iter().map(|(partition, survivor)| {
+        let member = restart_partition(state, partition, survivor, at_ms);
+        (partition, Survivor { old_id: survivor.replica, member })
     });
     let survivors = survivors.collect();
     state.recoveries.push(Recovery {
         revision,
         at_ms,
-        gone: names,
+        lost_nodes: names,
         group0: None,
         survivors,
         origin: None,
@@ -254,10 +263,10 @@ pub(super) fn recover(
 
 /// Returns the state that group 0 continues with after it has lost its majority. `node` becomes the only voter, and `lost_nodes` are evicted.
 #[must_use]
-pub fn refounded(
+pub fn recover_cluster_state(
     state: &ClusterState,
     (node, incarnation): (NodeId, Incarnation),
-    gone: &BTreeSet<NodeId>,
+    lost_nodes: &BTreeSet<NodeId>,
     at_ms: u64,
 ) -> ClusterState {
     // The ID is unique: the incarnation is random, and recovers from a given revision only once.
@@ -265,40 +274,43 @@ pub fn refounded(
     let origin =
         (state.level >= Level::RECOVERY_HISTORY).then(|| state.origin(id, Some(incarnation)));
     let mut next = state.clone();
-    next.revision = Revision(leap(state.revision.get()));
-    next.next_replica = ReplicaId(leap(state.next_replica.get()));
+    next.revision = Revision(next_era_start(state.revision.get()));
+    next.next_replica = ReplicaId(next_era_start(state.next_replica.get()));
     let voter = Member { replica: new_replica(&mut next), node };
     next.group0 = vec![voter];
     next.group0_former.clear();
-    for node in gone {
+    for node in lost_nodes {
         if let Some(record) = next.nodes.get_mut(node) {
             record.health = Health::Down;
         }
     }
-    let (revision, gone) = (next.revision, bar(&mut next, gone));
+    let (revision, lost_nodes) = (next.revision, evict_nodes(&mut next, lost_nodes));
     let (group0, survivors) = (Some(node), BTreeMap::new());
-    next.recoveries.push(Recovery { revision, at_ms, gone, group0, survivors, origin });
+    next.recoveries.push(Recovery { revision, at_ms, lost_nodes, group0, survivors, origin });
     next.directory_revision += 1;
     next
 }
 
 /// Evicts nodes, so that peers reject them and moves do not wait for them. Members stay in the ring until a plan has rebuilt their replicas elsewhere.
-fn bar(state: &mut ClusterState, gone: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeName> {
+fn evict_nodes(
+    state: &mut ClusterState,
+    lost_nodes: &BTreeSet<NodeId>,
+) -> BTreeMap<NodeId, NodeName> {
     let epoch = state.epoch();
     let mut names = BTreeMap::new();
-    for &node in gone {
+    for &node in lost_nodes {
         let Some(record) = state.nodes.get(&node) else { continue };
         let name = record.registration.name.clone();
         names.insert(node, name.clone());
-        wait_no_more(state, node);
-        state.departed.insert(node, Departure { name, is_lost: true, epoch });
-        depart(state, node, true, epoch);
+        stop_waiting_for(state, node);
+        state.departed.insert(node, Departure { name, is_evicted: true, epoch });
+        record_departure(state, node, true, epoch);
     }
     names
 }
 
 /// Assigns new IDs to all replicas of a partition, and returns the survivor's new identity. The other replicas restart empty, because their logs may diverge from the survivor's.
-fn start_anew(
+fn restart_partition(
     state: &mut ClusterState,
     partition: PartitionId,
     survivor: Member,
@@ -306,8 +318,8 @@ fn start_anew(
 ) -> Member {
     let renamed = Member { replica: new_replica(state), ..survivor };
     let mut fresh: BTreeMap<NodeId, Member> = BTreeMap::from([(survivor.node, renamed)]);
-    let mut anew = |state: &mut ClusterState, member: Member| {
-        if state.is_barred(member.node) {
+    let mut reassign_id = |state: &mut ClusterState, member: Member| {
+        if state.is_evicted(member.node) {
             return None;
         }
         let known = fresh.get(&member.node).copied();
@@ -315,11 +327,12 @@ fn start_anew(
         fresh.insert(member.node, member);
         Some(member)
     };
-    let place = partition.get() as usize;
-    let owners = std::mem::take(&mut state.replicas[place]);
-    let owners: Vec<Member> = owners.iter().filter_map(|owner| anew(state, *owner)).collect();
+    let index = partition.get() as usize;
+    let owners = std::mem::take(&mut state.replicas[index]);
+    let owners: Vec<Member> =
+        owners.iter().filter_map(|owner| reassign_id(state, *owner)).collect();
     let is_owner = owners.contains(&renamed);
-    state.replicas[place] = owners;
+    state.replicas[index] = owners;
     let mut plans = std::mem::take(&mut state.plans);
     let moves = plans.iter_mut().flat_map(|plan| &mut plan.moves);
     for moved in moves.filter(|it| it.partition == partition) {
@@ -331,15 +344,15 @@ fn start_anew(
             continue;
         }
         let is_published = moved.stage.step().is_some_and(|step| step >= Step::Swapping);
-        moved.gain = moved.gain.and_then(|gain| anew(state, gain));
+        moved.gain = moved.gain.and_then(|gain| reassign_id(state, gain));
         // Former owners have nothing that the survivor lacks, so they need not be learners.
         moved.lose = match moved.lose {
             Some(lose) if is_published && (lose != survivor || is_owner) => None,
-            Some(lose) => anew(state, lose),
+            Some(lose) => reassign_id(state, lose),
             None => None,
         };
         if state.level >= Level::OVERLAPPING_PLANS {
-            moved.begin_anew(at_ms);
+            moved.restart(at_ms);
         }
         let waits = moved.stage.step() == Some(Step::Pending);
         if state.level >= Level::OVERLAPPING_PLAN_RECOVERY && waits && moved.gain == Some(renamed) {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use migration::Plan;
 use placement::{Change, NodeId, Ring, Topology, check_protection};
 
-use super::command::ClusterRefusal;
+use super::command::ClusterRejection;
 use super::state::ClusterState;
 use crate::level::Level;
 
@@ -19,32 +19,35 @@ pub fn is_repair(changes: &[Change]) -> bool {
 
 /// Returns a member that `changes` evict, but that is not down.
 #[must_use]
-pub fn returned(state: &ClusterState, changes: &[Change]) -> Option<NodeId> {
+pub fn returned_node(state: &ClusterState, changes: &[Change]) -> Option<NodeId> {
     let mut lost = changes.iter().filter_map(Change::lost);
     lost.find(|node| !state.is_down(*node))
 }
 
 /// Rejects changes that evict a live node, however long ago they were staged.
-pub(super) fn check_lost(state: &ClusterState, changes: &[Change]) -> Result<(), ClusterRefusal> {
-    match returned(state, changes) {
-        Some(node) => Err(ClusterRefusal::NotDown { node }),
+pub(super) fn check_lost(state: &ClusterState, changes: &[Change]) -> Result<(), ClusterRejection> {
+    match returned_node(state, changes) {
+        Some(node) => Err(ClusterRejection::NotDown { node }),
         None => Ok(()),
     }
 }
 
 /// Rejects the eviction of a node that is not down.
-pub(super) fn check_down(state: &ClusterState, node: NodeId) -> Result<(), ClusterRefusal> {
-    if state.is_down(node) { Ok(()) } else { Err(ClusterRefusal::NotDown { node }) }
+pub(super) fn check_down(state: &ClusterState, node: NodeId) -> Result<(), ClusterRejection> {
+    if state.is_down(node) { Ok(()) } else { Err(ClusterRejection::NotDown { node }) }
 }
 
 /// Checks that every node of a ring is in the directory and is not evicted.
-pub(super) fn check_nodes(state: &ClusterState, topology: &Topology) -> Result<(), ClusterRefusal> {
+pub(super) fn check_nodes(
+    state: &ClusterState,
+    topology: &Topology,
+) -> Result<(), ClusterRejection> {
     for node in topology.nodes().iter().map(|spec| spec.id) {
-        if state.is_barred(node) {
-            return Err(ClusterRefusal::Barred { node });
+        if state.is_evicted(node) {
+            return Err(ClusterRejection::Evicted { node });
         }
         if !state.nodes.contains_key(&node) {
-            return Err(ClusterRefusal::NoSuchNode { node });
+            return Err(ClusterRejection::NoSuchNode { node });
         }
     }
     Ok(())
@@ -55,23 +58,26 @@ pub(super) fn check_protected(
     base: &Ring,
     target: &Ring,
     changes: &[Change],
-) -> Result<(), ClusterRefusal> {
+) -> Result<(), ClusterRejection> {
     let lost: BTreeSet<NodeId> = changes.iter().filter_map(Change::lost).collect();
-    check_protection(base, target, &lost).map_err(|refusal| ClusterRefusal::Unprotected {
-        rule: refusal.rule().to_owned(),
-        reason: refusal.to_string(),
+    check_protection(base, target, &lost).map_err(|rejection| ClusterRejection::Unprotected {
+        rule: rejection.rule().to_owned(),
+        reason: rejection.to_string(),
     })
 }
 
 /// Checks that an automatic repair evicts at most one more node, and does not start during another repair unless that repair is stalled. A repair of nodes that a recovery already evicted is exempt.
-pub(super) fn check_alone(state: &ClusterState, changes: &[Change]) -> Result<(), ClusterRefusal> {
-    if changes.iter().all(|change| change.lost().is_some_and(|node| state.is_barred(node))) {
+pub(super) fn check_single_eviction(
+    state: &ClusterState,
+    changes: &[Change],
+) -> Result<(), ClusterRejection> {
+    if changes.iter().all(|change| change.lost().is_some_and(|node| state.is_evicted(node))) {
         return Ok(());
     }
     let mut earlier = BTreeSet::new();
-    if let Some(plan) = state.repair_under_way() {
-        if state.stalling(plan).next().is_none() {
-            return Err(ClusterRefusal::PlanUnderWay { plan: plan.id });
+    if let Some(plan) = state.repair_in_progress() {
+        if state.stalling_nodes(plan).next().is_none() {
+            return Err(ClusterRejection::PlanInProgress { plan: plan.id });
         }
         earlier.extend(plan.lost());
     }
@@ -79,11 +85,11 @@ pub(super) fn check_alone(state: &ClusterState, changes: &[Change]) -> Result<()
     if is_repair(changes) && further.count() <= 1 {
         return Ok(());
     }
-    Err(ClusterRefusal::IllegalRing { reason: "a repair must evict exactly one node".to_owned() })
+    Err(ClusterRejection::IllegalRing { reason: "a repair must evict exactly one node".to_owned() })
 }
 
 /// Updates each member's zone in the directory to match the ring.
-pub(super) fn follow_zones(state: &mut ClusterState) {
+pub(super) fn sync_zones(state: &mut ClusterState) {
     for spec in state.ring.nodes().iter().filter(|_| state.level >= Level::REZONING) {
         let known = state.nodes.get_mut(&spec.id).map(|record| &mut record.registration.zone);
         if let Some(zone) = known.filter(|zone| **zone != spec.zone) {
@@ -95,7 +101,10 @@ pub(super) fn follow_zones(state: &mut ClusterState) {
 
 impl ClusterState {
     /// Returns the nodes of an unpublished plan's ring that are down. Empty below feature level 9, where the plan waits for them.
-    pub(crate) fn stalling<'a>(&'a self, plan: &'a Plan) -> impl Iterator<Item = NodeId> + 'a {
+    pub(crate) fn stalling_nodes<'a>(
+        &'a self,
+        plan: &'a Plan,
+    ) -> impl Iterator<Item = NodeId> + 'a {
         let nodes = plan.topology.nodes().iter().map(|node| node.id);
         nodes.filter(|node| {
             plan.is_moving() && self.level >= Level::STALLED_PLAN_DETECTION && self.is_down(*node)
@@ -108,15 +117,15 @@ impl ClusterState {
         let moving = self.plans.iter().filter(|plan| plan.is_moving()).flat_map(|it| &it.changes);
         let mut changes: Vec<Change> = moving.filter(|it| it.lost().is_some()).cloned().collect();
         changes.retain(|it| it.nodes().all(|node| (Some(node) == it.lost()) == self.is_down(node)));
-        let mut barred = self.barred_members();
-        barred.retain(|node| changes.iter().all(|change| change.lost() != Some(*node)));
-        changes.extend(barred.into_iter().map(Change::Remove));
+        let mut evicted = self.evicted_members();
+        evicted.retain(|node| changes.iter().all(|change| change.lost() != Some(*node)));
+        changes.extend(evicted.into_iter().map(Change::Remove));
         changes
     }
 
     /// Returns the plan that is rebuilding the replicas of a lost node, if it is still in progress.
-    pub(crate) fn repair_under_way(&self) -> Option<&Plan> {
+    pub(crate) fn repair_in_progress(&self) -> Option<&Plan> {
         let mut open = self.plans.iter().filter(|plan| !plan.is_over());
-        open.find(|plan| plan.lost().next().is_some() && plan.is_under_way())
+        open.find(|plan| plan.lost().next().is_some() && plan.is_in_progress())
     }
 }

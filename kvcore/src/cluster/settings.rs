@@ -11,14 +11,14 @@ use crate::settings::{ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX};
 
 /// Limits on snapshot transfers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyLimits {
+pub struct TransferLimits {
     /// The per-node rate limit, applied separately to sending and receiving. 0 pauses the transfers of plans.
     pub bytes_per_second: u64,
     /// The per-node limit on concurrent transfers, applied separately to sending and receiving.
     pub moves_per_node: u32,
 }
 
-impl CopyLimits {
+impl TransferLimits {
     /// The limits of a new cluster, and of repairs. Each node paces its transfers below these limits, based on client latency.
     pub const PACED: Self =
         Self { bytes_per_second: PACED_BYTES_PER_SECOND, moves_per_node: MOVES_PER_NODE };
@@ -31,9 +31,9 @@ impl CopyLimits {
 }
 
 /// The limits of a cluster whose nodes may have no pacer, and of a node that has no view yet.
-impl Default for CopyLimits {
+impl Default for TransferLimits {
     fn default() -> Self {
-        Self { bytes_per_second: COPY_BYTES_PER_SECOND, moves_per_node: MOVES_PER_NODE }
+        Self { bytes_per_second: UNPACED_BYTES_PER_SECOND, moves_per_node: MOVES_PER_NODE }
     }
 }
 
@@ -42,7 +42,7 @@ pub struct ClusterSettings {
     pub policy: TokenPolicy,
     /// The number of tokens for a node of weight 1 under the `random` policy.
     pub vnodes_per_node: u32,
-    pub copy: CopyLimits,
+    pub transfer: TransferLimits,
     /// How long old owners keep replicating after a cut-over, so that a rollback needs no transfer.
     pub grace_ms: u64,
     /// How long a node may be down before it is evicted and its replicas are rebuilt elsewhere. 0 means never, and `None` means the default.
@@ -63,7 +63,7 @@ pub struct ClusterSettings {
 }
 
 /// The transfer rate limit without a pacer: a fifth of what one core can send, checksum and install, so that client requests are barely affected.
-const COPY_BYTES_PER_SECOND: u64 = 32 << 20;
+const UNPACED_BYTES_PER_SECOND: u64 = 32 << 20;
 /// The ceiling of paced transfers: about the capacity of a 10 Gbit/s link.
 const PACED_BYTES_PER_SECOND: u64 = 1 << 30;
 /// The default number of concurrent moves per node. Moving a small partition takes about a second of polling and verification, however fast its transfer is.
@@ -84,7 +84,7 @@ impl ClusterSettings {
         Self {
             policy,
             vnodes_per_node,
-            copy: CopyLimits::default(),
+            transfer: TransferLimits::default(),
             grace_ms: GRACE_MS,
             repair_after_ms: None,
             group0_voters: None,
@@ -102,10 +102,10 @@ impl ClusterSettings {
 
     /// Returns the per-node transfer rate for a plan with these changes, in bytes per second; 0 pauses the plan. Transfers that restore lost replicas have a separate budget.
     #[must_use]
-    pub fn copy_rate(&self, changes: &[Change]) -> u64 {
+    pub fn transfer_rate(&self, changes: &[Change]) -> u64 {
         match changes.iter().any(|change| change.lost().is_some()) {
-            true => CopyLimits::PACED.bytes_per_second,
-            false => self.copy.bytes_per_second,
+            true => TransferLimits::PACED.bytes_per_second,
+            false => self.transfer.bytes_per_second,
         }
     }
 
@@ -190,8 +190,10 @@ impl ClusterSettings {
             election_timeout_ms,
             enable_redis_databases,
         } = change;
-        self.copy.bytes_per_second = copy_bytes_per_second.unwrap_or(self.copy.bytes_per_second);
-        self.copy.moves_per_node = moves_per_node.map_or(self.copy.moves_per_node, |it| it.max(1));
+        self.transfer.bytes_per_second =
+            copy_bytes_per_second.unwrap_or(self.transfer.bytes_per_second);
+        self.transfer.moves_per_node =
+            moves_per_node.map_or(self.transfer.moves_per_node, |it| it.max(1));
         self.grace_ms = grace_ms.unwrap_or(self.grace_ms);
         self.repair_after_ms = repair_after_ms.or(self.repair_after_ms);
         self.group0_voters = group0_voters.or(self.group0_voters);

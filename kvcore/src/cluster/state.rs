@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::access_tokens::AccessTokens;
-use super::once::RecentOutcomes;
+use super::idempotent::RecentOutcomes;
 use super::rate_limits::RateLimits;
 use super::recovery::{Recovery, era};
 use super::settings::ClusterSettings;
@@ -113,7 +113,7 @@ pub struct ClusterState {
     pub recoveries: Vec<Recovery>,
     /// When an operator last requested a scrub, in Unix milliseconds; 0 if never.
     #[serde(with = "Since::<3>")]
-    pub scrub_ordered_ms: u64,
+    pub scrub_requested_ms: u64,
     #[serde(with = "Since::<4>")]
     pub rate_limits: RateLimits,
     /// Enforced on nodes that have credentials.
@@ -132,7 +132,7 @@ pub struct ClusterState {
 pub struct Departure {
     pub name: NodeName,
     /// Whether the node was evicted. If so, its ID can never rejoin, and its data stays on its disk.
-    pub is_lost: bool,
+    pub is_evicted: bool,
     /// The epoch from which the node is in no ring.
     pub epoch: Epoch,
 }
@@ -185,25 +185,25 @@ impl ClusterState {
 
     /// Returns the replicas that a partition can be recovered from. From feature level 4, this includes replicas that are due to be destroyed but still exist.
     #[must_use]
-    pub fn copies(&self, partition: PartitionId) -> Vec<Member> {
-        let mut copies = self.participants(GroupId::of_partition(partition));
+    pub fn known_replicas(&self, partition: PartitionId) -> Vec<Member> {
+        let mut known_replicas = self.participants(GroupId::of_partition(partition));
         if self.level >= Level::OVERLAPPING_PLANS {
             let moves = self.open_moves().filter(|moved| moved.partition == partition);
-            copies.extend(moves.filter_map(Move::condemned));
+            known_replicas.extend(moves.filter_map(Move::replica_to_destroy));
         }
-        copies
+        known_replicas
     }
 
     /// Returns whether a replica belongs in its group, or may yet be added to it. A `false` result is final, because replica IDs are never reused.
     #[must_use]
-    pub fn has_place(&self, group: GroupId, replica: ReplicaId) -> bool {
+    pub fn may_be_member(&self, group: GroupId, replica: ReplicaId) -> bool {
         let moves = self.open_moves().filter(|moved| Some(moved.partition) == group.partition());
-        self.has_place_by(moves, group, replica)
+        self.may_be_member_given(moves, group, replica)
     }
 
     /// Like `may_be_member`, for callers that already have the group's open moves.
     #[must_use]
-    pub fn has_place_by<'a>(
+    pub fn may_be_member_given<'a>(
         &self,
         mut moves: impl Iterator<Item = &'a Move>,
         group: GroupId,
@@ -233,18 +233,18 @@ impl ClusterState {
         self.revision >= configuration.revision
             && !configuration.is_joint()
             && !configuration.contains(replica)
-            && !self.has_place(group, replica)
+            && !self.may_be_member(group, replica)
     }
 
     /// Returns whether a node was evicted. Its data stays untouched on its disk, whichever process runs it.
     #[must_use]
-    pub fn is_barred(&self, node: NodeId) -> bool {
-        self.departed.get(&node).is_some_and(|departure| departure.is_lost)
+    pub fn is_evicted(&self, node: NodeId) -> bool {
+        self.departed.get(&node).is_some_and(|departure| departure.is_evicted)
     }
 
     /// Returns whether an unpublished plan has this replica as a target, as when it reuses a replica of an earlier ring.
     #[must_use]
-    pub fn comes_back(&self, member: Member) -> bool {
+    pub fn is_reused(&self, member: Member) -> bool {
         let mut moving = self.plans.iter().filter(|plan| plan.is_moving());
         moving.any(|plan| plan.moves.iter().any(|moved| moved.gain == Some(member)))
     }
@@ -252,19 +252,19 @@ impl ClusterState {
     /// Returns whether a node is in the current ring, in an unpublished plan's ring, or in group 0.
     #[must_use]
     pub fn is_needed(&self, node: NodeId) -> bool {
-        let comes = |plan: &Plan| plan.is_moving() && plan.topology.get(node).is_some();
+        let is_joining = |plan: &Plan| plan.is_moving() && plan.topology.get(node).is_some();
         self.ring.topology().get(node).is_some()
-            || self.plans.iter().any(comes)
+            || self.plans.iter().any(is_joining)
             || self.group0.iter().any(|member| member.node == node)
     }
 
-    fn members_ever_voting(&self) -> impl Iterator<Item = &Member> {
+    fn all_voting_members(&self) -> impl Iterator<Item = &Member> {
         self.replicas.iter().flatten().chain(&self.group0).chain(&self.group0_former)
     }
 
     /// Returns whether a node can safely restart with this state instead of `later`. It may then lose only information such as plan progress and node health, which it soon receives from its peers.
     #[must_use]
-    pub fn may_stand_for(&self, later: &Self) -> bool {
+    pub fn can_substitute_for(&self, later: &Self) -> bool {
         let plans = |state: &Self| state.plans.iter().map(|plan| plan.id).collect::<Vec<_>>();
         self.epoch() == later.epoch()
             && self.level == later.level
@@ -338,7 +338,7 @@ impl ClusterState {
             "a group has a handful of members",
         )?;
         let mut seen = std::collections::BTreeSet::new();
-        for member in self.members_ever_voting() {
+        for member in self.all_voting_members() {
             rule(seen.insert(member.replica), "a replica id is given out once")?;
             rule(member.replica < self.next_replica, "replica ids come from the counter")?;
         }
@@ -355,12 +355,12 @@ impl ClusterState {
 /// The reason why a view was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ViewError {
-    #[error("the view is from cluster {theirs}, but this node belongs to {ours}")]
+    #[error("the view is from cluster {actual}, but this node belongs to {expected}")]
     OtherCluster {
         /// This node's cluster.
-        ours: ClusterId,
+        expected: ClusterId,
         /// The view's cluster.
-        theirs: ClusterId,
+        actual: ClusterId,
     },
     #[error("the view's ring is not a successor of the current ring")]
     Ring(#[from] SnapshotError),
@@ -377,7 +377,7 @@ pub enum ViewError {
 /// Returns [`ViewError`] if `next` contradicts `current` or is inconsistent.
 pub fn check_successor(current: &ClusterState, next: &ClusterState) -> Result<bool, ViewError> {
     if next.cluster != current.cluster {
-        return Err(ViewError::OtherCluster { ours: current.cluster, theirs: next.cluster });
+        return Err(ViewError::OtherCluster { expected: current.cluster, actual: next.cluster });
     }
     match era(next.revision).cmp(&era(current.revision)) {
         Ordering::Equal => {}
@@ -392,14 +392,14 @@ pub fn check_successor(current: &ClusterState, next: &ClusterState) -> Result<bo
     if current.overtaken_at > next.revision {
         return Ok(false);
     }
-    let same_epoch_in_history = next.history.iter().find(|line| line.epoch == current.epoch());
-    if let Some(line) = same_epoch_in_history
-        && line.checksum != current.ring.checksum()
+    let same_epoch_in_history = next.history.iter().find(|record| record.epoch == current.epoch());
+    if let Some(record) = same_epoch_in_history
+        && record.checksum != current.ring.checksum()
     {
         return Err(ViewError::Ring(SnapshotError::EpochConflict {
             epoch: current.epoch(),
             current: current.ring.checksum(),
-            offered: line.checksum,
+            offered: record.checksum,
         }));
     }
     if next.revision <= current.revision {

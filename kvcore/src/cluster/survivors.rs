@@ -9,7 +9,7 @@ use crate::ids::{LogIndex, LogPosition, Revision};
 
 /// The Raft state of a replica that a recovery can continue from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Remnant {
+pub struct SurvivingReplica {
     pub replica: ReplicaId,
     pub applied: LogIndex,
     /// The position of the last log entry.
@@ -19,7 +19,7 @@ pub struct Remnant {
     pub is_set_aside: bool,
 }
 
-impl Remnant {
+impl SurvivingReplica {
     /// Returns whether the replica takes part in elections: it is not set aside, and is not waiting for its first snapshot.
     #[must_use]
     pub fn can_vote(&self) -> bool {
@@ -36,7 +36,7 @@ impl Remnant {
 
 /// Returns the node with the newest cluster state, given each node's view revision and group 0 replica. That is the node with the most advanced replica, unless some node's view is ahead of that replica's log.
 pub fn newest_state(
-    nodes: impl Iterator<Item = (NodeId, Revision, Option<Remnant>)> + Clone,
+    nodes: impl Iterator<Item = (NodeId, Revision, Option<SurvivingReplica>)> + Clone,
 ) -> Option<NodeId> {
     let (revision, viewer) = nodes.clone().map(|(node, revision, _)| (revision, node)).max()?;
     let logs = nodes.filter_map(|(node, _, replica)| Some((replica?.rank()?, replica?.last, node)));
@@ -50,9 +50,9 @@ impl ClusterState {
     pub fn newest_replica(
         &self,
         partition: PartitionId,
-        replicas: impl Iterator<Item = (NodeId, Remnant)>,
-    ) -> Option<(NodeId, Remnant)> {
-        let known = self.copies(partition);
+        replicas: impl Iterator<Item = (NodeId, SurvivingReplica)>,
+    ) -> Option<(NodeId, SurvivingReplica)> {
+        let known = self.known_replicas(partition);
         let replicas = replicas
             .filter(|(node, it)| known.contains(&Member { replica: it.replica, node: *node }));
         replicas.filter(|(_, it)| it.rank().is_some()).max_by_key(|(_, it)| it.rank())
@@ -64,7 +64,7 @@ impl Recovery {
     #[must_use]
     pub fn supersedes(&self, partition: PartitionId, replica: ReplicaId) -> bool {
         let survivor = self.survivors.get(&partition);
-        survivor.is_some_and(|it| replica != it.was && replica < it.member.replica)
+        survivor.is_some_and(|it| replica != it.old_id && replica < it.member.replica)
     }
 }
 
@@ -101,13 +101,13 @@ mod tests {
     const RECOVERED: PartitionId = PartitionId::new(1);
     const OTHER: PartitionId = PartitionId::new(2);
 
-    fn recovery(was: u64) -> Recovery {
-        let member = Member { replica: ReplicaId(100), node: NodeId::from_u128(was.into()) };
-        let survivors = [(RECOVERED, Survivor { was: ReplicaId(was), member })].into();
+    fn recovery(old_id: u64) -> Recovery {
+        let member = Member { replica: ReplicaId(100), node: NodeId::from_u128(old_id.into()) };
+        let survivors = [(RECOVERED, Survivor { old_id: ReplicaId(old_id), member })].into();
         Recovery {
             revision: Revision(9),
             at_ms: 0,
-            gone: [].into(),
+            lost_nodes: [].into(),
             group0: None,
             survivors,
             origin: None,
@@ -118,7 +118,7 @@ mod tests {
     fn a_later_term_beats_a_longer_log_and_an_empty_replica_has_no_rank() {
         let rank = |applied, term, index| {
             let last = LogPosition { index: LogIndex(index), term: Term(term) };
-            Remnant {
+            SurvivingReplica {
                 replica: ReplicaId(1),
                 applied: LogIndex(applied),
                 last,

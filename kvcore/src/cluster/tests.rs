@@ -24,11 +24,11 @@ pub(crate) fn registration(number: u128, zone: &str) -> Registration {
     }
 }
 
-fn founding(zones: &[&str]) -> Founding {
-    let founders = zones.iter().zip(1..).map(|(zone, number)| registration(number, zone));
-    Founding {
+fn bootstrap_spec(zones: &[&str]) -> BootstrapSpec {
+    let initial_nodes = zones.iter().zip(1..).map(|(zone, number)| registration(number, zone));
+    BootstrapSpec {
         cluster: ClusterId(77),
-        founders: founders.collect(),
+        initial_nodes: initial_nodes.collect(),
         partition_bits: PartitionBits::new(4).unwrap(),
         replication_factor: ReplicationFactor::new(3).unwrap(),
         vnodes_per_node: 16,
@@ -38,13 +38,13 @@ fn founding(zones: &[&str]) -> Founding {
     }
 }
 
-pub(crate) fn founded(zones: &[&str]) -> ClusterState {
-    found(&founding(zones)).unwrap()
+pub(crate) fn bootstrapped(zones: &[&str]) -> ClusterState {
+    bootstrap_state(&bootstrap_spec(zones)).unwrap()
 }
 
 #[test]
-fn a_founded_cluster_has_three_replicas_of_each_partition_in_three_zones() {
-    let state = founded(&["a", "b", "c", "a", "b", "c"]);
+fn a_new_cluster_has_three_replicas_of_each_partition_in_three_zones() {
+    let state = bootstrapped(&["a", "b", "c", "a", "b", "c"]);
     state.check().unwrap();
     assert_eq!(state.epoch(), Epoch::new(1));
     assert_eq!(state.groups().count(), 17);
@@ -59,34 +59,34 @@ fn a_founded_cluster_has_three_replicas_of_each_partition_in_three_zones() {
 }
 
 #[test]
-fn equal_foundings_give_equal_states_with_equal_bytes() {
-    let state = founded(&["a", "b", "c"]);
-    assert_eq!(codec::encode(&state), codec::encode(&founded(&["a", "b", "c"])));
+fn the_initial_state_and_its_encoding_are_deterministic() {
+    let state = bootstrapped(&["a", "b", "c"]);
+    assert_eq!(codec::encode(&state), codec::encode(&bootstrapped(&["a", "b", "c"])));
     let decoded: ClusterState = codec::decode(&codec::encode(&state)).unwrap();
     assert_eq!(decoded, state);
 }
 
 #[test]
-fn one_and_two_nodes_found_a_cluster_with_one_voter_of_group_0() {
+fn a_cluster_of_one_or_two_nodes_has_one_group_0_voter() {
     for zones in [&["a"][..], &["a", "b"][..]] {
-        let state = founded(zones);
+        let state = bootstrapped(zones);
         state.check().unwrap();
         assert_eq!(state.members(GroupId::CLUSTER).len(), 1);
     }
-    let nobody = Founding { founders: Vec::new(), ..founding(&[]) };
-    assert!(matches!(found(&nobody), Err(FoundingError::NoFounders)));
+    let empty = BootstrapSpec { initial_nodes: Vec::new(), ..bootstrap_spec(&[]) };
+    assert!(matches!(bootstrap_state(&empty), Err(BootstrapError::NoInitialNodes)));
 }
 
 #[test]
-fn two_founders_of_one_name_are_refused() {
-    let mut twins = founding(&["a", "b", "c"]);
-    twins.founders[1].name = twins.founders[0].name.clone();
-    assert!(matches!(found(&twins), Err(FoundingError::Placement(_))));
+fn two_initial_nodes_with_the_same_name_are_rejected() {
+    let mut duplicates = bootstrap_spec(&["a", "b", "c"]);
+    duplicates.initial_nodes[1].name = duplicates.initial_nodes[0].name.clone();
+    assert!(matches!(bootstrap_state(&duplicates), Err(BootstrapError::Placement(_))));
 }
 
 #[test]
 fn a_new_node_registers_as_a_spare_and_changes_no_epoch() {
-    let mut state = founded(&["a", "b", "c"]);
+    let mut state = bootstrapped(&["a", "b", "c"]);
     let before = state.clone();
     let spare = registration(9, "a");
     let outcome = apply(&mut state, Revision(5), ClusterCommand::Register(spare.clone()));
@@ -100,15 +100,15 @@ fn a_new_node_registers_as_a_spare_and_changes_no_epoch() {
 }
 
 #[test]
-fn a_wiped_node_under_an_old_name_is_refused() {
-    let mut state = founded(&["a", "b", "c"]);
+fn a_wiped_node_under_an_old_name_is_rejected() {
+    let mut state = bootstrapped(&["a", "b", "c"]);
     let before = state.clone();
     let mut impostor = registration(9, "a");
     impostor.name = NodeName::parse("n1").unwrap();
     let outcome = apply(&mut state, Revision(5), ClusterCommand::Register(impostor));
     assert_eq!(
         outcome,
-        ClusterOutcome::Refused(ClusterRefusal::NameTaken {
+        ClusterOutcome::Rejected(ClusterRejection::NameTaken {
             name: "n1".into(),
             owner: NodeId::from_u128(1)
         })
@@ -118,10 +118,10 @@ fn a_wiped_node_under_an_old_name_is_refused() {
 
 #[test]
 fn a_node_that_owns_partitions_keeps_its_zone_and_may_change_its_address() {
-    let mut state = founded(&["a", "b", "c"]);
+    let mut state = bootstrapped(&["a", "b", "c"]);
     let mut moved = registration(1, "b");
-    let refused = apply(&mut state, Revision(5), ClusterCommand::Register(moved.clone()));
-    assert!(matches!(refused, ClusterOutcome::Refused(ClusterRefusal::ZoneInUse { .. })));
+    let rejected = apply(&mut state, Revision(5), ClusterCommand::Register(moved.clone()));
+    assert!(matches!(rejected, ClusterOutcome::Rejected(ClusterRejection::ZoneInUse { .. })));
     moved = registration(1, "a");
     moved.peer_address = "10.0.0.1:7401".into();
     let done = apply(&mut state, Revision(6), ClusterCommand::Register(moved.clone()));
@@ -131,8 +131,8 @@ fn a_node_that_owns_partitions_keeps_its_zone_and_may_change_its_address() {
 
 /// Otherwise the node would be unreachable, and its replicas would count as missing although it is running.
 #[test]
-fn a_node_is_followed_to_its_address_also_if_its_zone_or_name_is_refused() {
-    let mut state = founded(&["a", "b", "c"]);
+fn a_node_address_is_updated_even_if_its_zone_or_name_is_rejected() {
+    let mut state = bootstrapped(&["a", "b", "c"]);
     let known = registration(1, "a");
     let in_another_zone = registration(1, "b");
     let under_another_name =
@@ -143,7 +143,7 @@ fn a_node_is_followed_to_its_address_also_if_its_zone_or_name_is_refused() {
         let moved = Registration { client_address, peer_address, ..wrong };
         let outcome =
             apply(&mut state, Revision(revision), ClusterCommand::Register(moved.clone()));
-        assert!(matches!(outcome, ClusterOutcome::Refused(_)), "{outcome:?}");
+        assert!(matches!(outcome, ClusterOutcome::Rejected(_)), "{outcome:?}");
         let Registration { client_address, peer_address, .. } = moved;
         let expected = Registration { client_address, peer_address, ..known.clone() };
         assert_eq!(state.nodes[&known.id].registration, expected);
@@ -152,17 +152,17 @@ fn a_node_is_followed_to_its_address_also_if_its_zone_or_name_is_refused() {
 }
 
 #[test]
-fn copies_that_restore_what_was_lost_are_never_paused() {
-    let mut settings = founded(&["a", "b", "c"]).settings;
-    settings.copy.bytes_per_second = 0;
+fn transfers_that_restore_lost_replicas_are_never_paused() {
+    let mut settings = bootstrapped(&["a", "b", "c"]).settings;
+    settings.transfer.bytes_per_second = 0;
     let node = NodeId::from_u128(1);
-    assert_eq!(settings.copy_rate(&[Change::Drain(node)]), 0);
-    assert!(settings.copy_rate(&[Change::Remove(node)]) > 0);
+    assert_eq!(settings.transfer_rate(&[Change::Drain(node)]), 0);
+    assert!(settings.transfer_rate(&[Change::Remove(node)]) > 0);
 }
 
 #[test]
-fn views_go_forward_only_and_within_one_cluster() {
-    let old = founded(&["a", "b", "c"]);
+fn a_view_is_replaced_only_by_a_newer_view_of_the_same_cluster() {
+    let old = bootstrapped(&["a", "b", "c"]);
     let mut new = old.clone();
     let _ = apply(&mut new, Revision(5), ClusterCommand::Register(registration(9, "a")));
     assert_eq!(check_successor(&old, &new), Ok(true));
@@ -180,8 +180,10 @@ fn views_go_forward_only_and_within_one_cluster() {
 
 #[test]
 fn another_ring_of_the_same_epoch_is_a_conflict() {
-    let old = founded(&["a", "b", "c"]);
-    let mut fork = found(&Founding { now_ms: 2_000, ..founding(&["a", "b", "c"]) }).unwrap();
+    let old = bootstrapped(&["a", "b", "c"]);
+    let mut fork =
+        bootstrap_state(&BootstrapSpec { now_ms: 2_000, ..bootstrap_spec(&["a", "b", "c"]) })
+            .unwrap();
     fork.revision = Revision(50);
     assert!(matches!(
         check_successor(&old, &fork),
@@ -190,8 +192,8 @@ fn another_ring_of_the_same_epoch_is_a_conflict() {
 }
 
 #[test]
-fn truncation_of_group_0_is_passed_on() {
-    let mut state = founded(&["a", "b", "c"]);
+fn truncation_of_group_0_is_returned_as_an_outcome() {
+    let mut state = bootstrapped(&["a", "b", "c"]);
     let before = state.clone();
     let command = ClusterCommand::Truncate { through: LogIndex(7) };
     assert_eq!(apply(&mut state, Revision(9), command), ClusterOutcome::Truncate(LogIndex(7)));
@@ -200,11 +202,12 @@ fn truncation_of_group_0_is_passed_on() {
 
 /// Returns the state of a cluster whose nodes were upgraded, but whose feature level was not raised yet.
 fn upgraded() -> ClusterState {
-    found(&Founding { level: Level::INITIAL, ..founding(&["a", "b", "c"]) }).unwrap()
+    bootstrap_state(&BootstrapSpec { level: Level::INITIAL, ..bootstrap_spec(&["a", "b", "c"]) })
+        .unwrap()
 }
 
 #[test]
-fn until_the_level_is_raised_the_bytes_are_those_of_the_older_version() {
+fn the_encoding_matches_the_older_version_until_the_level_is_raised() {
     let old = upgraded();
     let bytes = codec::encode(&old);
     let newer = ClusterState { level: Level::REPAIRS, ..old.clone() };
@@ -220,13 +223,14 @@ fn until_the_level_is_raised_the_bytes_are_those_of_the_older_version() {
 }
 
 #[test]
-fn the_level_is_raised_once_every_node_was_asked_and_never_lowered() {
+fn the_level_is_raised_once_every_node_supports_it_and_never_lowered() {
     let mut state = upgraded();
-    let asked = |nodes: &[u128]| nodes.iter().map(|node| NodeId::from_u128(*node)).collect();
-    let raise = |to, nodes: &[u128]| ClusterCommand::RaiseLevel { to, supported_by: asked(nodes) };
-    let refused = apply(&mut state, Revision(5), raise(Level::REPAIRS, &[1, 2]));
+    let node_ids = |nodes: &[u128]| nodes.iter().map(|node| NodeId::from_u128(*node)).collect();
+    let raise =
+        |to, nodes: &[u128]| ClusterCommand::RaiseLevel { to, supported_by: node_ids(nodes) };
+    let rejected = apply(&mut state, Revision(5), raise(Level::REPAIRS, &[1, 2]));
     let node = NodeId::from_u128(3);
-    assert_eq!(refused, ClusterOutcome::Refused(ClusterRefusal::LevelNotAsked { node }));
+    assert_eq!(rejected, ClusterOutcome::Rejected(ClusterRejection::LevelNotConfirmed { node }));
     assert_eq!(state.level, Level::INITIAL);
     let done = apply(&mut state, Revision(6), raise(Level::REPAIRS, &[1, 2, 3]));
     assert_eq!((done, state.level), (ClusterOutcome::Done, Level::REPAIRS));
@@ -235,14 +239,14 @@ fn the_level_is_raised_once_every_node_was_asked_and_never_lowered() {
 }
 
 #[test]
-fn an_order_takes_its_time_from_whoever_leads() {
+fn a_command_takes_its_time_from_the_leader() {
     let plan = migration::PlanId(3);
     let mut command = ClusterCommand::Cancel { plan, at_ms: 99 };
-    command.stamp(7);
+    command.set_time(7);
     assert_eq!(command, ClusterCommand::Cancel { plan, at_ms: 7 });
 }
 
-struct Ward {
+struct MonitorHarness {
     monitor: HealthMonitor,
     recorded: Health,
     now: Time,
@@ -251,7 +255,7 @@ struct Ward {
 const NODE: NodeId = NodeId::from_u128(1);
 const INTERVAL: Duration = Duration::from_millis(500);
 
-impl Ward {
+impl MonitorHarness {
     fn new() -> Self {
         let settings = HealthSettings { interval: INTERVAL, suspect_misses: 3, down_misses: 10 };
         Self { monitor: HealthMonitor::new(settings), recorded: Health::Up, now: Time::ZERO }
@@ -263,10 +267,10 @@ impl Ward {
         for _ in 0..intervals {
             self.now = self.now + INTERVAL;
             if beating {
-                self.monitor.beat(NODE, true, self.now);
+                self.monitor.record_heartbeat(NODE, true, self.now);
             }
             let recorded = std::iter::once((NODE, self.recorded));
-            for (_, health) in self.monitor.judge(recorded, self.now) {
+            for (_, health) in self.monitor.evaluate(recorded, self.now) {
                 self.recorded = health;
                 seen.push(health);
             }
@@ -276,24 +280,24 @@ impl Ward {
 }
 
 #[test]
-fn a_silent_node_is_suspect_then_down_and_comes_back() {
-    let mut ward = Ward::new();
-    assert_eq!(ward.pass(20, true), vec![]);
-    assert_eq!(ward.pass(2, false), vec![]);
-    assert_eq!(ward.pass(20, false), vec![Health::Suspect, Health::Down]);
-    assert_eq!(ward.pass(10, true), vec![Health::Suspect, Health::Up]);
+fn a_silent_node_is_suspect_then_down_and_recovers() {
+    let mut harness = MonitorHarness::new();
+    assert_eq!(harness.pass(20, true), vec![]);
+    assert_eq!(harness.pass(2, false), vec![]);
+    assert_eq!(harness.pass(20, false), vec![Health::Suspect, Health::Down]);
+    assert_eq!(harness.pass(10, true), vec![Health::Suspect, Health::Up]);
 }
 
 #[test]
-fn a_flapping_node_must_beat_longer_each_time() {
-    let mut ward = Ward::new();
+fn a_flapping_node_needs_more_heartbeats_each_time() {
+    let mut harness = MonitorHarness::new();
     let mut waits = Vec::new();
     for _ in 0..6 {
-        ward.pass(12, false);
+        harness.pass(12, false);
         let mut beats = 0;
-        while ward.recorded != Health::Up {
-            ward.pass(1, true);
-            assert_ne!(ward.recorded, Health::Down, "a node that sends heartbeats is not down");
+        while harness.recorded != Health::Up {
+            harness.pass(1, true);
+            assert_ne!(harness.recorded, Health::Down, "a node that sends heartbeats is not down");
             beats += 1;
         }
         waits.push(beats);
@@ -304,14 +308,16 @@ fn a_flapping_node_must_beat_longer_each_time() {
 
 #[test]
 fn a_node_whose_disk_hangs_is_not_up() {
-    let mut ward = Ward::new();
-    ward.pass(5, true);
+    let mut harness = MonitorHarness::new();
+    harness.pass(5, true);
     for _ in 0..12 {
-        ward.now = ward.now + INTERVAL;
-        ward.monitor.beat(NODE, false, ward.now);
-        for (_, health) in ward.monitor.judge(std::iter::once((NODE, ward.recorded)), ward.now) {
-            ward.recorded = health;
+        harness.now = harness.now + INTERVAL;
+        harness.monitor.record_heartbeat(NODE, false, harness.now);
+        for (_, health) in
+            harness.monitor.evaluate(std::iter::once((NODE, harness.recorded)), harness.now)
+        {
+            harness.recorded = health;
         }
     }
-    assert_eq!(ward.recorded, Health::Down);
+    assert_eq!(harness.recorded, Health::Down);
 }

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use migration::Member;
 use placement::{Epoch, NodeId, Zone};
 
-use super::command::{ClusterOutcome, ClusterRefusal};
+use super::command::{ClusterOutcome, ClusterRejection};
 use super::plans::new_replica;
 use super::rules::check_down;
 use super::state::{ClusterState, Health};
 use crate::level::Level;
 
 /// Returns the number of voters for a cluster of this size. The number is odd, and is 1 for fewer than three nodes.
-fn wanted(nodes: usize, voters: u32) -> usize {
+fn voter_count(nodes: usize, voters: u32) -> usize {
     match nodes {
         0 => 0,
         1 | 2 => 1,
@@ -28,7 +28,7 @@ pub(super) fn group0_nodes(
     voters: u32,
 ) -> Vec<NodeId> {
     let mut chosen: Vec<&(NodeId, Zone)> = Vec::new();
-    while chosen.len() < wanted(nodes.len(), voters) {
+    while chosen.len() < voter_count(nodes.len(), voters) {
         let in_zone = |zone: &Zone| chosen.iter().filter(|(_, other)| other == zone).count();
         let next = nodes
             .iter()
@@ -42,70 +42,73 @@ pub(super) fn group0_nodes(
 
 /// Updates group 0's voters after a ring change. Voters that left the ring are replaced, by live nodes if there are enough.
 pub(super) fn choose_group0(state: &mut ClusterState) {
-    let chosen = of_the_living(state, &BTreeSet::new()).unwrap_or_else(|| {
+    let chosen = choose_among_live(state, &BTreeSet::new()).unwrap_or_else(|| {
         // A node that is down may return, but an evicted node cannot. Below feature level 4, both are eligible.
         let may_return =
-            |node: NodeId| state.level < Level::STRICT_MEMBERSHIP || !state.is_barred(node);
+            |node: NodeId| state.level < Level::STRICT_MEMBERSHIP || !state.is_evicted(node);
         let members = state.ring.nodes().iter().filter(|it| may_return(it.id));
         let members: Vec<_> = members.map(|it| (it.id, it.zone.clone())).collect();
-        let now = current(state);
+        let current_nodes = current(state);
         match members.is_empty() {
-            true => now,
-            false => group0_nodes(&members, &now, state.settings.group0_voters()),
+            true => current_nodes,
+            false => group0_nodes(&members, &current_nodes, state.settings.group0_voters()),
         }
     });
-    put_in_place(state, chosen);
+    set_voters(state, chosen);
 }
 
 /// Returns the nodes that should vote in group 0 without the `excluded` nodes, which are down. Returns the current voters if there are too few live replacements.
-pub(crate) fn group0_without(state: &ClusterState, gone: &BTreeSet<NodeId>) -> Vec<NodeId> {
-    of_the_living(state, gone).unwrap_or_else(|| current(state))
+pub(crate) fn group0_without(state: &ClusterState, excluded: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    choose_among_live(state, excluded).unwrap_or_else(|| current(state))
 }
 
 /// Returns the best voters among the members that are up or already vote, or `None` if there are too few for the ring's size.
-fn of_the_living(state: &ClusterState, gone: &BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
-    let (now, voters) = (current(state), state.settings.group0_voters());
-    let is_fit = |node: NodeId| {
+fn choose_among_live(state: &ClusterState, excluded: &BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
+    let (current_nodes, voters) = (current(state), state.settings.group0_voters());
+    let is_eligible = |node: NodeId| {
         let is_up = state.nodes.get(&node).is_some_and(|it| it.health == Health::Up);
-        !gone.contains(&node) && !state.is_barred(node) && (is_up || now.contains(&node))
+        !excluded.contains(&node)
+            && !state.is_evicted(node)
+            && (is_up || current_nodes.contains(&node))
     };
     let members = state.ring.nodes();
-    let fit = members.iter().filter(|it| is_fit(it.id)).map(|it| (it.id, it.zone.clone()));
-    let chosen = group0_nodes(&fit.collect::<Vec<_>>(), &now, voters);
-    (chosen.len() == wanted(members.len(), voters)).then_some(chosen)
+    let eligible =
+        members.iter().filter(|it| is_eligible(it.id)).map(|it| (it.id, it.zone.clone()));
+    let chosen = group0_nodes(&eligible.collect::<Vec<_>>(), &current_nodes, voters);
+    (chosen.len() == voter_count(members.len(), voters)).then_some(chosen)
 }
 
 fn current(state: &ClusterState) -> Vec<NodeId> {
     state.group0.iter().map(|member| member.node).collect()
 }
 
-fn put_in_place(state: &mut ClusterState, chosen: Vec<NodeId>) {
-    let mut known = std::mem::take(&mut state.group0);
-    known.append(&mut state.group0_former);
+fn set_voters(state: &mut ClusterState, chosen: Vec<NodeId>) {
+    let mut existing = std::mem::take(&mut state.group0);
+    existing.append(&mut state.group0_former);
     for node in chosen {
         // A node that is still in the group keeps its replica ID, because a node holds only one replica of a group.
-        let member = match known.iter().position(|member| member.node == node) {
-            Some(place) => known.remove(place),
+        let member = match existing.iter().position(|member| member.node == node) {
+            Some(index) => existing.remove(index),
             None => Member { replica: new_replica(state), node },
         };
         state.group0.push(member);
     }
-    state.group0_former = known;
+    state.group0_former = existing;
 }
 
 /// Chooses the voters again without the `excluded` nodes, which must be down. Does nothing while an earlier change is in progress.
 pub(super) fn choose_again(
     state: &mut ClusterState,
-    gone: &BTreeSet<NodeId>,
-) -> Result<ClusterOutcome, ClusterRefusal> {
-    for node in gone {
+    excluded: &BTreeSet<NodeId>,
+) -> Result<ClusterOutcome, ClusterRejection> {
+    for node in excluded {
         check_down(state, *node)?;
     }
-    let chosen = group0_without(state, gone);
+    let chosen = group0_without(state, excluded);
     let is_new = chosen.len() != state.group0.len()
         || state.group0.iter().any(|member| !chosen.contains(&member.node));
     if is_new && state.group0_former.is_empty() {
-        put_in_place(state, chosen);
+        set_voters(state, chosen);
     }
     Ok(ClusterOutcome::Done)
 }
@@ -114,9 +117,9 @@ pub(super) fn choose_again(
 pub(super) fn retire_group0(
     state: &mut ClusterState,
     epoch: Epoch,
-) -> Result<ClusterOutcome, ClusterRefusal> {
+) -> Result<ClusterOutcome, ClusterRejection> {
     if epoch != state.epoch() {
-        return Err(ClusterRefusal::StaleEpoch { base: epoch, epoch: state.epoch() });
+        return Err(ClusterRejection::StaleEpoch { base: epoch, epoch: state.epoch() });
     }
     state.group0_former.clear();
     Ok(ClusterOutcome::Done)

@@ -11,14 +11,14 @@ use placement::{
 use thiserror::Error;
 
 use crate::cluster::{
-    ClusterState, FOUNDING_REVISION, Founding, FoundingError, Registration, found,
+    BOOTSTRAP_REVISION, BootstrapError, BootstrapSpec, ClusterState, Registration, bootstrap_state,
 };
 use crate::ids::ClusterId;
 use crate::level::Level;
 
 /// The parameters of a new cluster, other than its nodes.
 #[derive(Clone, Debug)]
-pub struct FoundingOptions {
+pub struct BootstrapOptions {
     /// The number of partitions, as a power of two. It is fixed for the life of the cluster.
     pub partition_bits: PartitionBits,
     pub replication_factor: ReplicationFactor,
@@ -48,28 +48,28 @@ pub struct Membership {
     /// The epoch of the node's current view.
     pub epoch: Epoch,
     /// The cluster's initial state, or `None` on a node that joined later.
-    pub first_state: Option<ClusterState>,
+    pub initial_state: Option<ClusterState>,
 }
 
 /// The description of a bootstrapped cluster.
 #[derive(Clone, Debug)]
-pub struct Founded {
+pub struct BootstrapSummary {
     pub cluster: ClusterId,
     pub epoch: Epoch,
     /// Sorted by name.
-    pub founders: Vec<Registration>,
+    pub initial_nodes: Vec<Registration>,
     /// The number of initial nodes per zone. Nodes in one zone may fail together.
     pub zones: BTreeMap<Zone, usize>,
     /// The failures that the placement across zones tolerates.
     pub redundancy: Redundancy,
     /// The number of partitions, as a power of two.
     pub partition_bits: PartitionBits,
-    pub start: FoundingStart,
+    pub start: BootstrapStart,
 }
 
 /// The state in which a bootstrap found its nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FoundingStart {
+pub enum BootstrapStart {
     /// No initial node had accepted a cluster.
     Fresh,
     /// Some initial nodes had already accepted this cluster, and the bootstrap was completed.
@@ -78,20 +78,20 @@ pub enum FoundingStart {
     Complete,
 }
 
-impl Founded {
+impl BootstrapSummary {
     /// Describes the cluster that these nodes have accepted.
     #[must_use]
-    pub fn of(state: &ClusterState, candidates: Vec<Candidate>, start: FoundingStart) -> Self {
-        let mut founders: Vec<_> = candidates.into_iter().map(|it| it.registration).collect();
-        founders.sort_by(|one, other| one.name.cmp(&other.name));
+    pub fn of(state: &ClusterState, candidates: Vec<Candidate>, start: BootstrapStart) -> Self {
+        let mut initial_nodes: Vec<_> = candidates.into_iter().map(|it| it.registration).collect();
+        initial_nodes.sort_by(|one, other| one.name.cmp(&other.name));
         let mut zones = BTreeMap::new();
-        for founder in &founders {
-            *zones.entry(founder.zone.clone()).or_insert(0) += 1;
+        for node in &initial_nodes {
+            *zones.entry(node.zone.clone()).or_insert(0) += 1;
         }
         let redundancy = Ring::new(Arc::new(state.ring.clone())).redundancy();
         let (cluster, epoch) = (state.cluster, state.epoch());
         let partition_bits = state.ring.partition_bits();
-        Self { cluster, epoch, founders, zones, redundancy, partition_bits, start }
+        Self { cluster, epoch, initial_nodes, zones, redundancy, partition_bits, start }
     }
 }
 
@@ -120,20 +120,20 @@ pub enum InitError {
         second: String,
     },
     /// An initial node belongs to a different cluster than another initial node, or than the cluster being bootstrapped.
-    #[error("{address} belongs to cluster {theirs}, not to {ours}")]
+    #[error("{address} belongs to cluster {actual}, not to {expected}")]
     OtherCluster {
         address: String,
         /// The cluster of the node at `address`.
-        theirs: ClusterId,
+        actual: ClusterId,
         /// The cluster that another initial node belongs to.
-        ours: ClusterId,
+        expected: ClusterId,
     },
     /// A node is not an initial node of the cluster that the others accepted, so it has to join instead.
     #[error(
         "cluster {cluster} was bootstrapped without {node} at {address}: add the node with `kvctl \
          join`"
     )]
-    NotAFounder { address: String, node: NodeName, cluster: ClusterId },
+    NotAnInitialNode { address: String, node: NodeName, cluster: ClusterId },
     /// All of the nodes have joined an existing cluster. Nothing was changed.
     #[error("cluster {cluster} is already initialised")]
     AllJoined { cluster: ClusterId },
@@ -153,7 +153,7 @@ pub enum InitError {
         "this node belongs to cluster {cluster}, which has no node at {address}: add that node \
          with `kvctl join`"
     )]
-    Stranger { address: String, cluster: ClusterId },
+    UnknownAddress { address: String, cluster: ClusterId },
     /// The new cluster would take over the addresses of an existing cluster.
     #[error(
         "{0}; nothing was changed. To create a separate cluster, restart the nodes without this seed"
@@ -161,13 +161,13 @@ pub enum InitError {
     Seed(SeedInCluster),
     /// An initial node rejected the cluster.
     #[error("{address} rejected cluster {cluster}: {reason}")]
-    Refused { address: String, cluster: ClusterId, reason: String },
+    Rejected { address: String, cluster: ClusterId, reason: String },
     /// No valid ring can be built from these nodes.
     #[error("cannot bootstrap a cluster from these nodes; nothing was changed")]
-    Impossible(#[from] FoundingError),
+    InvalidRing(#[from] BootstrapError),
     /// An initial node stopped responding during the bootstrap.
     #[error(
-        "{accepted} of {founders} initial nodes have accepted cluster {cluster}, but {address} is \
+        "{accepted} of {initial_nodes} initial nodes have accepted cluster {cluster}, but {address} is \
          not responding: {reason}; run `kvctl init` again with the same nodes"
     )]
     Interrupted {
@@ -175,7 +175,7 @@ pub enum InitError {
         /// The number of nodes that have accepted the cluster.
         accepted: usize,
         /// The total number of initial nodes.
-        founders: usize,
+        initial_nodes: usize,
         /// The address of the node that is not responding.
         address: String,
         reason: String,
@@ -190,7 +190,7 @@ pub fn check_addresses(state: &ClusterState, addresses: &[String]) -> Result<(),
     let known = || state.nodes.values().map(|node| &node.registration.peer_address);
     match addresses.iter().find(|address| known().all(|it| it != *address)) {
         Some(address) => {
-            Err(InitError::Stranger { address: address.clone(), cluster: state.cluster })
+            Err(InitError::UnknownAddress { address: address.clone(), cluster: state.cluster })
         }
         None => Ok(()),
     }
@@ -205,13 +205,13 @@ pub fn resume(candidates: &mut [Candidate]) -> Result<Option<ClusterState>, Init
     candidates.sort_by_key(|candidate| candidate.registration.id);
     let members = || candidates.iter().filter_map(|it| Some((&it.address, it.member.as_ref()?)));
     let Some((_, any)) = members().next() else { return Ok(None) };
-    let first = members().find_map(|(_, member)| member.first_state.as_ref());
+    let first = members().find_map(|(_, member)| member.initial_state.as_ref());
     let cluster = first.map_or(any.cluster, |first| first.cluster);
     if let Some((address, other)) = members().find(|(_, member)| member.cluster != cluster) {
         return Err(InitError::OtherCluster {
             address: address.clone(),
-            theirs: other.cluster,
-            ours: cluster,
+            actual: other.cluster,
+            expected: cluster,
         });
     }
     let epoch = members().map(|(_, member)| member.epoch).max().unwrap_or_default();
@@ -219,7 +219,7 @@ pub fn resume(candidates: &mut [Candidate]) -> Result<Option<ClusterState>, Init
         let address = empty.address.clone();
         let Some(first) = first.filter(|it| it.nodes.contains_key(&empty.registration.id)) else {
             let node = empty.registration.name.clone();
-            return Err(InitError::NotAFounder { address, node, cluster });
+            return Err(InitError::NotAnInitialNode { address, node, cluster });
         };
         // Only the first ring determines the initial nodes.
         if epoch > first.epoch() {
@@ -233,9 +233,9 @@ pub fn resume(candidates: &mut [Candidate]) -> Result<Option<ClusterState>, Init
 ///
 /// # Errors
 /// Returns [`InitError`] if there is such a seed, if a node is too old for the options, or if no valid ring can be built.
-pub fn first_state(
+pub fn initial_state(
     candidates: &[Candidate],
-    options: &FoundingOptions,
+    options: &BootstrapOptions,
     seed: Option<SeedInCluster>,
     (cluster, now_ms): (ClusterId, u64),
 ) -> Result<ClusterState, InitError> {
@@ -244,15 +244,15 @@ pub fn first_state(
     }
     let outdated = candidates.iter().find(|it| it.level < Level::CONFIGURABLE_ELECTION_TIMEOUT);
     if let Some(outdated) = outdated.filter(|_| options.election_timeout_ms.is_some()) {
-        return Err(InitError::Refused {
+        return Err(InitError::Rejected {
             address: outdated.address.clone(),
             cluster,
             reason: "its version cannot set the election timeout: upgrade it".to_owned(),
         });
     }
-    let mut state = found(&Founding {
+    let mut state = bootstrap_state(&BootstrapSpec {
         cluster,
-        founders: candidates.iter().map(|it| it.registration.clone()).collect(),
+        initial_nodes: candidates.iter().map(|it| it.registration.clone()).collect(),
         partition_bits: options.partition_bits,
         replication_factor: options.replication_factor,
         vnodes_per_node: options.vnodes_per_node,
@@ -274,15 +274,15 @@ pub fn check_offer(
     if !state.nodes.contains_key(&node) {
         return Err("this node is not one of the initial nodes".to_owned());
     }
-    if state.revision != FOUNDING_REVISION {
+    if state.revision != BOOTSTRAP_REVISION {
         return Err("invalid initial cluster state".to_owned());
     }
     seed.filter(|seed| seed.cluster != state.cluster).map_or(Ok(()), |seed| Err(seed.to_string()))
 }
 
 fn check_distinct(candidates: &[Candidate]) -> Result<(), InitError> {
-    for (place, one) in candidates.iter().enumerate() {
-        for other in &candidates[..place] {
+    for (index, one) in candidates.iter().enumerate() {
+        for other in &candidates[..index] {
             let (first, second) = (other.address.clone(), one.address.clone());
             let (a, b) = (&other.registration, &one.registration);
             if a.id == b.id {

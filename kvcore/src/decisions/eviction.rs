@@ -21,7 +21,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 pub struct EvictionTimers {
     down_since: BTreeMap<NodeId, Time>,
     /// Like `down_since`, but time in maintenance does not count.
-    missed_since: BTreeMap<NodeId, Time>,
+    unplanned_since: BTreeMap<NodeId, Time>,
     not_before: Time,
 }
 
@@ -42,9 +42,9 @@ impl EvictionTimers {
     /// Records which nodes are down in `state`, a view of the given `age`. Call this about once a second.
     pub fn observe(&mut self, state: &ClusterState, age: Duration, now: Time) {
         let is_down = |node: &NodeId| age < VIEW_AGE_MAX && state.is_down(*node);
-        let is_missed = |node: &NodeId| is_down(node) && !state.maintenance.contains(node);
-        note(&mut self.down_since, state, now, is_down);
-        note(&mut self.missed_since, state, now, is_missed);
+        let is_unplanned = |node: &NodeId| is_down(node) && !state.maintenance.contains(node);
+        track(&mut self.down_since, state, now, is_down);
+        track(&mut self.unplanned_since, state, now, is_unplanned);
     }
 
     /// Decides which nodes to evict. If a live node has registered under an evicted node's name, it replaces that node. Otherwise the replicas are spread over the remaining nodes.
@@ -54,7 +54,7 @@ impl EvictionTimers {
             Some(new) => Change::ReplaceLost { old, new },
             None => Change::Remove(old),
         };
-        match overdue(state, &durations(&self.missed_since, now)) {
+        match overdue(state, &durations(&self.unplanned_since, now)) {
             None => Eviction::None,
             Some((nodes, Err(obstacle))) => Eviction::Blocked(nodes, obstacle),
             Some((_, Ok(()))) if now < self.not_before => Eviction::RetryLater,
@@ -72,7 +72,7 @@ impl EvictionTimers {
     }
 }
 
-fn note(
+fn track(
     since: &mut BTreeMap<NodeId, Time>,
     state: &ClusterState,
     now: Time,
@@ -104,12 +104,13 @@ pub fn overdue(
     state: &ClusterState,
     down_for: &BTreeMap<NodeId, Duration>,
 ) -> Option<(BTreeSet<NodeId>, Result<(), RepairObstacle>)> {
-    let barred = state.barred_members();
-    if !barred.is_empty() {
-        let leave = |plan: &Plan| barred.iter().all(|node| plan.lost().any(|lost| lost == *node));
-        let is_under_way = state.plans.iter().any(|plan| plan.is_moving() && leave(plan));
-        if !is_under_way {
-            return Some((barred, Ok(())));
+    let evicted = state.evicted_members();
+    if !evicted.is_empty() {
+        let evicts_all =
+            |plan: &Plan| evicted.iter().all(|node| plan.lost().any(|lost| lost == *node));
+        let is_in_progress = state.plans.iter().any(|plan| plan.is_moving() && evicts_all(plan));
+        if !is_in_progress {
+            return Some((evicted, Ok(())));
         }
     }
     let after = state.settings.repair_after().filter(|_| state.level >= Level::REPAIRS)?;
@@ -118,9 +119,10 @@ pub fn overdue(
             && !state.maintenance.contains(node)
             && down_for.get(node).is_some_and(|it| *it >= after)
     };
-    let (mut nodes, candidates): (BTreeSet<NodeId>, Vec<NodeId>) = match state.repair_under_way() {
-        None if !barred.is_empty() => return None,
-        Some(plan) => (plan.lost().collect(), state.stalling(plan).collect()),
+    let (mut nodes, candidates): (BTreeSet<NodeId>, Vec<NodeId>) = match state.repair_in_progress()
+    {
+        None if !evicted.is_empty() => return None,
+        Some(plan) => (plan.lost().collect(), state.stalling_nodes(plan).collect()),
         None => (BTreeSet::new(), state.ring.nodes().iter().map(|node| node.id).collect()),
     };
     let node =
@@ -144,11 +146,11 @@ pub(crate) fn outdated_group0(
     down_for: &BTreeMap<NodeId, Duration>,
 ) -> Option<BTreeSet<NodeId>> {
     let after = state.settings.repair_after().filter(|_| state.level >= Level::REPAIRS)?;
-    let gone = down_for.iter().filter(|(node, it)| **it >= after && state.is_down(**node));
-    let barred = state.group0.iter().map(|it| it.node).filter(|node| state.is_barred(*node));
-    let gone: BTreeSet<NodeId> = gone.map(|(node, _)| *node).chain(barred).collect();
-    let chosen = group0_without(state, &gone);
+    let excluded = down_for.iter().filter(|(node, it)| **it >= after && state.is_down(**node));
+    let evicted = state.group0.iter().map(|it| it.node).filter(|node| state.is_evicted(*node));
+    let excluded: BTreeSet<NodeId> = excluded.map(|(node, _)| *node).chain(evicted).collect();
+    let chosen = group0_without(state, &excluded);
     let votes = |node: &NodeId| state.group0.iter().any(|member| member.node == *node);
-    let is_as_chosen = chosen.len() == state.group0.len() && chosen.iter().all(votes);
-    (!is_as_chosen && state.group0_former.is_empty()).then_some(gone)
+    let is_unchanged = chosen.len() == state.group0.len() && chosen.iter().all(votes);
+    (!is_unchanged && state.group0_former.is_empty()).then_some(excluded)
 }

@@ -82,23 +82,24 @@ impl<'a> Links<'a> {
 
     /// Returns whether some remaining voter can reach a majority.
     fn can_elect(&self, up: &[NodeId], majority: usize, is_lost: impl Fn(NodeId) -> bool) -> bool {
-        let left = || up.iter().copied().filter(|node| !is_lost(*node));
+        let remaining = || up.iter().copied().filter(|node| !is_lost(*node));
         let reaches = |one, other| {
             self.cuts
                 .get(&pair(one, other))
                 .is_none_or(|relays| relays.iter().any(|it| !is_lost(*it)))
         };
-        left().any(|leader| left().filter(|voter| reaches(leader, *voter)).count() >= majority)
+        remaining()
+            .any(|leader| remaining().filter(|voter| reaches(leader, *voter)).count() >= majority)
     }
 }
 
 /// Returns another node that still receives heartbeats from `node`, which is marked as down. In that case `node` is only cut off from group 0's leader, and must not be evicted.
 #[must_use]
 pub fn witness(reports: &Reports, node: NodeId) -> Option<NodeId> {
-    let hears = |(other, report): (&NodeId, &crate::report::NodeReport)| {
-        (*other != node && report.vitals.heard.contains(&node)).then_some(*other)
+    let has_heartbeats = |(other, report): (&NodeId, &crate::report::NodeReport)| {
+        (*other != node && report.stats.down_but_reachable.contains(&node)).then_some(*other)
     };
-    reports.iter().find_map(hears)
+    reports.iter().find_map(has_heartbeats)
 }
 
 fn pair(one: NodeId, other: NodeId) -> (NodeId, NodeId) {

@@ -38,12 +38,12 @@ pub fn check(
     let (mut partitions, mut awaited) = (0, BTreeSet::new());
     for (partition, voters) in state.all_voters() {
         let others = voters.iter().map(|voter| voter.node).filter(|other| *other != node);
-        let (fit, unfit): (Vec<_>, Vec<_>) =
+        let (ready, not_ready): (Vec<_>, Vec<_>) =
             others.partition(|other| is_up(other) && current.contains(&(partition, *other)));
-        let (majority, others) = (voters.len() / 2 + 1, fit.len() + unfit.len());
-        if others < voters.len() && others >= majority && fit.len() < majority {
+        let (majority, others) = (voters.len() / 2 + 1, ready.len() + not_ready.len());
+        if others < voters.len() && others >= majority && ready.len() < majority {
             partitions += 1;
-            awaited.extend(unfit);
+            awaited.extend(not_ready);
         }
     }
     let links = Links::of(latest);

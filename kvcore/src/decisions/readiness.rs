@@ -12,7 +12,7 @@ use crate::read_gate::ReadGate;
 /// The maximum number of reasons that are listed individually.
 const REASONS_MAX: usize = 8;
 /// A peer counts as unreachable once dialing it has failed for this long. Nodes that start together fail to connect at first.
-const OUT_OF_REACH_AFTER: Duration = Duration::from_secs(3);
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 
 /// The state of a node's replica of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,25 +47,26 @@ impl LocalGroup {
 /// Returns the reasons why the node is not ready.
 pub fn check(
     state: &ClusterState,
-    here: NodeId,
+    this_node: NodeId,
     failing: &BTreeMap<NodeId, Duration>,
     local: impl Fn(GroupId) -> LocalGroup,
 ) -> Result<(), Vec<String>> {
-    let fails = |node: NodeId| failing.get(&node).map(|time| *time >= OUT_OF_REACH_AFTER);
+    let fails = |node: NodeId| failing.get(&node).map(|time| *time >= UNREACHABLE_AFTER);
     let dialled: Vec<bool> = state.ring.nodes().iter().filter_map(|it| fails(it.id)).collect();
     if !dialled.is_empty() && !dialled.contains(&false) {
         return Err(vec!["no other member can be reached".to_owned()]);
     }
-    let is_in_reach = |node| node == here || fails(node) != Some(true) && !state.is_down(node);
+    let is_reachable =
+        |node| node == this_node || fails(node) != Some(true) && !state.is_down(node);
     let has_majority = |group: GroupId| {
         let members = state.members(group);
-        2 * members.iter().filter(|member| is_in_reach(member.node)).count() > members.len()
+        2 * members.iter().filter(|member| is_reachable(member.node)).count() > members.len()
     };
     if !state.groups().any(has_majority) {
         return Err(vec!["no partition has a reachable majority".to_owned()]);
     }
     let should_serve = |group: &GroupId| {
-        state.members(*group).iter().any(|member| member.node == here) && has_majority(*group)
+        state.members(*group).iter().any(|member| member.node == this_node) && has_majority(*group)
     };
     let mut missing = state.groups().filter(should_serve).filter_map(|group| match local(group) {
         LocalGroup::Missing => {

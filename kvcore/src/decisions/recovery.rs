@@ -15,13 +15,13 @@ use crate::report::{RaftReport, Reports};
 #[derive(Debug)]
 pub struct Findings {
     /// The unresponsive nodes that held the majorities.
-    pub gone: BTreeSet<NodeId>,
+    pub lost_nodes: BTreeSet<NodeId>,
     /// The node that group 0 can be recovered from, if group 0 has lost its majority.
     pub group0: Option<NodeId>,
     /// The most advanced replica of each partition without a majority, or `None` if no replica survives.
     pub partitions: BTreeMap<PartitionId, Option<Survivor>>,
     /// Replicas of those partitions that cannot vote, although their nodes respond.
-    pub voteless: BTreeSet<ReplicaId>,
+    pub non_voting: BTreeSet<ReplicaId>,
 }
 
 /// The replica chosen to recover a partition from.
@@ -48,57 +48,60 @@ impl Findings {
 pub fn findings(state: &ClusterState, reports: &Reports) -> Findings {
     let is_live = |node| reports.contains_key(&node);
     let stuck = Survey { state, reports, is_live }.without_majority();
-    let mut gone = BTreeSet::new();
+    let mut lost_nodes = BTreeSet::new();
     let mut group0 = None;
     let mut partitions = BTreeMap::new();
     for (group, down) in stuck {
         if group.partition().is_some_and(|partition| is_recovered(state, reports, partition)) {
             continue;
         }
-        gone.extend(down);
+        lost_nodes.extend(down);
         match group.partition() {
             Some(partition) => {
                 // Group 0 cannot know how far a swap has progressed, so it requires the eviction of every unresponsive node that may still vote.
-                let may_vote = state.needed_by(partition).into_iter().flatten().map(|it| it.node);
-                gone.extend(may_vote.filter(|node| !is_live(*node) && !state.is_barred(*node)));
+                let may_vote =
+                    state.required_voters(partition).into_iter().flatten().map(|it| it.node);
+                lost_nodes
+                    .extend(may_vote.filter(|node| !is_live(*node) && !state.is_evicted(*node)));
                 partitions.insert(partition, newest_replica(state, reports, partition));
             }
             None => group0 = newest_state(reports),
         }
     }
     let replicas = reports.values().flat_map(|report| &report.replicas);
-    let remnants =
-        replicas.filter(|it| partitions.contains_key(&it.partition)).map(|it| it.raft.remnant());
-    let voteless = remnants.filter(|it| !it.can_vote()).map(|it| it.replica).collect();
-    Findings { gone, group0, partitions, voteless }
+    let surviving = replicas
+        .filter(|it| partitions.contains_key(&it.partition))
+        .map(|it| it.raft.surviving_replica());
+    let non_voting = surviving.filter(|it| !it.can_vote()).map(|it| it.replica).collect();
+    Findings { lost_nodes, group0, partitions, non_voting }
 }
 
 /// Returns a node that is still connected to `node`, which did not respond to this node.
 #[must_use]
 pub fn witness(state: &ClusterState, reports: &Reports, node: NodeId) -> Option<NodeId> {
     // Peers do not dial a node that is evicted or whose address was taken over, so they never report it as unreachable.
-    if state.is_barred(node) || state.is_gone(node) {
+    if state.is_evicted(node) || state.is_departed_or_replaced(node) {
         return None;
     }
-    let mut informed = reports.iter().filter(|(_, report)| report.epoch >= state.epoch());
-    informed.find(|(_, report)| !report.unreachable.contains_key(&node)).map(|(other, _)| *other)
+    let mut up_to_date = reports.iter().filter(|(_, report)| report.epoch >= state.epoch());
+    up_to_date.find(|(_, report)| !report.unreachable.contains_key(&node)).map(|(other, _)| *other)
 }
 
 /// Returns whether a partition is already recovered, and its survivor will continue as soon as its node receives the new view.
 fn is_recovered(state: &ClusterState, reports: &Reports, partition: PartitionId) -> bool {
     let Some((survivor, _)) = state.survivor(partition) else { return false };
     let Some(report) = reports.get(&survivor.member.node) else { return false };
-    let there = report
+    let reported_id = report
         .replicas
         .iter()
         .find(|it| it.partition == partition)
         .map(|it| ReplicaId(it.raft.replica));
-    match survivor.was {
-        cluster::Survivor::NOTHING => {
-            state.copies(partition).contains(&survivor.member)
-                && there < Some(survivor.member.replica)
+    match survivor.old_id {
+        cluster::Survivor::NO_REPLICA => {
+            state.known_replicas(partition).contains(&survivor.member)
+                && reported_id < Some(survivor.member.replica)
         }
-        was => there == Some(was),
+        old_id => reported_id == Some(old_id),
     }
 }
 
@@ -108,15 +111,19 @@ fn newest_replica(
     partition: PartitionId,
 ) -> Option<Survivor> {
     let replicas = reports.iter().flat_map(|(node, report)| {
-        let here = report.replicas.iter().filter(|replica| replica.partition == partition);
-        here.map(|replica| (*node, replica.raft.remnant()))
+        let of_partition = report.replicas.iter().filter(|replica| replica.partition == partition);
+        of_partition.map(|replica| (*node, replica.raft.surviving_replica()))
     });
-    let (node, remnant) = state.newest_replica(partition, replicas)?;
-    Some(Survivor { node, replica: remnant.replica, last: remnant.last })
+    let (node, newest) = state.newest_replica(partition, replicas)?;
+    Some(Survivor { node, replica: newest.replica, last: newest.last })
 }
 
 fn newest_state(reports: &Reports) -> Option<NodeId> {
     cluster::newest_state(reports.iter().map(|(node, report)| {
-        (*node, Revision(report.revision), report.cluster_group.as_ref().map(RaftReport::remnant))
+        (
+            *node,
+            Revision(report.revision),
+            report.cluster_group.as_ref().map(RaftReport::surviving_replica),
+        )
     }))
 }

@@ -7,7 +7,7 @@ use placement::{Availability, Group, NodeId, PartitionId, Ring, Voter, VoterStat
 use super::links::Links;
 use crate::cluster::ClusterState;
 use crate::ids::GroupId;
-use crate::report::{NodeReport, Part, RaftReport, Reports};
+use crate::report::{NodeReport, RaftReport, RaftRole, Reports};
 use crate::settings::BEHIND_BYTES;
 
 /// A voter is behind if it lacks more log entries than this, or any entry that its leader has truncated.
@@ -20,7 +20,7 @@ const BEHIND_PER_NODE: f64 = 8.0;
 
 /// The fault tolerance of the live replicas before, during and after a plan. Elections are assumed to be complete.
 #[derive(Clone, Debug)]
-pub struct Outlook {
+pub struct PlanImpact {
     /// With the current voters.
     pub before: Tolerance,
     /// At any time during the plan, when partitions need a majority of both the old and the new voters.
@@ -54,15 +54,15 @@ type Reported<'a> = (NodeId, &'a RaftReport);
 impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
     /// Returns the availability of the partitions.
     pub fn partitions(&self) -> Availability {
-        let copies = self.state.ring.replication_factor().as_usize();
+        let replica_count = self.state.ring.replication_factor().as_usize();
         let groups = self.partition_groups().into_iter().map(|(_, group)| group);
-        let mut availability = Availability::of(groups, copies, |node| self.zone_of(node));
+        let mut availability = Availability::of(groups, replica_count, |node| self.zone_of(node));
         self.add_cuts(&mut availability);
         availability
     }
 
     /// Returns the fault tolerance before, during and after the change to the `target` ring.
-    pub fn outlook(&self, target: &Ring) -> Outlook {
+    pub fn plan_impact(&self, target: &Ring) -> PlanImpact {
         let new_zone_of = |node| target.snapshot().topology().get(node).map(|spec| &spec.zone);
         let elected = |group: Group| Group { has_leader: group.has_majority(), ..group };
         let (mut before, mut during, mut after) = (Vec::new(), Vec::new(), Vec::new());
@@ -73,10 +73,10 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
                 Voter { node, state }
             };
             let owners: Vec<Voter> = target.owner_ids(partition).map(owner).collect();
-            let as_now = |owner: &Voter| {
+            let with_current_state = |owner: &Voter| {
                 *group.voters.iter().find(|it| it.node == owner.node).unwrap_or(owner)
             };
-            let voters: Vec<Voter> = owners.iter().map(as_now).collect();
+            let voters: Vec<Voter> = owners.iter().map(with_current_state).collect();
             let caught_up = |voter: &Voter| match voter.state {
                 VoterState::Behind => Voter { state: VoterState::Current, ..*voter },
                 _ => *voter,
@@ -95,7 +95,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         for (zone, stopped) in &before.availability.stopped_by_zone {
             raise(&mut during.stopped_by_zone, zone.clone(), *stopped);
         }
-        Outlook { before, during, after: self.tolerance(after, new_zone_of) }
+        PlanImpact { before, during, after: self.tolerance(after, new_zone_of) }
     }
 
     fn tolerance<'z>(
@@ -110,9 +110,9 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
             (replicas_min, zones_min) =
                 (replicas_min.min(live().count()), zones_min.min(zones.len()));
         }
-        let copies = self.state.ring.replication_factor().as_usize();
+        let replica_count = self.state.ring.replication_factor().as_usize();
         Tolerance {
-            availability: Availability::of(groups, copies, zone_of),
+            availability: Availability::of(groups, replica_count, zone_of),
             replicas_min,
             zones_min,
         }
@@ -139,8 +139,8 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
 
     /// Returns the availability of group 0.
     pub fn cluster_group(&self) -> Availability {
-        let copies = self.state.group0.len();
-        Availability::of([self.group0()], copies, |node| self.zone_of(node))
+        let replica_count = self.state.group0.len();
+        Availability::of([self.group0()], replica_count, |node| self.zone_of(node))
     }
 
     /// Returns the groups that have lost their majority, each with its voters that are down.
@@ -207,9 +207,9 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
     /// Describes a group using the newest reported configuration, or else the cluster state.
     fn group(&self, group: GroupId, replicas: &[Reported<'_>], lag: &Lag) -> Group {
         // A replica that was set aside does not reflect the group's state.
-        let followed = || replicas.iter().filter(|(_, raft)| !raft.is_set_aside);
-        let commit = followed().map(|(_, raft)| raft.commit).max().unwrap_or(0);
-        let leaders = replicas.iter().filter(|(_, raft)| raft.part == Part::Leader);
+        let in_history = || replicas.iter().filter(|(_, raft)| !raft.is_set_aside);
+        let commit = in_history().map(|(_, raft)| raft.commit).max().unwrap_or(0);
+        let leaders = replicas.iter().filter(|(_, raft)| raft.role == RaftRole::Leader);
         let leader = leaders.max_by_key(|(_, raft)| raft.term);
         let first = leader.map_or(0, |(_, raft)| raft.first);
         let is_behind = |node: NodeId, raft: &RaftReport| {
@@ -233,7 +233,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
             Voter { node: *node, state }
         };
         let voters = |nodes: &[NodeId]| nodes.iter().map(voter).collect::<Vec<_>>();
-        let with_voters = followed().filter(|(_, raft)| !raft.voters.is_empty());
+        let with_voters = in_history().filter(|(_, raft)| !raft.voters.is_empty());
         let Some((_, newest)) = with_voters.max_by_key(|(_, raft)| (raft.applied, raft.term))
         else {
             let state = self.state;
@@ -265,10 +265,11 @@ impl Lag {
         let mut lag = Self { entries_max, far_behind: BTreeSet::new() };
         let mut sums: BTreeMap<NodeId, f64> = BTreeMap::new();
         for replicas in replicas.values() {
-            let leaders = replicas.iter().filter(|(_, raft)| raft.part == Part::Leader);
+            let leaders = replicas.iter().filter(|(_, raft)| raft.role == RaftRole::Leader);
             let leader = leaders.max_by_key(|(_, raft)| raft.term);
             let commit = leader.map_or(0, |(_, raft)| raft.commit);
-            for (node, raft) in replicas.iter().filter(|(_, raft)| raft.part == Part::Follower) {
+            for (node, raft) in replicas.iter().filter(|(_, raft)| raft.role == RaftRole::Follower)
+            {
                 let share =
                     commit.saturating_sub(raft.applied) as f64 / lag.entries_max(leader) as f64;
                 *sums.entry(*node).or_default() += share.min(1.0);

@@ -10,11 +10,11 @@ use super::maintenance::{self, StillNeeded};
 use super::readiness::{self, LocalGroup};
 use super::recovery;
 use super::survey::Survey;
-use crate::cluster::tests::{founded, registration};
+use crate::cluster::tests::{bootstrapped, registration};
 use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState, Health, apply};
 use crate::ids::{ClusterId, GroupId, Revision};
 use crate::level::Level;
-use crate::report::{NodeReport, Part, RaftReport, ReplicaReport, Reports};
+use crate::report::{NodeReport, RaftReport, RaftRole, ReplicaReport, Reports};
 use crate::time::Time;
 
 fn node(number: u128) -> NodeId {
@@ -22,7 +22,7 @@ fn node(number: u128) -> NodeId {
 }
 
 fn three_nodes() -> ClusterState {
-    founded(&["a", "b", "c"])
+    bootstrapped(&["a", "b", "c"])
 }
 
 fn set_health(state: &mut ClusterState, number: u128, health: Health) {
@@ -31,10 +31,10 @@ fn set_health(state: &mut ClusterState, number: u128, health: Health) {
 
 /// Returns the reports of the `live` nodes, none of which knows a leader.
 fn reports(state: &ClusterState, live: &[u128]) -> Reports {
-    let report = |here: NodeId| {
+    let report = |this_node: NodeId| {
         let raft = |group: GroupId| {
             let members = state.members(group);
-            let replica = members.iter().find(|it| it.node == here)?.replica.get();
+            let replica = members.iter().find(|it| it.node == this_node)?.replica.get();
             let voters = members.iter().map(|it| it.node).collect();
             Some(RaftReport { voters, replica, applied: 1, ..RaftReport::default() })
         };
@@ -56,9 +56,9 @@ fn reports(state: &ClusterState, live: &[u128]) -> Reports {
 }
 
 /// Observes n2 at each (minute, health, view age in seconds), and returns the decision after the last observation.
-fn eviction(looks: &[(u64, Health, u64)]) -> Eviction {
+fn eviction(observations: &[(u64, Health, u64)]) -> Eviction {
     let (mut state, mut timers, mut now) = (three_nodes(), EvictionTimers::default(), Time::ZERO);
-    for &(minute, health, age) in looks {
+    for &(minute, health, age) in observations {
         now = Time::ZERO + Duration::from_secs(60 * minute);
         set_health(&mut state, 2, health);
         timers.observe(&state, Duration::from_secs(age), now);
@@ -71,32 +71,32 @@ fn eviction(looks: &[(u64, Health, u64)]) -> Eviction {
 }
 
 #[test]
-fn a_node_that_was_back_is_down_since_it_failed_again() {
+fn downtime_counts_from_the_latest_failure() {
     let due = Eviction::Due(vec![Change::Remove(node(2))]);
-    let mut looks =
+    let mut observations =
         vec![(0, Health::Down, 0), (1, Health::Up, 0), (2, Health::Down, 0), (11, Health::Down, 0)];
-    assert_eq!(eviction(&looks), Eviction::None);
-    looks.push((12, Health::Down, 0));
-    assert_eq!(eviction(&looks), due);
+    assert_eq!(eviction(&observations), Eviction::None);
+    observations.push((12, Health::Down, 0));
+    assert_eq!(eviction(&observations), due);
 }
 
 #[test]
-fn a_node_that_was_cut_off_counts_again_from_the_start() {
-    let looks = |age| [(0, Health::Down, 0), (5, Health::Down, age), (10, Health::Down, 0)];
-    assert_ne!(eviction(&looks(29)), Eviction::None);
-    assert_eq!(eviction(&looks(30)), Eviction::None);
+fn a_stale_view_resets_the_eviction_timers() {
+    let observations = |age| [(0, Health::Down, 0), (5, Health::Down, age), (10, Health::Down, 0)];
+    assert_ne!(eviction(&observations(29)), Eviction::None);
+    assert_eq!(eviction(&observations(30)), Eviction::None);
 }
 
 #[test]
-fn what_was_recovered_is_not_lost_before_its_node_has_heard_of_it() {
+fn a_recovered_partition_is_not_reported_again_before_its_survivor_restarts() {
     let mut state = three_nodes();
     let reports = reports(&state, &[1]);
-    let found = recovery::findings(&state, &reports);
+    let findings = recovery::findings(&state, &reports);
     let survivors: Vec<_> =
-        found.partitions.iter().map(|(it, left)| (*it, left.unwrap().replica)).collect();
+        findings.partitions.iter().map(|(it, survivor)| (*it, survivor.unwrap().replica)).collect();
     assert_eq!(survivors.len(), 16);
-    let down = found.gone.iter().map(|node| (*node, Health::Down)).collect();
-    let recover = ClusterCommand::Recover { gone: found.gone, survivors, at_ms: 0 };
+    let down = findings.lost_nodes.iter().map(|node| (*node, Health::Down)).collect();
+    let recover = ClusterCommand::Recover { lost_nodes: findings.lost_nodes, survivors, at_ms: 0 };
     for (revision, command) in (2..).zip([ClusterCommand::SetHealth(down), recover]) {
         assert_eq!(apply(&mut state, Revision(revision), command), ClusterOutcome::Done);
     }
@@ -124,8 +124,8 @@ fn a_log_of_a_later_term_is_newer_than_a_longer_one() {
         // The three nodes are a minority of a larger group.
         raft.voters.extend([4, 5, 6].map(node));
     }
-    let found = recovery::findings(&state, &reports);
-    assert_eq!(found.partitions[&PartitionId::new(0)].unwrap().node, node(1));
+    let findings = recovery::findings(&state, &reports);
+    assert_eq!(findings.partitions[&PartitionId::new(0)].unwrap().node, node(1));
 }
 
 #[test]
@@ -134,10 +134,10 @@ fn maintenance_waits_until_the_other_replicas_are_up() {
     let all = reports(&state, &[1, 2, 3]);
     assert_eq!(maintenance::check(&state, node(1), &all, &all), Ok(()));
     let silent = reports(&state, &[1, 3]);
-    let unanswered = maintenance::check(&state, node(1), &silent, &silent);
+    let no_response = maintenance::check(&state, node(1), &silent, &silent);
     set_health(&mut state, 2, Health::Suspect);
     let needed = maintenance::check(&state, node(1), &all, &all).unwrap_err();
-    assert_eq!(unanswered.as_ref(), Err(&needed));
+    assert_eq!(no_response.as_ref(), Err(&needed));
     assert_eq!((needed.partitions, needed.missing), (16, vec![registration(2, "b").name]));
     assert_eq!(maintenance::check(&state, node(2), &all, &all), Ok(()));
 }
@@ -151,7 +151,7 @@ fn with_n2_at(applied: u64, commit: u64, state: &ClusterState) -> Reports {
         (raft.applied, raft.commit, raft.last, raft.leader) = (at, at, at, Some(node(1)));
         report.log_bytes = at << 20;
     }
-    reports.get_mut(&node(1)).unwrap().replicas[0].raft.part = Part::Leader;
+    reports.get_mut(&node(1)).unwrap().replicas[0].raft.role = RaftRole::Leader;
     reports
 }
 
@@ -207,7 +207,7 @@ fn a_bootstrap_is_resumed_only_with_its_own_nodes_and_in_its_first_epoch() {
         member: member.map(|(cluster, epoch)| Membership {
             cluster: ClusterId(cluster),
             epoch: Epoch::new(epoch),
-            first_state: Some(ClusterState { cluster: ClusterId(cluster), ..state.clone() }),
+            initial_state: Some(ClusterState { cluster: ClusterId(cluster), ..state.clone() }),
         }),
     };
     let resume = |first, (number, second)| {
@@ -216,14 +216,14 @@ fn a_bootstrap_is_resumed_only_with_its_own_nodes_and_in_its_first_epoch() {
     assert_eq!(resume(None, (2, None)).unwrap(), None);
     assert_eq!(resume(Some((77, 1)), (2, None)).unwrap().as_ref(), Some(&state));
     assert!(matches!(resume(None, (1, None)), Err(InitError::SameNode { .. })));
-    assert!(matches!(resume(Some((77, 1)), (4, None)), Err(InitError::NotAFounder { .. })));
+    assert!(matches!(resume(Some((77, 1)), (4, None)), Err(InitError::NotAnInitialNode { .. })));
     assert!(matches!(resume(Some((77, 2)), (2, None)), Err(InitError::TooLate { .. })));
     let mixed = resume(Some((77, 1)), (2, Some((78, 1))));
-    assert!(matches!(mixed, Err(InitError::OtherCluster { ours: ClusterId(77), .. })));
+    assert!(matches!(mixed, Err(InitError::OtherCluster { expected: ClusterId(77), .. })));
 }
 
 #[test]
-fn a_node_accepts_only_a_first_state_that_names_it_and_displaces_no_cluster() {
+fn a_node_accepts_only_an_initial_state_that_includes_it_and_displaces_no_cluster() {
     let state = three_nodes();
     let seed = |cluster| SeedInCluster { address: "s".to_owned(), cluster: ClusterId(cluster) };
     assert_eq!(bootstrap::check_offer(node(1), &state, Some(&seed(77))), Ok(()));
@@ -245,7 +245,7 @@ fn with_a_cut(state: &ClusterState) -> Reports {
 }
 
 #[test]
-fn the_only_node_between_two_others_is_needed() {
+fn the_only_relay_between_two_nodes_is_needed() {
     let state = three_nodes();
     let reports = with_a_cut(&state);
     let needed = maintenance::check(&state, node(3), &reports, &reports).unwrap_err();
@@ -257,9 +257,9 @@ fn the_only_node_between_two_others_is_needed() {
 }
 
 #[test]
-fn a_node_that_another_hears_has_a_witness() {
+fn a_node_whose_heartbeats_reach_another_node_has_a_witness() {
     let mut reports = reports(&three_nodes(), &[1, 3]);
     assert_eq!(links::witness(&reports, node(2)), None);
-    reports.get_mut(&node(3)).unwrap().vitals.heard.insert(node(2));
+    reports.get_mut(&node(3)).unwrap().stats.down_but_reachable.insert(node(2));
     assert_eq!(links::witness(&reports, node(2)), Some(node(3)));
 }

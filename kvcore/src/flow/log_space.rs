@@ -23,7 +23,7 @@ const URGENT_STEP: u16 = 50;
 
 /// The kind of replica that a log is retained for, in the order in which such logs are truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Claim {
+pub(crate) enum RetentionReason {
     /// A replica that does not respond.
     Absent,
     /// A replica that responds, but is behind or waits for its transfer to start.
@@ -32,7 +32,7 @@ pub(crate) enum Claim {
     Transfer,
 }
 
-impl Claim {
+impl RetentionReason {
     /// Returns the budget usage, in thousandths, at which the longest log is truncated, and at which all logs are.
     const fn range(self) -> (u16, u16) {
         match self {
@@ -63,7 +63,7 @@ pub struct RetainedLogs {
 impl RetainedLogs {
     /// Combines two sets of logs.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn merge(self, other: Self) -> Self {
         let longest_bytes = self.longest_bytes.max(other.longest_bytes);
         Self { bytes: self.bytes.saturating_add(other.bytes), longest_bytes }
     }
@@ -109,7 +109,7 @@ impl DiskHeadroom {
             u16::try_from(logs.bytes.saturating_mul(1000) / budget.max(1)).unwrap_or(u16::MAX)
         };
         // Absent replicas get no part of the reserve.
-        let (absent_start, absent_end) = Claim::Absent.range();
+        let (absent_start, absent_end) = RetentionReason::Absent.range();
         let of_spare = per_mille_of(self.spare_bytes / SPARE_ONE_IN).min(absent_end);
         match per_mille_of(self.log_budget()).max(of_spare) {
             per_mille if per_mille <= absent_start => LogPressure::default(),
@@ -120,8 +120,8 @@ impl DiskHeadroom {
 
 impl LogPressure {
     /// Returns the bytes of one partition's log that the node can retain for `reason`.
-    pub(crate) fn bytes_allowed(self, claim: Claim) -> u64 {
-        let (start, end) = claim.range();
+    pub(crate) fn bytes_allowed(self, reason: RetentionReason) -> u64 {
+        let (start, end) = reason.range();
         if self.per_mille <= start {
             return u64::MAX;
         }
@@ -134,21 +134,21 @@ impl LogPressure {
 pub(crate) struct LogSpace {
     /// `None` until the driver has measured it.
     pub headroom: Option<DiskHeadroom>,
-    here: LogPressure,
+    local: LogPressure,
     /// Only the peers that request truncation.
     others: BTreeMap<NodeId, LogPressure>,
 }
 
 impl LogSpace {
-    pub fn here(&self) -> LogPressure {
-        self.here
+    pub fn local(&self) -> LogPressure {
+        self.local
     }
 
     pub fn of(&self, node: NodeId) -> Option<LogPressure> {
         self.others.get(&node).copied()
     }
 
-    pub fn heard(&mut self, node: NodeId, pressure: LogPressure) {
+    pub fn record_peer(&mut self, node: NodeId, pressure: LogPressure) {
         if pressure == LogPressure::default() {
             self.others.remove(&node);
         } else {
@@ -159,7 +159,7 @@ impl LogSpace {
     /// Updates this node's pressure. Returns whether peers should be notified immediately.
     pub fn measure(&mut self, logs: RetainedLogs) -> bool {
         let pressure = self.headroom.map(|it| it.pressure(logs)).unwrap_or_default();
-        let before = std::mem::replace(&mut self.here, pressure);
+        let before = std::mem::replace(&mut self.local, pressure);
         pressure.per_mille / URGENT_STEP > before.per_mille / URGENT_STEP
     }
 }
@@ -173,19 +173,24 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     /// Returns the reasons for which the longest log, of 10 MiB, is retained.
-    fn kept(spare_mib: u64, logs_mib: u64) -> Vec<Claim> {
+    fn retained_for(spare_mib: u64, logs_mib: u64) -> Vec<RetentionReason> {
         let headroom = DiskHeadroom { spare_bytes: spare_mib * MIB, reserve_bytes: 512 * MIB };
         let logs = RetainedLogs { bytes: logs_mib * MIB, longest_bytes: 10 * MIB };
-        let claims = [Claim::Absent, Claim::Lagging, Claim::Transfer].into_iter();
-        claims.filter(|it| headroom.pressure(logs).bytes_allowed(*it) >= 10 * MIB).collect()
+        let reasons =
+            [RetentionReason::Absent, RetentionReason::Lagging, RetentionReason::Transfer]
+                .into_iter();
+        reasons.filter(|it| headroom.pressure(logs).bytes_allowed(*it) >= 10 * MIB).collect()
     }
 
     #[test]
-    fn absent_replicas_give_way_first_and_transfers_last() {
-        assert_eq!(kept(2000, 500), [Claim::Absent, Claim::Lagging, Claim::Transfer]);
-        assert_eq!(kept(2000, 510), [Claim::Lagging, Claim::Transfer]);
-        assert_eq!(kept(2000, 710), [Claim::Transfer]);
-        assert_eq!(kept(2000, 1010), []);
+    fn logs_for_absent_replicas_are_truncated_first_and_logs_for_transfers_last() {
+        assert_eq!(
+            retained_for(2000, 500),
+            [RetentionReason::Absent, RetentionReason::Lagging, RetentionReason::Transfer]
+        );
+        assert_eq!(retained_for(2000, 510), [RetentionReason::Lagging, RetentionReason::Transfer]);
+        assert_eq!(retained_for(2000, 710), [RetentionReason::Transfer]);
+        assert_eq!(retained_for(2000, 1010), []);
     }
 
     #[test]
@@ -203,7 +208,7 @@ mod tests {
 
     #[test]
     fn only_replicas_that_catch_up_may_use_a_part_of_the_reserve() {
-        assert_eq!(kept(0, 10), [Claim::Lagging, Claim::Transfer]);
-        assert_eq!(kept(0, 65), []);
+        assert_eq!(retained_for(0, 10), [RetentionReason::Lagging, RetentionReason::Transfer]);
+        assert_eq!(retained_for(0, 65), []);
     }
 }

@@ -119,12 +119,12 @@ impl Pressure {
         let span = u64::from(REJECT - SLOW);
         let left = (bytes_per_second.saturating_mul(span * span) / RATE_MAX).isqrt();
         let left = u16::try_from(left).unwrap_or(u16::MAX) / STEP * STEP;
-        Self { per_mille: REJECT.saturating_sub(left), limit }.if_felt()
+        Self { per_mille: REJECT.saturating_sub(left), limit }.if_significant()
     }
 
     /// Returns this pressure if it is high enough to slow writes, and zero otherwise, so that harmless changes are not reported.
     #[must_use]
-    pub fn if_felt(self) -> Self {
+    pub fn if_significant(self) -> Self {
         if self.per_mille < SLOW { Self::default() } else { self }
     }
 }
@@ -152,7 +152,7 @@ pub struct Load {
 impl Load {
     /// Whether the node currently rejects log entries of partitions.
     #[must_use]
-    pub fn refuses_entries(self) -> bool {
+    pub fn rejects_entries(self) -> bool {
         self.pressure.per_mille >= STOP
     }
 }
@@ -162,13 +162,13 @@ impl Load {
 pub(crate) struct Voter {
     pub load: Load,
     /// Whether the voter is alive and receiving new entries.
-    pub follows: bool,
+    pub is_following: bool,
 }
 
 /// Returns the pressure at which a leader with the load `own` admits writes. `voters` includes the leader.
 pub(crate) fn pressure_of_group(own: Load, voters: &[Voter]) -> Pressure {
     let quorum = voters.len() / 2 + 1;
-    let following = || voters.iter().filter(|voter| voter.follows).map(|voter| voter.load);
+    let following = || voters.iter().filter(|voter| voter.is_following).map(|voter| voter.load);
     let not_behind = || following().filter(|load| load.pace != Pace::Behind);
     let of_voters = if following().filter(|load| load.pace == Pace::KeepsUp).count() >= quorum {
         None
@@ -187,7 +187,7 @@ pub(crate) struct Flow {
     /// The pressure that the store last reported.
     pub store: Pressure,
     pub log_space: LogSpace,
-    here: Load,
+    local: Load,
     measured: Time,
     strained_until: Time,
     /// The start and end of the period in which the node counts as behind.
@@ -197,17 +197,17 @@ pub(crate) struct Flow {
     /// The number of peers in `others` that do not keep up.
     others_loaded: usize,
     /// The earliest time at which the next write may be proposed. Clones share it, so one rate limit covers all shards.
-    next_turn: Arc<AtomicU64>,
+    next_admission: Arc<AtomicU64>,
 }
 
 impl Flow {
-    pub fn here(&self) -> Load {
-        self.here
+    pub fn local(&self) -> Load {
+        self.local
     }
 
     /// Whether any node, including this node, does not keep up.
     pub fn is_active(&self) -> bool {
-        self.others_loaded > 0 || self.here != Load::default()
+        self.others_loaded > 0 || self.local != Load::default()
     }
 
     /// Returns a peer's last reported load, or `None` if the report is stale.
@@ -217,7 +217,7 @@ impl Flow {
     }
 
     /// Records a peer's load. The report ages from `at`.
-    pub fn heard(&mut self, node: NodeId, load: Load, at: Time) {
+    pub fn record_peer(&mut self, node: NodeId, load: Load, at: Time) {
         let before = self.others.insert(node, (load, at)).map(|(load, _)| load);
         self.others_loaded -= usize::from(before.unwrap_or_default() != Load::default());
         self.others_loaded += usize::from(load != Load::default());
@@ -225,9 +225,9 @@ impl Flow {
 
     /// Computes this node's load from the store's pressure and the apply backlog. Returns the load if it changed.
     pub fn measure(&mut self, backlog: Pressure, now: Time) -> Option<Load> {
-        let pressure = self.store.max(backlog).if_felt();
+        let pressure = self.store.max(backlog).if_significant();
         let elapsed = now.since(std::mem::replace(&mut self.measured, now));
-        if self.here.pressure.per_mille >= SLOW {
+        if self.local.pressure.per_mille >= SLOW {
             let until = self.strained_until.max(now) + elapsed * (STRAINED_FACTOR + 1);
             self.strained_until = until.min(now + STRAINED_MAX);
         }
@@ -243,12 +243,12 @@ impl Flow {
             Pace::KeepsUp
         };
         let load = Load { pressure, pace };
-        (std::mem::replace(&mut self.here, load) != load).then_some(load)
+        (std::mem::replace(&mut self.local, load) != load).then_some(load)
     }
 
     /// Whether this node should transfer its leaderships.
-    pub fn hands_over(&self, now: Time) -> bool {
-        let per_mille = self.here.pressure.per_mille;
+    pub fn should_hand_over(&self, now: Time) -> bool {
+        let per_mille = self.local.pressure.per_mille;
         let has_lasted = self.behind.is_some_and(|(since, _)| now.since(since) >= HAND_OVER_AFTER);
         per_mille >= HAND_OVER || (has_lasted && per_mille >= REJECT)
     }
@@ -263,14 +263,15 @@ impl Flow {
         }
         let (left, span) = (u64::from(REJECT - pressure.per_mille), u64::from(REJECT - SLOW));
         let rate = (RATE_MAX * left * left / (span * span)).max(RATE_MIN);
-        let takes = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
+        let duration = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
         // Cap the delay after a huge write, because the pressure will have changed before it ends.
-        let takes = takes.min(4 * DELAY_MAX);
-        let turn = |next| Time::from_nanos(next).max(now);
-        let after =
-            |next| (turn(next).since(now) <= DELAY_MAX).then(|| (turn(next) + takes).as_nanos());
-        let before = self.next_turn.fetch_update(Ordering::Relaxed, Ordering::Relaxed, after);
-        before.map(turn).map_err(|_| pressure.limit)
+        let duration = duration.min(4 * DELAY_MAX);
+        let start = |next| Time::from_nanos(next).max(now);
+        let after = |next| {
+            (start(next).since(now) <= DELAY_MAX).then(|| (start(next) + duration).as_nanos())
+        };
+        let before = self.next_admission.fetch_update(Ordering::Relaxed, Ordering::Relaxed, after);
+        before.map(start).map_err(|_| pressure.limit)
     }
 }
 

@@ -36,14 +36,14 @@ pub(crate) enum ConfigurationChange {
 
 /// An empty entry that the remaining voters must acknowledge before other voters are demoted.
 #[derive(Clone, Copy, Debug)]
-struct RollCall {
+struct LivenessCheck {
     term: Term,
     index: LogIndex,
     since: Time,
 }
 
 /// A slower acknowledgement does not show that the voter is still alive. Scaled with the election timeout.
-const ROLL_CALL_MAX: Duration = Duration::from_secs(1);
+const LIVENESS_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The data in the `context` field of a `ConfChangeV2`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -56,12 +56,12 @@ pub(crate) struct ChangeContext {
 
 /// Proposes configuration changes on the leader.
 #[derive(Debug, Default)]
-pub(crate) struct Changes {
+pub(crate) struct ChangeProposer {
     /// The liveness check in progress.
-    roll_call: Option<RollCall>,
+    liveness_check: Option<LivenessCheck>,
 }
 
-impl Changes {
+impl ChangeProposer {
     /// Proposes a configuration change that was decided under the view with `revision`. Does nothing unless this leader may propose and the change applies to the current configuration.
     pub fn propose<R>(
         &self,
@@ -72,12 +72,12 @@ impl Changes {
         revision: Revision,
         turn: &Turn<'_, R>,
     ) {
-        let may = raft.is_leader()
+        let is_allowed = raft.is_leader()
             && raft.may_serve(turn)
-            && fits(raft, change)
+            && is_applicable(raft, change)
             && !raft.raw.raft.has_pending_conf()
             && !leadership.is_transferring();
-        if !may {
+        if !is_allowed {
             return;
         }
         let mut context = ChangeContext { added: Vec::new(), revision };
@@ -94,7 +94,7 @@ impl Changes {
     /// Returns whether all `voters` have just acknowledged a new entry. Proposes that entry if no check is in progress.
     ///
     /// A group with fewer voters may depend on a voter that has failed since its last heartbeat response.
-    pub fn have_just_answered<R>(
+    pub fn confirm_liveness<R>(
         &mut self,
         raft: &mut RaftGroup,
         proposer: &mut Proposer<R>,
@@ -102,26 +102,27 @@ impl Changes {
         turn: &Turn<'_, R>,
     ) -> bool {
         let term = raft.term();
-        let is_open = |call: &RollCall| {
-            call.term == term && turn.now.since(call.since) < turn.settings.scaled(ROLL_CALL_MAX)
+        let is_current = |check: &LivenessCheck| {
+            check.term == term
+                && turn.now.since(check.since) < turn.settings.scaled(LIVENESS_CHECK_TIMEOUT)
         };
-        if let Some(call) = self.roll_call.filter(is_open) {
+        if let Some(check) = self.liveness_check.filter(is_current) {
             let prs = raft.raw.raft.prs();
             let matched = |id: &ReplicaId| prs.get(id.get()).map_or(0, |progress| progress.matched);
-            let all = voters.iter().all(|id| matched(id) >= call.index.get());
-            self.roll_call = self.roll_call.filter(|_| !all);
+            let all = voters.iter().all(|id| matched(id) >= check.index.get());
+            self.liveness_check = self.liveness_check.filter(|_| !all);
             return all;
         }
         if raft.is_leader() && raft.raw.propose(Vec::new(), Vec::new()).is_ok() {
             proposer.note_proposal(raft, vec![None], turn.now);
             let index = LogIndex(raft.raw.raft.raft_log.last_index());
-            self.roll_call = Some(RollCall { term, index, since: turn.now });
+            self.liveness_check = Some(LivenessCheck { term, index, since: turn.now });
         }
         false
     }
 }
 
-fn fits(raft: &RaftGroup, change: &ConfigurationChange) -> bool {
+fn is_applicable(raft: &RaftGroup, change: &ConfigurationChange) -> bool {
     let now = raft.configuration();
     match change {
         ConfigurationChange::AddLearner(member) => !now.is_joint() && !now.contains(member.replica),

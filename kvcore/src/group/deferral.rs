@@ -15,22 +15,22 @@ use crate::time::Time;
 const ENTRIES_MAX: u64 = 16;
 const BYTES_MAX: usize = 32 << 10;
 /// How long deferral stays disabled after a read.
-const AFTER_READ: Duration = Duration::from_secs(10);
+const EAGER_AFTER_READ: Duration = Duration::from_secs(10);
 
 /// Decides whether a follower may defer applying committed entries.
 #[derive(Debug)]
 pub(crate) struct Deferral {
     /// The last entry that must be applied without delay.
     awaited: LogIndex,
-    read_until: Time,
+    eager_until: Time,
     /// A commit index, and the bytes appended while it was current.
-    waiting: (LogIndex, usize),
+    pending_bytes: (LogIndex, usize),
 }
 
 impl Deferral {
     /// The entries up to `last` were in the log at startup. Their contents are unknown, so they are not deferred.
     pub fn new(last: LogIndex) -> Self {
-        Self { awaited: last, read_until: Time::ZERO, waiting: (LogIndex(0), 0) }
+        Self { awaited: last, eager_until: Time::ZERO, pending_bytes: (LogIndex(0), 0) }
     }
 
     /// Lowers an append's commit index to this replica's commit index if applying can wait. `is_urgent` prevents deferral.
@@ -38,7 +38,7 @@ impl Deferral {
         &mut self,
         raft: &RaftGroup,
         message: &mut Message,
-        (contents, is_wanted): (Contents, bool),
+        (contents, is_urgent): (Contents, bool),
         now: Time,
     ) {
         let Some(last) =
@@ -52,16 +52,16 @@ impl Deferral {
             self.awaited = self.awaited.max(LogIndex(last.index));
         }
         if raft.gate.take_reader() {
-            self.read_until = now + AFTER_READ;
+            self.eager_until = now + EAGER_AFTER_READ;
         }
-        let before = if self.waiting.0 == committed { self.waiting.1 } else { 0 };
+        let before = if self.pending_bytes.0 == committed { self.pending_bytes.1 } else { 0 };
         let bytes = before + message.entries.iter().map(|it| it.data.len()).sum::<usize>();
-        self.waiting = (committed, bytes);
-        let is_few = last.index <= committed.get() + ENTRIES_MAX && bytes <= BYTES_MAX;
-        let is_read = now < self.read_until || raft.log().progress.state.events.are_kept();
+        self.pending_bytes = (committed, bytes);
+        let is_small = last.index <= committed.get() + ENTRIES_MAX && bytes <= BYTES_MAX;
+        let has_readers = now < self.eager_until || raft.log().progress.state.events.are_kept();
         let is_following =
             message.term == raft.term().get() && raft.configuration().is_voter(raft.id);
-        if is_few && is_following && !is_read && !is_wanted && self.awaited <= committed {
+        if is_small && is_following && !has_readers && !is_urgent && self.awaited <= committed {
             message.commit = message.commit.min(committed.get());
         }
     }

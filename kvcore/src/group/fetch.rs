@@ -19,9 +19,9 @@ use crate::time::Time;
 /// The maximum number of concurrent reads. The size of a read is unknown until it completes.
 const READS_MAX: usize = 4;
 /// One peer may hold the host's credit limit divided by this.
-const PEER_ONE_IN: u64 = 4;
+const PEER_SHARE_DIVISOR: u64 = 4;
 /// A message costs at least the peer's credit limit divided by this, which bounds the number of credits.
-const MESSAGE_ONE_IN: u64 = 256;
+const MESSAGE_SHARE_DIVISOR: u64 = 256;
 /// The credit of a message is released if the message is not acknowledged within this time. Scaled with the election timeout.
 const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -102,7 +102,7 @@ impl LogFetches {
             && let Some(follower) = self.next_follower(turn)
         {
             // Skip an unresponsive follower, which would hold each credit until it expires. Its next response queues it again.
-            let raft = raft_of(follower.group).filter(|it| it.is_heard(follower.replica, turn.now));
+            let raft = raft_of(follower.group).filter(|it| it.is_alive(follower.replica, turn.now));
             let Some((raft, low)) = raft.zip(raft.and_then(|it| follower.next_on_disk(it))) else {
                 self.queued.remove(&follower);
                 continue;
@@ -126,7 +126,7 @@ impl LogFetches {
             .map(|(node, peer)| (held(*node, peer), Some(*node) <= self.last_served, *node))
             .min()?;
         let total: u64 = self.peers.iter().map(|(node, peer)| held(*node, peer)).sum();
-        if total > 0 && (total >= limit || least >= limit.div_ceil(PEER_ONE_IN)) {
+        if total > 0 && (total >= limit || least >= limit.div_ceil(PEER_SHARE_DIVISOR)) {
             return None;
         }
         self.last_served = Some(node);
@@ -141,23 +141,24 @@ impl LogFetches {
         raft: Option<&mut RaftGroup>,
         turn: &Turn<'_, R>,
     ) {
-        let is_it = |read: &Read| read.follower.group == group && read.low == low;
-        let Some(position) = self.reads.iter().position(is_it) else { return };
+        let is_match = |read: &Read| read.follower.group == group && read.low == low;
+        let Some(position) = self.reads.iter().position(is_match) else { return };
         let Read { follower, .. } = self.reads.swap_remove(position);
         self.queued.remove(&follower);
         // No entries means that the log was truncated. The next heartbeat response then triggers a snapshot.
         let (Some(raft), Some(last)) = (raft, entries.last()) else { return };
         if follower.next_on_disk(raft) == Some(low) {
-            let least = turn.settings.catch_up_bytes_max / PEER_ONE_IN / MESSAGE_ONE_IN;
+            let least =
+                turn.settings.catch_up_bytes_max / PEER_SHARE_DIVISOR / MESSAGE_SHARE_DIVISOR;
             self.peers.entry(follower.node).or_default().credits.push(Credit {
                 follower,
                 through: LogIndex(last.index),
                 bytes: entries.iter().map(entry_bytes).sum::<u64>().max(least),
                 expires: turn.now + turn.settings.scaled(CREDIT_TIMEOUT),
             });
-            raft.raw.mut_store().lend(low, entries);
+            raft.raw.mut_store().set_fetched(low, entries);
             raft.raw.raft.send_append(follower.replica.get());
-            raft.raw.mut_store().end_loan();
+            raft.raw.mut_store().clear_fetched();
         }
         self.queue(raft, follower);
     }

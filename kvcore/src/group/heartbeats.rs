@@ -13,8 +13,8 @@ use crate::time::Time;
 
 impl GroupHeartbeat {
     /// Converts a coalesced heartbeat to the equivalent `MsgHeartbeat`.
-    pub fn request(self, sent: Time) -> Message {
-        let (log_term, reject_hint) = (sent.as_nanos(), self.returned.as_nanos());
+    pub fn to_request(self, sent: Time) -> Message {
+        let (log_term, reject_hint) = (sent.as_nanos(), self.echoed.as_nanos());
         let index = self.commit.get();
         self.message(
             MessageType::MsgHeartbeat,
@@ -23,8 +23,8 @@ impl GroupHeartbeat {
     }
 
     /// Converts a coalesced response to the equivalent `MsgHeartbeatResponse`.
-    pub fn answer(self, sent: Time) -> Message {
-        let (log_term, reject_hint) = (self.returned.as_nanos(), sent.as_nanos());
+    pub fn to_response(self, sent: Time) -> Message {
+        let (log_term, reject_hint) = (self.echoed.as_nanos(), sent.as_nanos());
         let times = Message { log_term, reject_hint, ..Message::default() };
         self.message(MessageType::MsgHeartbeatResponse, times)
     }
@@ -51,7 +51,7 @@ impl Heartbeats {
     }
 
     /// Sends one message per node.
-    pub fn release<R>(&mut self, now: Time, effects: &mut Vec<Effect<R>>) {
+    pub fn flush<R>(&mut self, now: Time, effects: &mut Vec<Effect<R>>) {
         for (to, heartbeats) in std::mem::take(&mut self.by_node) {
             let message = PeerMessage::GroupHeartbeats { sent: now, heartbeats };
             effects.push(Effect::Send { to, message });

@@ -31,10 +31,10 @@ struct Transfer<R> {
 pub(crate) struct Leadership<R> {
     rank: u8,
     /// The time by which all promises from before the restart have expired.
-    recovered_at: Time,
+    restart_promise_until: Time,
     /// When the promises to leaders expire. `None` until the first message from a leader.
     promised_until: Option<Time>,
-    led_since: Option<(Term, Time)>,
+    leader_since: Option<(Term, Time)>,
     transfer: Option<Transfer<R>>,
     /// The term in which a transfer was started. The leader holds no lease in that term.
     no_lease_in: Option<Term>,
@@ -46,17 +46,17 @@ impl<R> Leadership<R> {
     pub fn new(now: Time, rank: u8, settings: &Settings) -> Self {
         Self {
             rank,
-            recovered_at: now + settings.election_timeout,
+            restart_promise_until: now + settings.election_timeout,
             promised_until: None,
-            led_since: None,
+            leader_since: None,
             transfer: None,
             no_lease_in: None,
             election_ticks: None,
         }
     }
 
-    pub fn heard_from_leader(&mut self, turn: &Turn<'_, R>) {
-        self.promise_until(turn.now + turn.settings.vote_refusal());
+    pub fn note_leader_contact(&mut self, turn: &Turn<'_, R>) {
+        self.promise_until(turn.now + turn.settings.no_vote_period());
     }
 
     /// Promises not to vote or campaign before `until`.
@@ -65,23 +65,23 @@ impl<R> Leadership<R> {
     }
 
     /// Adds the remaining duration of the promise to a response to a ReadIndex round. If it is omitted, the leader assumes the minimum.
-    pub fn stamp(&self, message: &mut Message, turn: &Turn<'_, R>) {
+    pub fn attach_promise(&self, message: &mut Message, turn: &Turn<'_, R>) {
         if confirms_round(message) {
-            let left = self.promised_until.unwrap_or(Time::ZERO).since(turn.now);
-            if left > turn.settings.vote_refusal_min() {
-                message.index = u64::try_from(left.as_millis()).unwrap_or(0);
+            let remaining = self.promised_until.unwrap_or(Time::ZERO).since(turn.now);
+            if remaining > turn.settings.no_vote_period_min() {
+                message.index = u64::try_from(remaining.as_millis()).unwrap_or(0);
             }
         }
     }
 
     /// Returns the term that this replica led at the last call of `note_role`.
     pub fn term_led(&self) -> Option<Term> {
-        self.led_since.map(|(term, _)| term)
+        self.leader_since.map(|(term, _)| term)
     }
 
     /// Records that this replica leads the given term from now on, or does not lead.
-    pub fn note_role(&mut self, leads: Option<Term>, now: Time) {
-        self.led_since = leads.map(|term| (term, now));
+    pub fn note_role(&mut self, leader_term: Option<Term>, now: Time) {
+        self.leader_since = leader_term.map(|term| (term, now));
     }
 
     pub fn is_transferring(&self) -> bool {
@@ -89,30 +89,30 @@ impl<R> Leadership<R> {
     }
 
     /// Returns whether this replica has led long enough to judge whether another replica should lead.
-    pub fn settled(&self, now: Time, settings: &Settings) -> bool {
-        self.led_since.is_some_and(|(_, since)| now.since(since) >= settings.vote_refusal())
+    pub fn has_led_long_enough(&self, now: Time, settings: &Settings) -> bool {
+        self.leader_since.is_some_and(|(_, since)| now.since(since) >= settings.no_vote_period())
     }
 
     /// Returns whether a promise currently forbids voting and campaigning.
-    pub fn promised(&self, turn: &Turn<'_, R>) -> bool {
+    pub fn has_promised(&self, turn: &Turn<'_, R>) -> bool {
         let just_started =
-            !turn.faults.no_vote_refusal_after_restart() && turn.now < self.recovered_at;
-        just_started || (!turn.faults.tick_bursts() && self.has_heard_lately(turn))
+            !turn.faults.no_vote_rejection_after_restart() && turn.now < self.restart_promise_until;
+        just_started || (!turn.faults.tick_bursts() && self.has_recent_leader(turn))
     }
 
     /// Returns whether a leader's last message is so recent that the leader may still hold a lease.
-    pub fn has_heard_lately(&self, turn: &Turn<'_, R>) -> bool {
+    pub fn has_recent_leader(&self, turn: &Turn<'_, R>) -> bool {
         self.promised_until.is_some_and(|until| turn.now < until)
     }
 
     /// Returns whether a message must be dropped because acting on it could break a promise.
-    pub fn refuses(&self, message: &Message, turn: &Turn<'_, R>) -> bool {
+    pub fn rejects(&self, message: &Message, turn: &Turn<'_, R>) -> bool {
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-                message.context.as_ref() != CAMPAIGN_TRANSFER && self.promised(turn)
+                message.context.as_ref() != CAMPAIGN_TRANSFER && self.has_promised(turn)
             }
             MessageType::MsgTimeoutNow => {
-                !turn.faults.no_vote_refusal_after_restart() && self.promised_until.is_none()
+                !turn.faults.no_vote_rejection_after_restart() && self.promised_until.is_none()
             }
             _ => false,
         }
@@ -164,7 +164,7 @@ impl<R> Leadership<R> {
         reply: Option<R>,
         turn: &mut Turn<'_, R>,
     ) {
-        let refusal = if !raft.is_leader() {
+        let rejection = if !raft.is_leader() {
             Some(turn.not_leader(raft.leader_node()))
         } else if to == raft.id {
             Some(Reply::Done)
@@ -172,12 +172,12 @@ impl<R> Leadership<R> {
             || !raft.configuration().is_staying_voter(to)
             || !raft.is_active(to)
         {
-            Some(Reply::Refused(Rejection::NotNow))
+            Some(Reply::Rejected(Rejection::NotNow))
         } else {
             None
         };
-        if let Some(refusal) = refusal {
-            turn.reply_all(reply, &refusal);
+        if let Some(rejection) = rejection {
+            turn.reply_all(reply, &rejection);
             return;
         }
         raft.gate.set_lease(Time::ZERO);
@@ -189,12 +189,12 @@ impl<R> Leadership<R> {
     /// Aborts a transfer that has timed out, so that proposals resume.
     pub fn end_overdue_transfer(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
         let overdue = self.transfer.as_ref().is_some_and(|transfer| {
-            turn.now.since(transfer.since) >= turn.settings.transfer_timeout()
+            turn.now.since(transfer.since) >= turn.settings.leader_transfer_timeout()
         });
         if overdue && raft.is_leader() {
             raft.raw.raft.abort_leader_transfer();
             let transfer = self.transfer.take().expect("an overdue transfer exists");
-            turn.reply_all(transfer.reply, &Reply::Refused(Rejection::NotNow));
+            turn.reply_all(transfer.reply, &Reply::Rejected(Rejection::NotNow));
         }
     }
 
@@ -217,12 +217,15 @@ pub(super) fn promise_in(message: &Message) -> Option<Duration> {
 /// Returns the best target for a leadership transfer: the active, eligible voter with the highest matched index.
 ///
 /// Ties are broken differently in each term, so that a voter that hands the leadership on is not chosen every time.
-pub(crate) fn successor(raft: &RaftGroup, fit: impl Fn(ReplicaId) -> bool) -> Option<ReplicaId> {
+pub(crate) fn successor(
+    raft: &RaftGroup,
+    is_eligible: impl Fn(ReplicaId) -> bool,
+) -> Option<ReplicaId> {
     raft.configuration()
         .voters
         .iter()
         .copied()
-        .filter(|&voter| voter != raft.id && raft.is_active(voter) && fit(voter))
+        .filter(|&voter| voter != raft.id && raft.is_active(voter) && is_eligible(voter))
         .max_by_key(|voter| {
             let mut hasher = Xxh3::new();
             hasher.write_u64(voter.get());

@@ -18,27 +18,27 @@ const BYTES_MAX: usize = 1 << 20;
 /// The limit on entries held for one learner. Reaching it sends them immediately, so that a healthy learner is never far behind.
 const ENTRIES_MAX: usize = 64;
 /// How long an append is held while no move waits for the learner.
-pub(crate) const LEISURE: Duration = Duration::from_secs(1);
+pub(crate) const DEFERRED_APPEND_DELAY: Duration = Duration::from_secs(1);
 
 /// The appends that are held for each node.
 #[derive(Debug, Default)]
-pub(crate) struct LearnerMail {
-    held: BTreeMap<NodeId, Held>,
+pub(crate) struct LearnerBatches {
+    held: BTreeMap<NodeId, NodeBatch>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct NodeBatch {
     bytes: usize,
-    appends: BTreeMap<GroupId, Waiting>,
+    appends: BTreeMap<GroupId, HeldAppend>,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct HeldAppend {
     append: Message,
     due: Time,
 }
 
-impl LearnerMail {
+impl LearnerBatches {
     /// Holds an append until the first tick at or after `due`, or until a size limit is reached.
     pub fn hold<R>(
         &mut self,
@@ -54,16 +54,16 @@ impl LearnerMail {
             None => (None, append, due),
             Some(earlier) => {
                 let due = due.min(earlier.due);
-                let (first, next) = join(earlier.append, append);
+                let (first, next) = merge(earlier.append, append);
                 (first, next, due)
             }
         };
         if let Some(first) = first {
             held.bytes -= bytes_of(&first);
-            effects.push(sent(to, group, first));
+            effects.push(send_effect(to, group, first));
         }
         let entries = next.entries.len();
-        held.appends.insert(group, Waiting { append: next, due });
+        held.appends.insert(group, HeldAppend { append: next, due });
         if held.bytes >= BYTES_MAX {
             self.release(to, effects);
         } else if entries >= ENTRIES_MAX {
@@ -79,15 +79,15 @@ impl LearnerMail {
     /// Sends the append that is held for a node's replica of a group.
     pub fn release_group<R>(&mut self, to: NodeId, group: GroupId, effects: &mut Vec<Effect<R>>) {
         let Some(held) = self.held.get_mut(&to) else { return };
-        let Some(Waiting { append, due: _ }) = held.appends.remove(&group) else { return };
+        let Some(HeldAppend { append, due: _ }) = held.appends.remove(&group) else { return };
         held.bytes -= bytes_of(&append);
-        effects.push(sent(to, group, append));
+        effects.push(send_effect(to, group, append));
     }
 
     /// Updates the commit index of the held appends, so that learners apply the entries in the turn that appends them. `committed` returns a group's commit index if its local replica leads the given term.
     pub fn note_commits(&mut self, committed: impl Fn(GroupId, Term) -> Option<LogIndex>) {
         for held in self.held.values_mut() {
-            for (group, Waiting { append, due: _ }) in &mut held.appends {
+            for (group, HeldAppend { append, due: _ }) in &mut held.appends {
                 if let Some(index) = committed(*group, Term(append.term)) {
                     append.commit = append.commit.max(index.get());
                 }
@@ -99,9 +99,9 @@ impl LearnerMail {
     pub fn release_due<R>(&mut self, now: Time, effects: &mut Vec<Effect<R>>) {
         for (to, held) in &mut self.held {
             let due = held.appends.extract_if(.., |_, waiting| waiting.due <= now);
-            for (group, Waiting { append, due: _ }) in due {
+            for (group, HeldAppend { append, due: _ }) in due {
                 held.bytes -= bytes_of(&append);
-                effects.push(sent(*to, group, append));
+                effects.push(send_effect(*to, group, append));
             }
         }
         self.held.retain(|_, held| !held.appends.is_empty());
@@ -115,11 +115,11 @@ impl LearnerMail {
     fn release<R>(&mut self, to: NodeId, effects: &mut Vec<Effect<R>>) {
         let Some(held) = self.held.remove(&to) else { return };
         let appends = held.appends.into_iter();
-        effects.extend(appends.map(|(group, waiting)| sent(to, group, waiting.append)));
+        effects.extend(appends.map(|(group, waiting)| send_effect(to, group, waiting.append)));
     }
 }
 
-fn sent<R>(to: NodeId, group: GroupId, message: Message) -> Effect<R> {
+fn send_effect<R>(to: NodeId, group: GroupId, message: Message) -> Effect<R> {
     Effect::Send { to, message: PeerMessage::Raft { group, message } }
 }
 
@@ -128,13 +128,13 @@ fn bytes_of(append: &Message) -> usize {
 }
 
 /// Merges two appends if `later` starts where `earlier` ends, like raft-rs's own batching. Otherwise returns both, and `earlier` must be sent first.
-fn join(mut earlier: Message, mut later: Message) -> (Option<Message>, Message) {
+fn merge(mut earlier: Message, mut later: Message) -> (Option<Message>, Message) {
     let end = earlier.index + earlier.entries.len() as u64;
-    let goes_on = earlier.term == later.term
+    let is_contiguous = earlier.term == later.term
         && earlier.to == later.to
         && later.index == end
         && earlier.entries.last().is_some_and(|last| last.term == later.log_term);
-    if !goes_on {
+    if !is_contiguous {
         return (Some(earlier), later);
     }
     earlier.entries.extend(later.take_entries());
@@ -179,28 +179,28 @@ mod tests {
     }
 
     #[test]
-    fn appends_that_go_on_leave_as_one_and_in_order() {
-        let (mut mail, mut effects) = (LearnerMail::default(), Vec::new());
-        mail.hold(NODE, GROUP, append(10, 2, 5), DUE, &mut effects);
-        mail.hold(NODE, GROUP, append(12, 1, 5), DUE, &mut effects);
+    fn contiguous_appends_are_merged_and_sent_in_order() {
+        let (mut batches, mut effects) = (LearnerBatches::default(), Vec::new());
+        batches.hold(NODE, GROUP, append(10, 2, 5), DUE, &mut effects);
+        batches.hold(NODE, GROUP, append(12, 1, 5), DUE, &mut effects);
         assert!(effects.is_empty());
         // After a rejection, the leader resends from an earlier index.
-        mail.hold(NODE, GROUP, append(9, 1, 5), DUE, &mut effects);
+        batches.hold(NODE, GROUP, append(9, 1, 5), DUE, &mut effects);
         assert_eq!(ranges(&effects), [(10, 3)]);
-        mail.release_due(DUE, &mut effects);
+        batches.release_due(DUE, &mut effects);
         assert_eq!(ranges(&effects), [(10, 3), (9, 1)]);
-        mail.release_due(DUE, &mut effects);
+        batches.release_due(DUE, &mut effects);
         assert_eq!(effects.len(), 2);
     }
 
     #[test]
-    fn what_is_held_names_the_commit_index_of_its_own_term() {
-        let (mut mail, mut effects) = (LearnerMail::default(), Vec::<Effect<()>>::new());
-        mail.hold(NODE, GROUP, append(10, 2, 5), DUE, &mut effects);
-        mail.note_commits(|_, term| (term == Term(6)).then_some(LogIndex(13)));
-        mail.note_commits(|_, term| (term == Term(5)).then_some(LogIndex(12)));
-        mail.note_commits(|_, _| Some(LogIndex(11)));
-        mail.release_due(DUE, &mut effects);
+    fn a_held_append_carries_the_commit_index_of_its_own_term() {
+        let (mut batches, mut effects) = (LearnerBatches::default(), Vec::<Effect<()>>::new());
+        batches.hold(NODE, GROUP, append(10, 2, 5), DUE, &mut effects);
+        batches.note_commits(|_, term| (term == Term(6)).then_some(LogIndex(13)));
+        batches.note_commits(|_, term| (term == Term(5)).then_some(LogIndex(12)));
+        batches.note_commits(|_, _| Some(LogIndex(11)));
+        batches.release_due(DUE, &mut effects);
         let [Effect::Send { message: PeerMessage::Raft { message, .. }, .. }] = &effects[..] else {
             panic!("{effects:?}")
         };
@@ -208,41 +208,41 @@ mod tests {
     }
 
     #[test]
-    fn appends_of_two_terms_are_not_joined() {
-        let (mut mail, mut effects) = (LearnerMail::default(), Vec::new());
-        mail.hold(NODE, GROUP, append(10, 2, 5), DUE, &mut effects);
-        mail.hold(NODE, GROUP, append(12, 1, 6), DUE, &mut effects);
-        mail.release_due(DUE, &mut effects);
+    fn appends_of_two_terms_are_not_merged() {
+        let (mut batches, mut effects) = (LearnerBatches::default(), Vec::new());
+        batches.hold(NODE, GROUP, append(10, 2, 5), DUE, &mut effects);
+        batches.hold(NODE, GROUP, append(12, 1, 6), DUE, &mut effects);
+        batches.release_due(DUE, &mut effects);
         assert_eq!(ranges(&effects), [(10, 2), (12, 1)]);
     }
 
     #[test]
-    fn what_is_joined_leaves_when_the_first_of_it_is_due() {
-        let (mut mail, mut effects) = (LearnerMail::default(), Vec::new());
-        let later = DUE + LEISURE;
-        let others = GroupId::of_partition(placement::PartitionId::new(1));
-        mail.hold(NODE, GROUP, append(10, 2, 5), DUE, &mut effects);
-        mail.hold(NODE, GROUP, append(12, 1, 5), later, &mut effects);
-        mail.hold(NODE, others, append(7, 1, 5), later, &mut effects);
-        mail.release_due(DUE, &mut effects);
+    fn a_merged_append_is_sent_when_its_first_part_is_due() {
+        let (mut batches, mut effects) = (LearnerBatches::default(), Vec::new());
+        let later = DUE + DEFERRED_APPEND_DELAY;
+        let other_group = GroupId::of_partition(placement::PartitionId::new(1));
+        batches.hold(NODE, GROUP, append(10, 2, 5), DUE, &mut effects);
+        batches.hold(NODE, GROUP, append(12, 1, 5), later, &mut effects);
+        batches.hold(NODE, other_group, append(7, 1, 5), later, &mut effects);
+        batches.release_due(DUE, &mut effects);
         assert_eq!(ranges(&effects), [(10, 3)]);
-        mail.release_due(later, &mut effects);
+        batches.release_due(later, &mut effects);
         assert_eq!(ranges(&effects), [(10, 3), (7, 1)]);
     }
 
     #[test]
-    fn many_entries_or_bytes_leave_at_once() {
-        let (mut mail, mut effects) = (LearnerMail::default(), Vec::new());
+    fn reaching_the_entry_or_byte_limit_sends_immediately() {
+        let (mut batches, mut effects) = (LearnerBatches::default(), Vec::new());
         let most = ENTRIES_MAX as u64;
-        mail.hold(NODE, GROUP, append(0, most - 1, 5), DUE, &mut effects);
+        batches.hold(NODE, GROUP, append(0, most - 1, 5), DUE, &mut effects);
         assert!(effects.is_empty());
-        mail.hold(NODE, GROUP, append(most - 1, 1, 5), DUE, &mut effects);
+        batches.hold(NODE, GROUP, append(most - 1, 1, 5), DUE, &mut effects);
         assert_eq!(ranges(&effects), [(0, ENTRIES_MAX)]);
 
         effects.clear();
         let groups = (0..).map(placement::PartitionId::new).map(GroupId::of_partition);
         for group in groups.take(BYTES_MAX / 100 / 50 + 1) {
-            mail.hold(NODE, group, append(0, 50, 5), DUE, &mut effects);
+            batches.hold(NODE, group, append(0, 50, 5), DUE, &mut effects);
         }
         assert!(!effects.is_empty());
     }

@@ -22,7 +22,7 @@ const CAPACITY_KEPT: usize = 32;
 
 /// Overrides which snapshot a replica is offered. The default is the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SnapshotWish {
+pub(crate) enum SnapshotChoice {
     /// Offer no snapshot: the replica is already receiving one, or is backing off after a failure.
     None,
     /// Prefer the snapshot at this index, which the replica has partly received.
@@ -41,7 +41,7 @@ pub(crate) struct GroupLog {
     last: LogIndex,
     fetched: Option<(LogIndex, Vec<Entry>)>,
     snapshots: Vec<Snapshot>,
-    wishes: BTreeMap<ReplicaId, SnapshotWish>,
+    snapshot_choices: BTreeMap<ReplicaId, SnapshotChoice>,
     wanted_entries: Cell<bool>,
     wanted_snapshot: Cell<bool>,
 }
@@ -58,7 +58,7 @@ impl GroupLog {
             progress,
             fetched: None,
             snapshots: Vec::new(),
-            wishes: BTreeMap::new(),
+            snapshot_choices: BTreeMap::new(),
             wanted_entries: Cell::new(false),
             wanted_snapshot: Cell::new(false),
         }
@@ -102,8 +102,8 @@ impl GroupLog {
             self.tail.push_back(entry.clone());
         }
         self.last = LogIndex(entries.last().expect("the entries are not empty").index);
-        let beyond = (self.last < old_last).then_some(old_last);
-        (beyond, terms_changed)
+        let stale_last = (self.last < old_last).then_some(old_last);
+        (stale_last, terms_changed)
     }
 
     /// Returns clones of the unapplied entries.
@@ -195,14 +195,14 @@ impl GroupLog {
     }
 
     /// Makes entries that were read from disk available to raft-rs until `clear_fetched`. Drops those that a new leader overwrote during the read.
-    pub fn lend(&mut self, low: LogIndex, mut entries: Vec<Entry>) {
-        let is_gone = |it: &Entry| self.term_of(LogIndex(it.index)) != Some(Term(it.term));
-        let kept = entries.iter().position(is_gone).unwrap_or(entries.len());
+    pub fn set_fetched(&mut self, low: LogIndex, mut entries: Vec<Entry>) {
+        let is_overwritten = |it: &Entry| self.term_of(LogIndex(it.index)) != Some(Term(it.term));
+        let kept = entries.iter().position(is_overwritten).unwrap_or(entries.len());
         entries.truncate(kept);
         self.fetched = Some((low, entries));
     }
 
-    pub fn end_loan(&mut self) {
+    pub fn clear_fetched(&mut self) {
         self.fetched = None;
     }
 
@@ -225,8 +225,8 @@ impl GroupLog {
         &self.snapshots
     }
 
-    pub fn wish_snapshots(&mut self, wishes: BTreeMap<ReplicaId, SnapshotWish>) {
-        self.wishes = wishes;
+    pub fn set_snapshot_choices(&mut self, snapshot_choices: BTreeMap<ReplicaId, SnapshotChoice>) {
+        self.snapshot_choices = snapshot_choices;
     }
 
     fn first_in_tail(&self) -> LogIndex {
@@ -260,14 +260,14 @@ impl Storage for GroupLog {
         if low >= self.first_in_tail().get() {
             let skip = usize::try_from(low - self.first_in_tail().get()).expect("fits memory");
             let count = usize::try_from(high - low).expect("fits memory");
-            return Ok(limited(self.tail.iter().skip(skip).take(count), bytes_max));
+            return Ok(limit_size(self.tail.iter().skip(skip).take(count), bytes_max));
         }
         if let Some((from, entries)) = &self.fetched
             && from.get() == low
             && !entries.is_empty()
         {
             let wanted = entries.iter().take_while(|entry| entry.index < high);
-            return Ok(limited(wanted, bytes_max));
+            return Ok(limit_size(wanted, bytes_max));
         }
         if context.can_async() {
             self.wanted_entries.set(true);
@@ -294,20 +294,20 @@ impl Storage for GroupLog {
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let unavailable = Err(StorageError::SnapshotTemporarilyUnavailable.into());
-        let wish = self.wishes.get(&ReplicaId(to));
-        if wish == Some(&SnapshotWish::None) {
+        let choice = self.snapshot_choices.get(&ReplicaId(to));
+        if choice == Some(&SnapshotChoice::None) {
             return unavailable;
         }
-        let fit = |snapshot: &&Snapshot| {
+        let is_usable = |snapshot: &&Snapshot| {
             let metadata = snapshot.get_metadata();
             let fresh = metadata.index >= self.record.truncated.index.get().max(request_index);
-            fresh && names(metadata.get_conf_state(), to)
+            fresh && contains_replica(metadata.get_conf_state(), to)
         };
-        let wished = |snapshot: &&Snapshot| {
-            wish == Some(&SnapshotWish::At(LogIndex(snapshot.get_metadata().index)))
+        let is_chosen = |snapshot: &&Snapshot| {
+            choice == Some(&SnapshotChoice::At(LogIndex(snapshot.get_metadata().index)))
         };
-        let mut newest_first = self.snapshots.iter().rev().filter(fit);
-        let found = newest_first.clone().find(wished).or_else(|| newest_first.next());
+        let mut newest_first = self.snapshots.iter().rev().filter(is_usable);
+        let found = newest_first.clone().find(is_chosen).or_else(|| newest_first.next());
         if let Some(snapshot) = found {
             return Ok(snapshot.clone());
         }
@@ -317,7 +317,7 @@ impl Storage for GroupLog {
 }
 
 /// Returns whether a configuration contains a replica. A replica cannot use a snapshot from before it was added.
-fn names(state: &ConfState, replica: u64) -> bool {
+fn contains_replica(state: &ConfState, replica: u64) -> bool {
     [
         state.get_voters(),
         state.get_learners(),
@@ -328,7 +328,7 @@ fn names(state: &ConfState, replica: u64) -> bool {
     .any(|ids| ids.contains(&replica))
 }
 
-fn limited<'a>(entries: impl Iterator<Item = &'a Entry>, bytes_max: u64) -> Vec<Entry> {
+fn limit_size<'a>(entries: impl Iterator<Item = &'a Entry>, bytes_max: u64) -> Vec<Entry> {
     let mut bytes = 0_u64;
     let mut taken = Vec::new();
     for entry in entries {

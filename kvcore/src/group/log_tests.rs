@@ -3,7 +3,7 @@ use raft::StorageError::{Compacted, LogTemporarilyUnavailable, Unavailable};
 use raft::eraftpb::Entry;
 use raft::{Error, GetEntriesContext, Storage};
 
-use super::birth::{BIRTH, Birth};
+use super::birth::{BOOTSTRAP_POSITION, ReplicaInit};
 use super::log::GroupLog;
 use crate::configuration::Configuration;
 use crate::ids::{Generation, LogIndex, LogPosition, ReplicaId, Term};
@@ -14,8 +14,8 @@ fn entry(index: u64, term: u64) -> Entry {
 
 /// Returns a log that starts at (1, 1), has entries 2..=`last` of term 2, and is applied through `applied`.
 fn log(last: u64, applied: u64) -> GroupLog {
-    let birth = Birth::Founder(BIRTH, Configuration::default());
-    let (record, progress) = birth.records(ReplicaId(1), 0, Generation(1));
+    let init = ReplicaInit::Bootstrap(BOOTSTRAP_POSITION, Configuration::default());
+    let (record, progress) = init.records(ReplicaId(1), 0, Generation(1));
     let mut log = GroupLog::new(record, progress, Vec::new());
     log.append(&(2..=last).map(|index| entry(index, 2)).collect::<Vec<_>>());
     log.progress.applied = LogPosition { index: LogIndex(applied), term: Term(2) };
@@ -28,10 +28,10 @@ fn indexes(log: &GroupLog, low: u64, high: u64, bytes: u64) -> raft::Result<Vec<
 }
 
 #[test]
-fn a_new_leaders_entries_take_the_place_of_unapplied_ones() {
+fn a_new_leaders_entries_overwrite_unapplied_entries() {
     let mut log = log(10, 5);
-    let (beyond, terms_changed) = log.append(&[entry(7, 3), entry(8, 3)]);
-    assert_eq!(beyond, Some(LogIndex(10)));
+    let (stale_last, terms_changed) = log.append(&[entry(7, 3), entry(8, 3)]);
+    assert_eq!(stale_last, Some(LogIndex(10)));
     assert!(terms_changed);
     assert_eq!(log.last(), LogIndex(8));
     let terms: Vec<_> = (1..=8).map(|index| log.term(index).unwrap()).collect();
@@ -41,7 +41,7 @@ fn a_new_leaders_entries_take_the_place_of_unapplied_ones() {
 }
 
 #[test]
-fn a_truncated_log_remembers_the_term_before_it_and_nothing_older() {
+fn a_truncated_log_keeps_only_the_term_of_the_last_truncated_entry() {
     let mut log = log(10, 6);
     assert_eq!(log.truncate(LogIndex(9)), Some((LogIndex(2), LogIndex(7))), "not beyond applied");
     assert_eq!(log.first_index().unwrap(), 7);
@@ -54,7 +54,7 @@ fn a_truncated_log_remembers_the_term_before_it_and_nothing_older() {
 }
 
 #[test]
-fn a_log_truncated_to_its_end_goes_on_in_another_term() {
+fn a_fully_truncated_log_continues_in_a_new_term() {
     let mut log = log(10, 10);
     log.truncate(LogIndex(10));
     assert_eq!(log.term(10).unwrap(), 2);
@@ -64,7 +64,7 @@ fn a_log_truncated_to_its_end_goes_on_in_another_term() {
 }
 
 #[test]
-fn entries_that_nobody_needs_leave_memory_once_they_are_applied() {
+fn unneeded_entries_are_evicted_once_they_are_applied() {
     for (unneeded, first_kept) in [(4, 5), (10, 8)] {
         let mut log = log(10, 7);
         log.trim(u64::MAX, LogIndex(unneeded));
@@ -77,33 +77,33 @@ fn entries_that_nobody_needs_leave_memory_once_they_are_applied() {
 }
 
 #[test]
-fn entries_that_left_memory_are_asked_for_and_lent_once() {
+fn evicted_entries_are_fetched_and_available_until_cleared() {
     let mut log = log(10, 9);
     log.trim(200, LogIndex(0));
     assert!(matches!(indexes(&log, 3, 6, u64::MAX), Err(Error::Store(LogTemporarilyUnavailable))));
     assert!(log.take_wanted_entries() && log.is_only_on_disk(LogIndex(3)));
-    log.lend(LogIndex(3), vec![entry(3, 2), entry(4, 2)]);
+    log.set_fetched(LogIndex(3), vec![entry(3, 2), entry(4, 2)]);
     assert_eq!(indexes(&log, 3, 6, u64::MAX).unwrap(), [3, 4]);
-    log.end_loan();
+    log.clear_fetched();
     assert!(matches!(indexes(&log, 3, 6, u64::MAX), Err(Error::Store(LogTemporarilyUnavailable))));
     assert_eq!(indexes(&log, 10, 11, u64::MAX).unwrap(), [10], "the rest stays in memory");
 }
 
 #[test]
-fn unapplied_entries_never_leave_memory() {
+fn unapplied_entries_are_never_evicted() {
     let mut log = log(10, 4);
     log.trim(0, LogIndex(0));
     assert_eq!(indexes(&log, 5, 11, u64::MAX).unwrap(), [5, 6, 7, 8, 9, 10]);
 }
 
 #[test]
-fn at_least_one_entry_is_given_however_small_the_limit() {
+fn at_least_one_entry_is_returned_however_small_the_limit() {
     assert_eq!(indexes(&log(10, 5), 2, 9, 1).unwrap(), [2]);
     assert_eq!(indexes(&log(10, 5), 2, 9, 200).unwrap(), [2, 3]);
 }
 
 #[test]
-fn a_snapshot_takes_the_place_of_everything() {
+fn a_snapshot_replaces_the_whole_log() {
     let mut log = log(10, 5);
     let position = LogPosition { index: LogIndex(20), term: Term(4) };
     assert_eq!(log.restore(position), (LogIndex(2), LogIndex(21)));
@@ -114,12 +114,12 @@ fn a_snapshot_takes_the_place_of_everything() {
 }
 
 #[test]
-fn entries_that_were_overwritten_while_they_were_read_are_not_lent() {
+fn entries_overwritten_during_a_fetch_are_dropped() {
     let mut log = log(10, 5);
     let read: Vec<Entry> = (4..=10).map(|index| entry(index, 2)).collect();
     log.append(&[entry(7, 3), entry(8, 3), entry(9, 3), entry(10, 3), entry(11, 3)]);
     log.progress.applied = LogPosition { index: LogIndex(11), term: Term(3) };
     log.trim(0, LogIndex(0));
-    log.lend(LogIndex(4), read);
+    log.set_fetched(LogIndex(4), read);
     assert_eq!(indexes(&log, 4, 11, u64::MAX).unwrap(), [4, 5, 6]);
 }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use raft::eraftpb::{Entry, EntryType};
 
-use super::expiry::Expiry;
+use super::expiry::ExpiryTracker;
 use super::proposals::Outcomes;
 use super::raft_group::RaftGroup;
 use super::retention::EventRetention;
-use super::rows::{TurnRecords, Unavailable, Written};
+use super::rows::{TurnRecords, Unavailable, WriteOverlay};
 use super::turn::Turn;
 use crate::cluster::{ClusterCommand, ClusterState, ViewChange};
 use crate::ids::Revision;
@@ -19,48 +19,48 @@ use crate::storage::{FetchedRow, PrefetchTicket, Store, StoreError, WriteOp};
 use crate::{cluster, codec, partition};
 
 /// Group 0 persists its state as incremental changes, and rewrites the full state after this many.
-const CHANGES_KEPT_MAX: usize = 64;
+const INCREMENTAL_CHANGES_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct StateMachine {
-    pub(super) kind: Machine,
+    pub(super) kind: MachineKind,
     /// Committed entries that wait to be applied.
     pub(super) committed: VecDeque<Entry>,
     /// The number of incremental changes on disk since group 0's full state was last written.
-    changes_kept: usize,
+    incremental_changes: usize,
 }
 
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "all replicas but one are partitions")]
-pub(crate) enum Machine {
+pub(crate) enum MachineKind {
     /// Group 0's cluster state. `None` on an added replica until it has installed its first snapshot.
     Cluster(Option<Arc<ClusterState>>),
     /// A partition. Its rows are in the store, overlaid by the changes of the current turn.
-    Partition { written: Written },
+    Partition { overlay: WriteOverlay },
 }
 
-impl Machine {
+impl MachineKind {
     /// Creates a partition's state machine with no pending changes.
     pub fn partition() -> Self {
-        Self::Partition { written: Written::default() }
+        Self::Partition { overlay: WriteOverlay::default() }
     }
 }
 
 impl StateMachine {
-    pub fn new(kind: Machine) -> Self {
-        Self { kind, committed: VecDeque::new(), changes_kept: 0 }
+    pub fn new(kind: MachineKind) -> Self {
+        Self { kind, committed: VecDeque::new(), incremental_changes: 0 }
     }
 
     /// Returns the cluster state, if this is an initialized replica of group 0.
     pub fn cluster_state(&self) -> Option<&Arc<ClusterState>> {
         match &self.kind {
-            Machine::Cluster(state) => state.as_ref(),
-            Machine::Partition { .. } => None,
+            MachineKind::Cluster(state) => state.as_ref(),
+            MachineKind::Partition { .. } => None,
         }
     }
 
     /// Returns the cluster state with the whole log applied, including uncommitted entries. A recovery from this replica alone starts from that state.
-    pub fn last_cluster_state(&self, raft: &RaftGroup) -> Option<Arc<ClusterState>> {
+    pub fn cluster_state_at_log_end(&self, raft: &RaftGroup) -> Option<Arc<ClusterState>> {
         let mut state = Arc::clone(self.cluster_state()?);
         for entry in raft.log().unapplied() {
             let is_command = entry.get_entry_type() == EntryType::EntryNormal;
@@ -77,7 +77,7 @@ impl StateMachine {
 
     /// Returns whether applying is paused until rows arrive from disk.
     pub fn is_parked(&self) -> bool {
-        matches!(&self.kind, Machine::Partition { written } if written.prefetched.is_parked())
+        matches!(&self.kind, MachineKind::Partition { overlay } if overlay.prefetched.is_parked())
     }
 
     /// Returns the memory used by committed entries that wait to be applied.
@@ -88,16 +88,16 @@ impl StateMachine {
     }
 
     /// Returns whether this group must stop applying for this turn: the turn has reached its byte limit, and the group has changed at least one row in it.
-    pub fn has_its_share<R>(&self, turn: &Turn<'_, R>) -> bool {
-        let Machine::Partition { written } = &self.kind else { return false };
-        turn.record_bytes >= turn.settings.turn_bytes_max && !written.is_empty()
+    pub fn is_turn_budget_spent<R>(&self, turn: &Turn<'_, R>) -> bool {
+        let MachineKind::Partition { overlay } = &self.kind else { return false };
+        turn.record_bytes >= turn.settings.turn_bytes_max && !overlay.is_empty()
     }
 
     /// Applies the commands of an entry atomically. If a row that they need is unavailable, none of them is applied.
     pub(super) fn apply_commands<R, S: Store>(
         &mut self,
         raft: &mut RaftGroup,
-        expiry: &mut Expiry,
+        expiry: &mut ExpiryTracker,
         retention: &mut EventRetention,
         entry: &Entry,
         turn: &mut Turn<'_, R>,
@@ -105,7 +105,7 @@ impl StateMachine {
     ) -> Result<Result<Outcomes, Unavailable>, StoreError> {
         let generation = raft.log().record.generation;
         match &mut self.kind {
-            Machine::Cluster(state) => {
+            MachineKind::Cluster(state) => {
                 let commands: Vec<ClusterCommand> =
                     codec::decode(&entry.data).map_err(|error| undecodable(entry, &error))?;
                 let Some(current) = state else {
@@ -122,12 +122,12 @@ impl StateMachine {
                     let change = ViewChange { from, to, commands: entry.data.clone() };
                     turn.view_changes.push(change.clone());
                     // Write the full state rarely, because it takes a megabyte in a large cluster.
-                    self.changes_kept += 1;
+                    self.incremental_changes += 1;
                     if next.level != level
                         || level < Level::VIEW_DELTAS
-                        || self.changes_kept >= CHANGES_KEPT_MAX
+                        || self.incremental_changes >= INCREMENTAL_CHANGES_MAX
                     {
-                        self.changes_kept = 0;
+                        self.incremental_changes = 0;
                         turn.write(WriteOp::Cluster { state: Arc::clone(current) });
                     } else {
                         turn.write(WriteOp::ClusterChange { change });
@@ -135,35 +135,35 @@ impl StateMachine {
                 }
                 Ok(Ok(Outcomes::Cluster(outcomes)))
             }
-            Machine::Partition { written } => {
+            MachineKind::Partition { overlay } => {
                 let payload = EntryPayload::decode_shared(&entry.data)
                     .map_err(|error| undecodable(entry, &error))?;
                 let partition =
                     raft.group.partition().expect("only partitions have a partition state machine");
                 let record_bytes = turn.record_bytes;
-                let mut records = TurnRecords { partition, generation, disk, written, turn };
+                let mut records = TurnRecords { partition, generation, disk, overlay, turn };
                 let mut state = raft.raw.store().progress.state;
-                state.take_stamp(payload.stamp());
+                state.apply_entry_time(payload.entry_time());
                 let mut outcomes = Vec::with_capacity(payload.commands.len());
                 for command in payload.commands {
                     match partition::apply(&mut state, &mut records, command) {
                         Ok(outcome) => outcomes.push(outcome),
                         Err(unavailable) => {
-                            written.undo_entry();
+                            overlay.undo_entry();
                             turn.record_bytes = record_bytes;
                             return Ok(Err(unavailable));
                         }
                     }
                 }
-                let first_due_ms = written.end_entry();
+                let first_expiry_ms = overlay.end_entry();
                 raft.raw.mut_store().progress.state = state;
                 if outcomes.contains(&WriteOutcome::Expired) {
-                    expiry.removed(state.clock_ms);
+                    expiry.note_removed(state.clock_ms);
                 }
-                if outcomes.contains(&WriteOutcome::EventsForgotten) {
-                    retention.forgotten();
+                if outcomes.contains(&WriteOutcome::EventsTrimmed) {
+                    retention.note_trimmed();
                 }
-                first_due_ms.inspect(|at_ms| expiry.note(*at_ms));
+                first_expiry_ms.inspect(|at_ms| expiry.note_expiry(*at_ms));
                 Ok(Ok(Outcomes::Partition(outcomes)))
             }
         }
@@ -171,16 +171,16 @@ impl StateMachine {
 
     /// Pauses applying, and requests the `missing` row that the next entry needs.
     pub fn park<R>(&mut self, raft: &RaftGroup, missing: RowRead, turn: &mut Turn<'_, R>) {
-        let Machine::Partition { written } = &mut self.kind else {
+        let MachineKind::Partition { overlay } = &mut self.kind else {
             unreachable!("group 0 reads no rows");
         };
-        written.prefetched.park(raft, missing, &self.committed, turn);
+        overlay.prefetched.park(raft, missing, &self.committed, turn);
     }
 
     /// Accepts rows that were read from disk.
     pub fn prefetched(&mut self, ticket: PrefetchTicket, rows: Vec<FetchedRow>) {
-        if let Machine::Partition { written } = &mut self.kind {
-            written.prefetched.arrived(ticket, rows);
+        if let MachineKind::Partition { overlay } = &mut self.kind {
+            overlay.prefetched.on_fetched(ticket, rows);
         }
     }
 }

@@ -33,20 +33,20 @@ mod truncation;
 mod turn;
 mod verify;
 
-pub(crate) use birth::{BIRTH, Birth};
+pub(crate) use birth::{BOOTSTRAP_POSITION, ReplicaInit};
 pub(crate) use change::ConfigurationChange;
-pub use expiry::DUE_ROWS_MAX;
+pub use expiry::EXPIRED_ROWS_MAX;
 pub(crate) use fetch::LogFetches;
 pub(crate) use heartbeats::Heartbeats;
 pub(crate) use leadership::successor;
-pub(crate) use learner_mail::LearnerMail;
-pub(crate) use machine::Machine;
-pub(crate) use proposals::Work;
-pub(crate) use raft_group::{HEARD_WITHIN, Origin, RANK_MAX};
-pub(crate) use replica::{Contact, Replica};
-pub use snapshot::CopyState;
+pub(crate) use learner_mail::LearnerBatches;
+pub(crate) use machine::MachineKind;
+pub(crate) use proposals::GroupCommand;
+pub(crate) use raft_group::{BootContext, LIVENESS_WINDOW, RANK_MAX};
+pub(crate) use replica::{LastContact, Replica};
+pub use snapshot::TransferState;
 pub use summary::{GroupSummary, Role};
-pub(crate) use turn::{Durable, Rooms, Turn};
+pub(crate) use turn::{ClusterFreeSpace, CompletedSyncs, Turn};
 pub use verify::Difference;
 
 #[cfg(test)]

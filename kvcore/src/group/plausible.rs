@@ -9,11 +9,11 @@ use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType, Message, MessageT
 
 use super::change::ChangeContext;
 use super::raft_group::RaftGroup;
-use super::snapshot::cluster_snapshot;
+use super::snapshot::decode_cluster_snapshot;
 use crate::cluster::ClusterCommand;
 use crate::codec;
 use crate::ids::{COUNTER_MAX, ReplicaId};
-use crate::message::Implausible;
+use crate::message::InvalidMessage;
 use crate::partition::{Command, EntryPayload};
 use crate::snapshot::SnapshotManifest;
 
@@ -34,54 +34,60 @@ pub(crate) enum Contents {
 /// Checks that a correct replica on node `from` could have sent the message.
 pub(super) fn check_message(
     raft: &RaftGroup,
-    is_log_proven: bool,
+    is_log_confirmed: bool,
     from: NodeId,
     message: &Message,
-) -> Result<Contents, Implausible> {
+) -> Result<Contents, InvalidMessage> {
     let (inner, kind) = (&raft.raw.raft, message.get_msg_type());
     let sender = ReplicaId(message.from);
-    if !raft.may_speak_for(from, sender) {
-        return Err(Implausible::OtherNode(sender));
+    if !raft.may_send_as(from, sender) {
+        return Err(InvalidMessage::WrongSender(sender));
     }
     let Message { term, index, commit, reject_hint, request_snapshot, .. } = *message;
     let numbers = [term, index, commit, reject_hint, request_snapshot];
     let is_ahead = term > inner.term.saturating_add(TERMS_AHEAD_MAX);
     // raft-rs treats a message with term 0 as a local message.
     if term == 0 || is_ahead || numbers.iter().any(|number| *number >= COUNTER_MAX) {
-        return Err(Implausible::Number);
+        return Err(InvalidMessage::OutOfRange);
     }
     // raft-rs reports term 0 for an index beyond its log, so such a position would appear to match.
-    let is_nowhere = |index: u64, term: u64| term == 0 && index > inner.raft_log.last_index();
+    let is_beyond_log = |index: u64, term: u64| term == 0 && index > inner.raft_log.last_index();
     match kind {
-        MessageType::MsgAppend if is_nowhere(index, message.log_term) => Err(Implausible::Number),
+        MessageType::MsgAppend if is_beyond_log(index, message.log_term) => {
+            Err(InvalidMessage::OutOfRange)
+        }
         // Every group starts from a snapshot, so no entry follows index 0.
         MessageType::MsgAppend if index == 0 && !message.entries.is_empty() => {
-            Err(Implausible::Entries)
+            Err(InvalidMessage::BadEntries)
         }
         MessageType::MsgAppend => check_entries(raft, message),
         MessageType::MsgAppendResponse => {
-            let is_ours = inner.state == StateRole::Leader && inner.term == term;
+            let is_current_leader = inner.state == StateRole::Leader && inner.term == term;
             let is_unsent = !message.reject && index > inner.raft_log.last_index();
-            if is_ours && is_unsent { Err(Implausible::Unsent(index)) } else { Ok(Contents::Other) }
+            if is_current_leader && is_unsent {
+                Err(InvalidMessage::AckBeyondLog(index))
+            } else {
+                Ok(Contents::Other)
+            }
         }
         MessageType::MsgSnapshot => {
             let metadata = message.get_snapshot().get_metadata();
-            let is_other = metadata.index == inner.raft_log.committed
+            let is_conflicting = metadata.index == inner.raft_log.committed
                 && !inner.raft_log.match_term(metadata.index, metadata.term);
-            if is_nowhere(metadata.index, metadata.term) || is_other {
-                return Err(Implausible::Number);
+            if is_beyond_log(metadata.index, metadata.term) || is_conflicting {
+                return Err(InvalidMessage::OutOfRange);
             }
             let is_in_range = metadata.index < COUNTER_MAX && metadata.term <= term;
-            if !is_in_range || !is_sound(metadata.get_conf_state()) {
-                return Err(Implausible::Configuration);
+            if !is_in_range || !is_valid_conf_state(metadata.get_conf_state()) {
+                return Err(InvalidMessage::BadConfiguration);
             }
-            match can_go_on_from(raft, message.get_snapshot()) {
+            match is_valid_snapshot(raft, message.get_snapshot()) {
                 true => Ok(Contents::Other),
-                false => Err(Implausible::Snapshot),
+                false => Err(InvalidMessage::BadSnapshot),
             }
         }
-        MessageType::MsgHeartbeat if is_log_proven && raft.is_counted_on(message) => {
-            Err(Implausible::Unheard(commit))
+        MessageType::MsgHeartbeat if is_log_confirmed && raft.commits_beyond_log(message) => {
+            Err(InvalidMessage::CommitBeyondLog(commit))
         }
         MessageType::MsgHeartbeat
         | MessageType::MsgHeartbeatResponse
@@ -90,18 +96,20 @@ pub(super) fn check_message(
         | MessageType::MsgRequestPreVote
         | MessageType::MsgRequestPreVoteResponse
         | MessageType::MsgTimeoutNow => Ok(Contents::Other),
-        _ => Err(Implausible::Kind(kind)),
+        _ => Err(InvalidMessage::UnexpectedType(kind)),
     }
 }
 
-fn check_entries(raft: &RaftGroup, message: &Message) -> Result<Contents, Implausible> {
+fn check_entries(raft: &RaftGroup, message: &Message) -> Result<Contents, InvalidMessage> {
     let mut all = Contents::OnlyWrites;
     let (mut index, mut term) = (message.index, message.log_term);
     for entry in &message.entries {
         if entry.index != index + 1 || entry.term < term || entry.term > message.term {
-            return Err(Implausible::Entries);
+            return Err(InvalidMessage::BadEntries);
         }
-        if contents(raft, entry).ok_or(Implausible::Undecodable(entry.index))? == Contents::Other {
+        if classify_entry(raft, entry).ok_or(InvalidMessage::Undecodable(entry.index))?
+            == Contents::Other
+        {
             all = Contents::Other;
         }
         (index, term) = (entry.index, entry.term);
@@ -110,19 +118,20 @@ fn check_entries(raft: &RaftGroup, message: &Message) -> Result<Contents, Implau
 }
 
 /// Returns whether a snapshot's payload is valid and has the same configuration as its metadata. raft-rs uses the payload's configuration after a restart.
-fn can_go_on_from(raft: &RaftGroup, snapshot: &Snapshot) -> bool {
-    let carried = match raft.group.partition() {
-        None => cluster_snapshot(&snapshot.data).map(|it| it.configuration),
+fn is_valid_snapshot(raft: &RaftGroup, snapshot: &Snapshot) -> bool {
+    let payload_configuration = match raft.group.partition() {
+        None => decode_cluster_snapshot(&snapshot.data).map(|it| it.configuration),
         Some(_) => codec::decode::<SnapshotManifest>(&snapshot.data)
             .ok()
-            .filter(|manifest| manifest.state.can_count_on())
+            .filter(|manifest| manifest.state.has_valid_counters())
             .map(|manifest| manifest.configuration),
     };
-    carried.is_some_and(|it| it.to_conf_state() == *snapshot.get_metadata().get_conf_state())
+    payload_configuration
+        .is_some_and(|it| it.to_conf_state() == *snapshot.get_metadata().get_conf_state())
 }
 
 /// Classifies an entry. Returns `None` if the entry could not be applied.
-fn contents(raft: &RaftGroup, entry: &Entry) -> Option<Contents> {
+fn classify_entry(raft: &RaftGroup, entry: &Entry) -> Option<Contents> {
     let can_apply = match (entry.get_entry_type(), raft.group.partition()) {
         (EntryType::EntryNormal, _) if entry.data.is_empty() => true,
         (EntryType::EntryNormal, None) => codec::decode::<Vec<ClusterCommand>>(&entry.data).is_ok(),
@@ -148,11 +157,11 @@ fn contents(raft: &RaftGroup, entry: &Entry) -> Option<Contents> {
 }
 
 /// Returns whether raft-rs can restore a configuration. It panics on an invalid one.
-fn is_sound(state: &ConfState) -> bool {
+fn is_valid_conf_state(state: &ConfState) -> bool {
     let (voters, outgoing) = (state.get_voters(), state.get_voters_outgoing());
     let (learners, next) = (state.get_learners(), state.get_learners_next());
     let is_set = |ids: &[u64]| {
-        ids.iter().enumerate().all(|(place, id)| *id != 0 && !ids[..place].contains(id))
+        ids.iter().enumerate().all(|(position, id)| *id != 0 && !ids[..position].contains(id))
     };
     let votes = |id: &u64| voters.contains(id) || outgoing.contains(id);
     !voters.is_empty()

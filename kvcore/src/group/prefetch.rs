@@ -58,7 +58,7 @@ impl Prefetched {
     }
 
     /// Drops a row because its key was written.
-    pub fn void(&mut self, kind: RowKind, key: &[u8]) {
+    pub fn invalidate(&mut self, kind: RowKind, key: &[u8]) {
         let rows = self.rows(kind);
         if !rows.is_empty() {
             rows.remove(key);
@@ -103,7 +103,7 @@ impl Prefetched {
     }
 
     /// Accepts rows from disk and unparks the partition, unless the request is outdated.
-    pub fn arrived(&mut self, ticket: PrefetchTicket, rows: Vec<FetchedRow>) {
+    pub fn on_fetched(&mut self, ticket: PrefetchTicket, rows: Vec<FetchedRow>) {
         if !self.is_parked || self.request != Some(ticket) {
             return;
         }
@@ -140,12 +140,12 @@ impl Prefetched {
         let held = self.bytes();
         let bytes_max = if is_same_entry { share.max(held) } else { share.saturating_sub(held) };
         let mut rows: Vec<RowRead> = Vec::with_capacity(wanted.len());
-        let mut places: HashMap<(RowKind, Bytes), usize> = HashMap::with_capacity(wanted.len());
+        let mut positions: HashMap<(RowKind, Bytes), usize> = HashMap::with_capacity(wanted.len());
         for row in wanted.into_iter().filter(|row| self.get(row.kind, &row.key, row.need).is_none())
         {
-            match *places.entry((row.kind, row.key.clone())).or_insert(rows.len()) {
-                place if place == rows.len() => rows.push(row),
-                place => rows[place].need = rows[place].need.max(row.need),
+            match *positions.entry((row.kind, row.key.clone())).or_insert(rows.len()) {
+                position if position == rows.len() => rows.push(row),
+                position => rows[position].need = rows[position].need.max(row.need),
             }
         }
         Prefetch { ticket, rows, bytes_max }

@@ -18,28 +18,28 @@ use crate::configuration::Member;
 use crate::event::Effect;
 use crate::ids::{LogIndex, ReplicaId, Term};
 use crate::level::Level;
+use crate::log_summary::{LogSummary, TERM_RANGES_MAX, TermRange};
 use crate::message::PeerMessage;
-use crate::outline::{Outline, TENURES_MAX, Tenure};
 use crate::time::Time;
 
 /// How many matching leaders are tracked: the current leader, and deposed leaders that have not stepped down yet.
 const MATCHED_MAX: usize = 4;
 /// How long this replica denies its vote to a replica whose log contradicted its own.
-const DISPUTE: Duration = Duration::from_secs(10);
+const DISPUTE_DURATION: Duration = Duration::from_secs(10);
 
 /// The results of comparing this replica's log with the logs of its leaders.
 #[derive(Debug, Default)]
-pub(crate) struct Prefix {
+pub(crate) struct LogMatcher {
     matched: Vec<(Member, Term)>,
     /// The leaders whose logs contradict this log, and when that was last detected.
     disputed: BTreeMap<ReplicaId, Time>,
     /// The recipient and time of the last request for a log summary.
-    asked: Option<(ReplicaId, Time)>,
+    last_request: Option<(ReplicaId, Time)>,
     /// The last term whose first entry this replica has marked.
-    marked: Term,
+    marked_term: Term,
 }
 
-impl Prefix {
+impl LogMatcher {
     fn note_match(&mut self, leader: Member, term: Term) {
         if self.matched.len() == MATCHED_MAX {
             self.matched.remove(0);
@@ -65,7 +65,7 @@ impl Prefix {
 
     /// Expires old disputes.
     pub fn tick(&mut self, now: Time) {
-        self.disputed.retain(|_, at| now.since(*at) < DISPUTE);
+        self.disputed.retain(|_, at| now.since(*at) < DISPUTE_DURATION);
     }
 
     /// Returns whether a message may be stepped into raft-rs. If the sender is a leader whose log has not been compared yet, requests its log summary.
@@ -96,9 +96,10 @@ impl Prefix {
                     return true;
                 }
                 let is_recent = |(of, at)| of == sender && turn.now.since(at) < turn.settings.tick;
-                if !self.asked.is_some_and(is_recent) {
-                    self.asked = Some((sender, turn.now));
-                    let message = PeerMessage::OutlineRequest { group: raft.group, from: raft.id };
+                if !self.last_request.is_some_and(is_recent) {
+                    self.last_request = Some((sender, turn.now));
+                    let message =
+                        PeerMessage::LogSummaryRequest { group: raft.group, from: raft.id };
                     turn.effects.push(Effect::Send { to: from, message });
                 }
                 false
@@ -108,12 +109,12 @@ impl Prefix {
     }
 
     /// Marks a new leader's first entry with its incarnation, and sends the log summary to the other members. Must run before raft-rs returns that entry in a `Ready`.
-    pub fn begin_tenure<R>(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
+    pub fn mark_term_start<R>(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
         let term = raft.term();
-        if !raft.is_leader() || self.marked == term {
+        if !raft.is_leader() || self.marked_term == term {
             return;
         }
-        self.marked = term;
+        self.marked_term = term;
         if turn.level < Level::LOG_COMPARISON {
             return;
         }
@@ -121,7 +122,7 @@ impl Prefix {
         let unstable =
             inner.r.raft_log.unstable.entries.iter_mut().find(|it| it.term == term.get());
         let Some(first) = unstable else { return };
-        let (index, context) = (first.index, Tenure::context(turn.incarnation.id));
+        let (index, context) = (first.index, TermRange::context(turn.incarnation.id));
         first.context = context.clone();
         let sent = inner.msgs.iter_mut().flat_map(|message| message.mut_entries().iter_mut());
         for entry in sent.filter(|entry| entry.index == index && entry.term == term.get()) {
@@ -130,60 +131,60 @@ impl Prefix {
         // A sole voter becomes leader before its term is durable, so it sends nothing yet. Its learners request the summary later.
         if raft.log().progress.term == term {
             for member in raft.configuration().members.iter().filter(|it| it.replica != raft.id) {
-                self.send_outline(raft, member.node, member.replica, turn);
+                self.send_log_summary(raft, member.node, member.replica, turn);
             }
         }
     }
 
     /// Responds to a request for this leader's log summary. The leader's vote must be durable.
-    pub fn outline_requested<R>(
+    pub fn log_summary_requested<R>(
         &self,
         raft: &RaftGroup,
         from: NodeId,
         replica: ReplicaId,
         turn: &mut Turn<'_, R>,
     ) {
-        let is_marked = self.marked == raft.term();
-        if !raft.is_leader() || !is_marked || !raft.may_speak_for(from, replica) {
+        let is_marked = self.marked_term == raft.term();
+        if !raft.is_leader() || !is_marked || !raft.may_send_as(from, replica) {
             return;
         }
-        self.send_outline(raft, from, replica, turn);
+        self.send_log_summary(raft, from, replica, turn);
     }
 
-    fn send_outline<R>(
+    fn send_log_summary<R>(
         &self,
         raft: &RaftGroup,
         node: NodeId,
         to: ReplicaId,
         turn: &mut Turn<'_, R>,
     ) {
-        let (group, from, outline) = (raft.group, raft.id, outline(raft));
-        let message = PeerMessage::Outline { group, from, to, outline };
+        let (group, from, log_summary) = (raft.group, raft.id, log_summary(raft));
+        let message = PeerMessage::LogSummary { group, from, to, log_summary };
         turn.effects.push(Effect::Send { to: node, message });
     }
 
     /// Compares this log with a leader's. Returns whether this replica must be set aside.
-    pub fn outline_arrived<R>(
+    pub fn log_summary_arrived<R>(
         &mut self,
         raft: &RaftGroup,
         leadership: &Leadership<R>,
         leader: Member,
-        theirs: &Outline,
+        leader_summary: &LogSummary,
         turn: &Turn<'_, R>,
     ) -> bool {
-        let is_known = self.matched.contains(&(leader, theirs.term));
+        let is_known = self.matched.contains(&(leader, leader_summary.term));
         // While a snapshot waits to be installed, the local summary still describes the log that it replaces.
         if is_known || raft.is_set_aside() || raft.raw.raft.snap().is_some() {
             return false;
         }
-        if turn.faults.logs_not_compared() || !outline(raft).contradicts(theirs) {
-            self.note_match(leader, theirs.term);
+        if turn.faults.logs_not_compared() || !log_summary(raft).contradicts(leader_summary) {
+            self.note_match(leader, leader_summary.term);
             self.disputed.remove(&leader.replica);
             return false;
         }
         // A leader without a majority may be the replica that has diverged.
-        let is_led = raft.leads_with_authority() || leadership.has_heard_lately(turn);
-        if theirs.has_authority() && !is_led {
+        let has_leader = raft.is_established_leader() || leadership.has_recent_leader(turn);
+        if leader_summary.has_authority() && !has_leader {
             self.disputed.clear();
             return true;
         }
@@ -203,35 +204,37 @@ impl Prefix {
 }
 
 /// Returns the summary of this log, including raft-rs's unstable entries.
-fn outline(raft: &RaftGroup) -> Outline {
+fn log_summary(raft: &RaftGroup) -> LogSummary {
     let (log, raft_log) = (raft.log(), &raft.raw.raft.raft_log);
     let (record, unstable) = (&log.record, &raft_log.unstable);
     let known_from =
-        record.tenures.first().map_or(log.progress.applied.index.next(), |it| it.first);
+        record.term_ranges.first().map_or(log.progress.applied.index.next(), |it| it.first);
     let unmarked = std::iter::once(&record.truncated).chain(&record.terms);
     let unmarked = unmarked.filter(|run| run.index > LogIndex(0) && run.index < known_from);
-    let unmarked = unmarked.map(|run| Tenure { first: run.index, term: run.term, mark: 0 });
+    let unmarked = unmarked.map(|run| TermRange { first: run.index, term: run.term, mark: 0 });
     let stable = log.unapplied_entries().take_while(|entry| entry.index < unstable.offset);
-    let unapplied = stable.chain(&unstable.entries).map(Tenure::begun_by);
-    let mut tenures: Vec<Tenure> =
-        unmarked.chain(record.tenures.iter().copied()).chain(unapplied).collect();
-    tenures.dedup_by_key(|tenure| tenure.term);
-    Outline {
+    let unapplied = stable.chain(&unstable.entries).map(TermRange::starting_at);
+    let mut term_ranges: Vec<TermRange> =
+        unmarked.chain(record.term_ranges.iter().copied()).chain(unapplied).collect();
+    term_ranges.dedup_by_key(|term_range| term_range.term);
+    LogSummary {
         term: raft.term(),
-        tenures,
+        term_ranges,
         commit: raft.committed(),
         last: LogIndex(raft_log.last_index()),
     }
 }
 
 /// Records the term range that an entry starts, if any. Must run before the applied index advances to the entry.
-pub(super) fn note_tenure(raft: &mut RaftGroup, entry: &Entry) {
+pub(super) fn note_term_range(raft: &mut RaftGroup, entry: &Entry) {
     let log = raft.raw.mut_store();
-    let (tenure, tenures) = (Tenure::begun_by(entry), &mut log.record.tenures);
-    if tenure.term == log.progress.applied.term || (tenure.mark == 0 && tenures.is_empty()) {
+    let (term_range, term_ranges) = (TermRange::starting_at(entry), &mut log.record.term_ranges);
+    if term_range.term == log.progress.applied.term
+        || (term_range.mark == 0 && term_ranges.is_empty())
+    {
         return;
     }
-    tenures.push(tenure);
-    tenures.drain(..tenures.len().saturating_sub(TENURES_MAX));
+    term_ranges.push(term_range);
+    term_ranges.drain(..term_ranges.len().saturating_sub(TERM_RANGES_MAX));
     raft.record_dirty = true;
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::cluster::{ClusterCommand, ClusterOutcome};
-use crate::event::{Effect, Reply, Steps};
+use crate::event::{CommitTimes, Effect, Reply};
 use crate::ids::{LogIndex, Term};
 use crate::partition::{Command, WriteOutcome};
 use crate::rejection::Rejection;
@@ -16,12 +16,12 @@ const COMMIT_TIMEOUTS: u32 = 5;
 
 /// A command for a partition or for group 0.
 #[derive(Debug)]
-pub(crate) enum Work {
+pub(crate) enum GroupCommand {
     Partition(Command),
     Cluster(ClusterCommand),
 }
 
-impl Work {
+impl GroupCommand {
     /// Returns whether the command is a client write.
     pub fn changes_keys(&self) -> bool {
         matches!(self, Self::Partition(command) if command.changes_keys())
@@ -66,9 +66,9 @@ pub(crate) enum Outcomes {
     /// One outcome per command of group 0.
     Cluster(Vec<ClusterOutcome>),
     /// A configuration change was applied.
-    Changed,
+    ConfigurationChanged,
     /// An empty entry, such as a new leader's first entry, or a rejected configuration change.
-    Nothing,
+    Empty,
 }
 
 impl Outcomes {
@@ -83,7 +83,7 @@ impl Outcomes {
                 let ClusterOutcome::Truncate(through) = outcome else { return None };
                 Some(*through)
             }),
-            Self::Changed | Self::Nothing => None,
+            Self::ConfigurationChanged | Self::Empty => None,
         }
     }
 }
@@ -126,15 +126,16 @@ impl<R> Proposals<R> {
         }
         let is_leaderless = self.leaderless_since.is_some_and(|since| now.since(since) >= timeout);
         let is_late = |since: Time| now.since(since) >= timeout * COMMIT_TIMEOUTS;
-        let is_open = |proposal: &Proposal<R>| proposal.index > raft.committed();
+        let is_uncommitted = |proposal: &Proposal<R>| proposal.index > raft.committed();
         let late = self.current.iter_mut().take_while(|it| it.synced.is_some_and(is_late));
-        for proposal in late.filter(|it| is_open(it)) {
+        for proposal in late.filter(|it| is_uncommitted(it)) {
             proposal.is_overdue = true;
             turn.reply_all(proposal.replies.drain(..).flatten(), &Reply::Unknown);
         }
         // A later term shows that an election is in progress, which slow disks can prolong.
         let is_abandoned = |proposal: &Proposal<R>| is_leaderless && proposal.term == raft.term();
-        let is_expired = |it: &mut Proposal<R>| is_open(it) && (is_abandoned(it) || is_late(it.at));
+        let is_expired =
+            |it: &mut Proposal<R>| is_uncommitted(it) && (is_abandoned(it) || is_late(it.at));
         for proposal in self.orphans.extract_if(.., is_expired) {
             turn.reply_all(proposal.replies.into_iter().flatten(), &Reply::Unknown);
         }
@@ -150,7 +151,7 @@ impl<R> Proposals<R> {
     ) {
         while self.current.front().is_some_and(|proposal| proposal.index <= index) {
             let proposal = self.current.pop_front().expect("the queue is not empty");
-            answer(proposal, index, term, outcomes, turn);
+            respond(proposal, index, term, outcomes, turn);
         }
         if self.orphans.is_empty() {
             return;
@@ -162,18 +163,18 @@ impl<R> Proposals<R> {
         self.orphans = orphans;
         let resolved: Vec<Proposal<R>> = resolved;
         for proposal in resolved {
-            answer(proposal, index, term, outcomes, turn);
+            respond(proposal, index, term, outcomes, turn);
         }
     }
 
     /// Responds with `Reply::Unknown` to the proposals up to `index`. A snapshot has replaced those entries, so this replica cannot learn their outcomes.
-    pub fn forget_through(&mut self, index: LogIndex, turn: &mut Turn<'_, R>) {
+    pub fn abandon_through(&mut self, index: LogIndex, turn: &mut Turn<'_, R>) {
         self.orphan_all();
-        let (gone, orphans) =
+        let (compacted, orphans) =
             std::mem::take(&mut self.orphans).into_iter().partition(|it| it.index <= index);
         self.orphans = orphans;
-        let gone: Vec<Proposal<R>> = gone;
-        for proposal in gone {
+        let compacted: Vec<Proposal<R>> = compacted;
+        for proposal in compacted {
             turn.reply_all(proposal.replies.into_iter().flatten(), &Reply::Unknown);
         }
     }
@@ -187,7 +188,7 @@ impl<R> Proposals<R> {
     }
 }
 
-fn answer<R>(
+fn respond<R>(
     proposal: Proposal<R>,
     index: LogIndex,
     term: Term,
@@ -195,12 +196,12 @@ fn answer<R>(
     turn: &mut Turn<'_, R>,
 ) {
     if proposal.term != term || proposal.index != index {
-        let overwritten = Reply::Refused(Rejection::Overwritten);
+        let overwritten = Reply::Rejected(Rejection::Overwritten);
         turn.reply_all(proposal.replies.into_iter().flatten(), &overwritten);
         return;
     }
     let synced = proposal.synced.unwrap_or(turn.now);
-    let steps = Some(Steps { proposed: proposal.at, synced, committed: turn.now });
+    let commit_times = Some(CommitTimes { proposed: proposal.at, synced, committed: turn.now });
     for (position, reply) in proposal.replies.into_iter().enumerate() {
         let Some(to) = reply else { continue };
         let reply = match outcomes {
@@ -210,9 +211,9 @@ fn answer<R>(
             Outcomes::Cluster(outcomes) => outcomes
                 .get(position)
                 .map_or(Reply::Unknown, |outcome| Reply::Cluster(outcome.clone())),
-            Outcomes::Changed => Reply::Done,
-            Outcomes::Nothing => Reply::Refused(Rejection::NotNow),
+            Outcomes::ConfigurationChanged => Reply::Done,
+            Outcomes::Empty => Reply::Rejected(Rejection::NotNow),
         };
-        turn.effects.push(Effect::Reply { to, reply, steps });
+        turn.effects.push(Effect::Reply { to, reply, commit_times });
     }
 }

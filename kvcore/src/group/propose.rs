@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::leadership::Leadership;
-use super::proposals::{Proposal, Proposals, Work};
+use super::proposals::{GroupCommand, Proposal, Proposals};
 use super::raft_group::RaftGroup;
 use super::snapshot::Transfers;
 use super::turn::Turn;
@@ -13,13 +13,13 @@ use crate::codec;
 use crate::event::Reply;
 use crate::ids::{LogIndex, ReplicaId};
 use crate::level::Level;
-use crate::message::DiskRoom;
-use crate::partition::{Command, Condition, EntryPayload, Room, Stamp, WriteOutcome};
+use crate::message::FreeSpace;
+use crate::partition::{Command, Condition, EntryPayload, EntryTime, SpaceNeed, WriteOutcome};
 use crate::rejection::Rejection;
 use crate::time::Time;
 
 /// Waiting commands count as large, and carry a truncation with them, from `log_truncate_bytes` divided by this.
-const LARGE_ENTRY_ONE_IN: u64 = 8;
+const LARGE_ENTRY_DIVISOR: u64 = 8;
 
 /// Queues and proposes the commands of one replica.
 #[derive(Debug)]
@@ -28,21 +28,21 @@ pub(crate) struct Proposer<R> {
     pub(super) proposals: Proposals<R>,
     /// The index of the truncation in flight. Cleared whenever an internal command is dropped, so that the truncation is proposed again.
     truncating: Option<LogIndex>,
-    graces: truncation::GracePeriods,
+    grace_periods: truncation::GracePeriods,
 }
 
 impl<R> Default for Proposer<R> {
     fn default() -> Self {
         let waiting = Waiting { commands: VecDeque::new(), not_before: Time::ZERO };
-        let (proposals, graces) = Default::default();
-        Self { waiting, proposals, truncating: None, graces }
+        let (proposals, grace_periods) = Default::default();
+        Self { waiting, proposals, truncating: None, grace_periods }
     }
 }
 
 /// The commands that will share the next entry, each with its reply handle if a client is waiting.
 #[derive(Debug)]
 struct Waiting<R> {
-    commands: VecDeque<(Work, Option<R>)>,
+    commands: VecDeque<(GroupCommand, Option<R>)>,
     /// Flow control holds the commands back until this time.
     not_before: Time,
 }
@@ -54,18 +54,18 @@ impl<R> Waiting<R> {
 
     /// Returns the total size of the partition commands.
     pub fn bytes(&self) -> u64 {
-        let size = |(work, _): &(Work, _)| match work {
-            Work::Partition(command) => command.size() as u64,
-            Work::Cluster(_) => 0,
+        let size = |(command, _): &(GroupCommand, _)| match command {
+            GroupCommand::Partition(command) => command.size() as u64,
+            GroupCommand::Cluster(_) => 0,
         };
         self.commands.iter().map(size).sum()
     }
 
     /// Whether any of the commands needs the partition's clock.
-    fn needs_time(&self, has_endings: bool) -> bool {
-        self.commands.iter().any(|(work, _)| match work {
-            Work::Partition(command) => command.needs_clock(has_endings),
-            Work::Cluster(_) => false,
+    fn needs_time(&self, has_expiring_rows: bool) -> bool {
+        self.commands.iter().any(|(command, _)| match command {
+            GroupCommand::Partition(command) => command.needs_clock(has_expiring_rows),
+            GroupCommand::Cluster(_) => false,
         })
     }
 }
@@ -77,7 +77,7 @@ impl<R> Proposer<R> {
     }
 
     /// Clears the truncation in flight after a snapshot has replaced the log.
-    pub fn forget_truncation(&mut self) {
+    pub fn clear_truncation(&mut self) {
         self.truncating = None;
     }
 
@@ -85,24 +85,24 @@ impl<R> Proposer<R> {
     pub fn submit(
         &mut self,
         raft: &RaftGroup,
-        work: Work,
+        command: GroupCommand,
         reply: Option<R>,
         turn: &mut Turn<'_, R>,
     ) {
-        let refusal = if !raft.is_leader() {
+        let rejection = if !raft.is_leader() {
             Some(turn.not_leader(raft.leader_node()))
         } else if !raft.may_serve(turn) {
             Some(turn.not_leader(None))
-        } else if let Some(refusal) = read_only(raft, &work, turn) {
-            Some(refusal)
-        } else if let Some(refusal) = room_missing(raft, &work, turn) {
-            Some(refusal)
+        } else if let Some(rejection) = reject_if_read_only(raft, &command, turn) {
+            Some(rejection)
+        } else if let Some(rejection) = reject_if_disk_full(raft, &command, turn) {
+            Some(rejection)
         } else if self.waiting.commands.len() >= turn.settings.proposals_per_group_max
-            || (self.proposals.is_stalled() && work.changes_keys())
+            || (self.proposals.is_stalled() && command.changes_keys())
         {
-            Some(Reply::Refused(Rejection::Overloaded))
+            Some(Reply::Rejected(Rejection::Overloaded))
         } else {
-            match throttle::admit(raft, &work, turn) {
+            match throttle::admit(raft, &command, turn) {
                 // Only the first waiting command sets the delay. Later commands are proposed with it, and delay the next batch instead.
                 Ok(at) if self.waiting.is_empty() => {
                     self.waiting.not_before = at;
@@ -111,33 +111,33 @@ impl<R> Proposer<R> {
                 Ok(_) => None,
                 // Nodes below level 7 cannot decode the `Throttled` variant.
                 Err(_) if turn.level < Level::FLOW_CONTROL => {
-                    Some(Reply::Refused(Rejection::Overloaded))
+                    Some(Reply::Rejected(Rejection::Overloaded))
                 }
-                Err(limit) => Some(Reply::Refused(Rejection::Throttled(limit))),
+                Err(limit) => Some(Reply::Rejected(Rejection::Throttled(limit))),
             }
         };
-        match (refusal, reply) {
-            (None, reply) if turn.faults.batches_apart() => self.submit_apart(work, reply),
-            (None, reply) => self.waiting.commands.push_back((work, reply)),
-            (Some(refusal), Some(to)) => turn.reply(to, refusal),
+        match (rejection, reply) {
+            (None, reply) if turn.faults.batches_apart() => self.submit_split(command, reply),
+            (None, reply) => self.waiting.commands.push_back((command, reply)),
+            (Some(rejection), Some(to)) => turn.reply(to, rejection),
             (Some(_), None) => self.truncating = None,
         }
     }
 
     /// Injected fault: splits a conditional batch into one batch per write.
-    fn submit_apart(&mut self, work: Work, mut reply: Option<R>) {
-        let mut works = match work {
-            Work::Partition(Command::Batch(writes))
+    fn submit_split(&mut self, command: GroupCommand, mut reply: Option<R>) {
+        let mut parts = match command {
+            GroupCommand::Partition(Command::Batch(writes))
                 if writes.iter().any(|write| write.condition != Condition::Always) =>
             {
-                let alone = |write| Work::Partition(Command::Batch(vec![write]));
-                writes.into_iter().map(alone).collect()
+                let single = |write| GroupCommand::Partition(Command::Batch(vec![write]));
+                writes.into_iter().map(single).collect()
             }
             other => vec![other],
         };
-        let last = works.pop();
-        self.waiting.commands.extend(works.into_iter().map(|work| (work, None)));
-        self.waiting.commands.extend(last.map(|work| (work, reply.take())));
+        let last = parts.pop();
+        self.waiting.commands.extend(parts.into_iter().map(|command| (command, None)));
+        self.waiting.commands.extend(last.map(|command| (command, reply.take())));
     }
 
     /// Proposes the waiting commands, batched into entries.
@@ -152,31 +152,33 @@ impl<R> Proposer<R> {
             return;
         }
         if !raft.is_leader() || !raft.may_serve(turn) {
-            self.refuse_waiting(raft, turn);
+            self.reject_waiting(raft, turn);
             return;
         }
         // Propose up to one tick early, because the next check may be a tick away.
         if self.waiting.not_before > turn.now + turn.settings.tick {
             return;
         }
-        let stamp = raft.stamp(turn);
-        let has_endings = raft.log().progress.state.has_endings();
-        if stamp.is_none() && self.waiting.needs_time(has_endings) {
+        let entry_time = raft.entry_time(turn);
+        let has_expiring_rows = raft.log().progress.state.has_expiring_rows();
+        if entry_time.is_none() && self.waiting.needs_time(has_expiring_rows) {
             // A new leader learns the clocks of most voters within two heartbeats.
             return;
         }
-        self.truncate_beside_large_commands(raft, transfers, turn);
+        self.piggyback_truncation(raft, transfers, turn);
         while !self.waiting.commands.is_empty() {
             let bytes_max = turn.settings.entry_bytes_max;
-            let (data, replies) = self.next_payload(raft, bytes_max, stamp.unwrap_or_default());
+            let (data, replies) =
+                self.next_payload(raft, bytes_max, entry_time.unwrap_or_default());
             match raft.raw.propose(Vec::new(), data) {
                 Ok(()) => {
-                    raft.stamped = stamp.map(|it| (it, raft.term(), turn.now)).or(raft.stamped);
+                    raft.proposed_time =
+                        entry_time.map(|it| (it, raft.term(), turn.now)).or(raft.proposed_time);
                     self.note_proposal(raft, replies, turn.now);
                 }
                 Err(_) => {
                     self.truncating = None;
-                    let overloaded = Reply::Refused(Rejection::Overloaded);
+                    let overloaded = Reply::Rejected(Rejection::Overloaded);
                     turn.reply_all(replies.into_iter().flatten(), &overloaded);
                 }
             }
@@ -191,25 +193,25 @@ impl<R> Proposer<R> {
     }
 
     /// Responds with `NotLeader` to all waiting commands. None of them was proposed.
-    pub fn refuse_waiting(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
-        let elsewhere = turn.not_leader(raft.leader_node());
+    pub fn reject_waiting(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        let not_leader = turn.not_leader(raft.leader_node());
         self.truncating = None;
         let waiting = std::mem::take(&mut self.waiting.commands);
-        turn.reply_all(waiting.into_iter().filter_map(|(_, reply)| reply), &elsewhere);
+        turn.reply_all(waiting.into_iter().filter_map(|(_, reply)| reply), &not_leader);
     }
 
     fn next_payload(
         &mut self,
         raft: &RaftGroup,
         bytes_max: usize,
-        Stamp { clock_ms, ahead_ms }: Stamp,
+        EntryTime { clock_ms, ahead_ms }: EntryTime,
     ) -> (Vec<u8>, Vec<Option<R>>) {
         let mut replies = Vec::new();
         match raft.group.partition() {
             None => {
                 let mut commands = Vec::new();
                 while let Some((work, reply)) = self.waiting.commands.pop_front() {
-                    if let Work::Cluster(command) = work {
+                    if let GroupCommand::Cluster(command) = work {
                         commands.push(command);
                         replies.push(reply);
                     }
@@ -222,15 +224,15 @@ impl<R> Proposer<R> {
                 let ahead_ms =
                     ahead_ms + raft.log().progress.state.clock_ms.saturating_sub(clock_ms);
                 let mut bytes = 0;
-                while let Some((work, reply)) = self.waiting.commands.pop_front() {
-                    let Work::Partition(mut command) = work else { continue };
+                while let Some((command, reply)) = self.waiting.commands.pop_front() {
+                    let GroupCommand::Partition(mut command) = command else { continue };
                     let size = command.size();
                     if bytes + size > bytes_max && !payload.commands.is_empty() {
-                        self.waiting.commands.push_front((Work::Partition(command), reply));
+                        self.waiting.commands.push_front((GroupCommand::Partition(command), reply));
                         break;
                     }
                     bytes += size;
-                    command.taken_later(ahead_ms);
+                    command.shift_received_time(ahead_ms);
                     payload.commands.push(command);
                     replies.push(reply);
                 }
@@ -241,8 +243,8 @@ impl<R> Proposer<R> {
 
     /// Submits a command that only logs the time, if that is due and no other command is waiting.
     pub fn propose_time(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
-        if !self.has_waiting() && raft.is_stamp_due(turn) {
-            self.submit(raft, Work::Partition(Command::Tick), None, turn);
+        if !self.has_waiting() && raft.is_time_entry_due(turn) {
+            self.submit(raft, GroupCommand::Partition(Command::Tick), None, turn);
         }
     }
 
@@ -253,24 +255,24 @@ impl<R> Proposer<R> {
         transfers: &mut Transfers,
         turn: &mut Turn<'_, R>,
     ) {
-        self.truncate_from(raft, transfers, turn.settings.log_truncate_bytes, turn);
+        self.truncate_if_at_least(raft, transfers, turn.settings.log_truncate_bytes, turn);
     }
 
     /// Adds a truncation to the waiting commands if they are large. The extra command is cheap, and entries that are still in the log at a memtable flush are written to disk a second time.
-    pub fn truncate_beside_large_commands(
+    pub fn piggyback_truncation(
         &mut self,
         raft: &RaftGroup,
         transfers: &mut Transfers,
         turn: &mut Turn<'_, R>,
     ) {
-        let large = turn.settings.log_truncate_bytes / LARGE_ENTRY_ONE_IN;
+        let large = turn.settings.log_truncate_bytes / LARGE_ENTRY_DIVISOR;
         if self.waiting.bytes() >= large {
-            self.truncate_from(raft, transfers, large, turn);
+            self.truncate_if_at_least(raft, transfers, large, turn);
         }
     }
 
     /// Submits a truncation if the log has at least `bytes_min` bytes.
-    fn truncate_from(
+    fn truncate_if_at_least(
         &mut self,
         raft: &RaftGroup,
         transfers: &mut Transfers,
@@ -278,28 +280,32 @@ impl<R> Proposer<R> {
         turn: &mut Turn<'_, R>,
     ) {
         if !raft.is_leader() || raft.log().progress.log_bytes < bytes_min {
-            self.graces.clear();
+            self.grace_periods.clear();
             return;
         }
         if self.truncating.is_some_and(|through| through > raft.log().record.truncated.index) {
             return;
         }
-        let through = truncation::through(raft, transfers, &mut self.graces, turn);
+        let through = truncation::truncation_index(raft, transfers, &mut self.grace_periods, turn);
         if through <= raft.log().record.truncated.index {
             return;
         }
         self.truncating = Some(through);
-        let work = match raft.group.partition() {
-            None => Work::Cluster(ClusterCommand::Truncate { through }),
-            Some(_) => Work::Partition(Command::Truncate { through }),
+        let command = match raft.group.partition() {
+            None => GroupCommand::Cluster(ClusterCommand::Truncate { through }),
+            Some(_) => GroupCommand::Partition(Command::Truncate { through }),
         };
-        self.submit(raft, work, None, turn);
+        self.submit(raft, command, None, turn);
     }
 }
 
 /// Rejects client writes while the partition is read-only, so that they do not fill its log. Writes that are already in the log are rejected when they are applied.
-fn read_only<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<Reply> {
-    let Work::Partition(command) = work else { return None };
+fn reject_if_read_only<R>(
+    raft: &RaftGroup,
+    command: &GroupCommand,
+    turn: &Turn<'_, R>,
+) -> Option<Reply> {
+    let GroupCommand::Partition(command) = command else { return None };
     let state = &raft.log().progress.state;
     state.read_only_until(0)?;
     let until_ms = state.read_only_until(raft.partition_ms(turn))?;
@@ -307,27 +313,32 @@ fn read_only<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<Rep
 }
 
 /// Rejects a command if the voters' disks lack space for it. New values need a majority of disks that are not below their reserve. A delete frees space, so it may use half of the reserve.
-fn room_missing<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<Reply> {
-    let worst = match work {
-        Work::Partition(command) => match command.room()? {
-            Room::ForValues => DiskRoom::Enough,
-            Room::ToMakeRoom => DiskRoom::Low,
+fn reject_if_disk_full<R>(
+    raft: &RaftGroup,
+    command: &GroupCommand,
+    turn: &Turn<'_, R>,
+) -> Option<Reply> {
+    let worst_allowed = match command {
+        GroupCommand::Partition(command) => match command.space_need()? {
+            SpaceNeed::ForValues => FreeSpace::Enough,
+            SpaceNeed::ToFreeSpace => FreeSpace::Low,
         },
-        Work::Cluster(_) => return None,
+        GroupCommand::Cluster(_) => return None,
     };
-    let rooms = &turn.rooms;
+    let free_space = &turn.free_space;
     if turn.level < Level::DISK_REPORTS {
-        return (rooms.here > worst).then_some(Reply::Refused(Rejection::DiskFull));
+        return (free_space.local > worst_allowed).then_some(Reply::Rejected(Rejection::DiskFull));
     }
     let configuration = raft.configuration();
-    let has_room =
-        |id: &&ReplicaId| configuration.node_of(**id).is_some_and(|node| rooms.of(node) <= worst);
+    let has_space = |id: &&ReplicaId| {
+        configuration.node_of(**id).is_some_and(|node| free_space.of(node) <= worst_allowed)
+    };
     let voters = &configuration.voters;
-    if voters.iter().filter(has_room).count() <= voters.len() / 2 {
-        return Some(Reply::Refused(Rejection::DiskFull));
+    if voters.iter().filter(has_space).count() <= voters.len() / 2 {
+        return Some(Reply::Rejected(Rejection::DiskFull));
     }
     // If the local disk is full, another node is about to take over the leadership.
-    (rooms.here == DiskRoom::Full).then_some(turn.not_leader(None))
+    (free_space.local == FreeSpace::Full).then_some(turn.not_leader(None))
 }
 
 #[cfg(test)]
@@ -335,11 +346,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_condition_waits_for_the_clock_where_values_expire() {
-        let needs_time = |condition, has_endings| {
-            let work = Work::Partition(Command::Delete { key: "k".into(), condition });
-            Waiting::<()> { commands: [(work, None)].into(), not_before: Time::ZERO }
-                .needs_time(has_endings)
+    fn a_condition_needs_the_time_if_keys_can_expire() {
+        let needs_time = |condition, has_expiring_rows| {
+            let command = GroupCommand::Partition(Command::Delete { key: "k".into(), condition });
+            Waiting::<()> { commands: [(command, None)].into(), not_before: Time::ZERO }
+                .needs_time(has_expiring_rows)
         };
         assert!(needs_time(Condition::Absent, true));
         assert!(!needs_time(Condition::Absent, false) && !needs_time(Condition::Always, true));

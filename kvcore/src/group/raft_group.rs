@@ -15,7 +15,7 @@ use super::turn::Turn;
 use crate::configuration::Configuration;
 use crate::event::Effect;
 use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Term};
-use crate::partition::Stamp;
+use crate::partition::EntryTime;
 use crate::read_gate::ReadGate;
 use crate::settings::{BEHIND_BYTES, Settings};
 use crate::storage::{BootReplica, StoreError, WriteOp};
@@ -27,7 +27,7 @@ pub(crate) const RANK_MAX: u8 = 7;
 /// The limit on tracked senders per replica, which exceeds the size of any configuration.
 const SENDERS_MAX: usize = 16;
 /// A follower counts as alive for this long after a response: five heartbeats. Scaled with the election timeout.
-pub(crate) const HEARD_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const LIVENESS_WINDOW: Duration = Duration::from_secs(1);
 
 /// The Raft state of one replica.
 pub(crate) struct RaftGroup {
@@ -39,16 +39,16 @@ pub(crate) struct RaftGroup {
     pub(super) record_dirty: bool,
     pub(super) progress_dirty: bool,
     /// The last entry time that this replica proposed as leader, with the term and the local time of the proposal.
-    pub(super) stamped: Option<(Stamp, Term, Time)>,
-    condition: Condition,
+    pub(super) proposed_time: Option<(EntryTime, Term, Time)>,
+    health: DataHealth,
     /// The nodes of replicas that have sent messages but are not in the local configuration yet.
     senders: BTreeMap<ReplicaId, NodeId>,
     /// Until when each other replica counts as alive. raft-rs's `recent_active` is unsuitable, because every quorum check resets it until the next response.
-    heard: BTreeMap<ReplicaId, Time>,
+    alive_until: BTreeMap<ReplicaId, Time>,
 }
 
 /// The node-wide inputs for starting a replica.
-pub(crate) struct Origin<'a> {
+pub(crate) struct BootContext<'a> {
     pub now: Time,
     pub settings: &'a Settings,
     pub logger: &'a slog::Logger,
@@ -56,19 +56,19 @@ pub(crate) struct Origin<'a> {
 
 /// The health of a replica's stored data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Condition {
+enum DataHealth {
     /// No problem is known.
     #[default]
-    Sound,
+    Healthy,
     /// Some data is unreadable or untrustworthy. The replica stops applying and serving, transfers its leadership, and requests a snapshot. Its log and votes are in other files and remain valid.
     Damaged,
     /// The log lacks entries up to this index that the node had acknowledged. The replica must not vote again.
-    Forgetful(LogIndex),
+    LostEntries(LogIndex),
 }
 
 /// Statistics on a group's voters.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Voters {
+pub(crate) struct VoterStats {
     /// The number of voters that are alive and caught up.
     pub healthy: usize,
     /// The total number of log entries that the voters lack.
@@ -77,8 +77,8 @@ pub(crate) struct Voters {
 
 impl RaftGroup {
     /// Starts raft-rs from the persisted state.
-    pub(super) fn new(boot: BootReplica, gate: ReadGate, origin: &Origin<'_>) -> Self {
-        let Origin { settings, logger, .. } = *origin;
+    pub(super) fn new(boot: BootReplica, gate: ReadGate, context: &BootContext<'_>) -> Self {
+        let BootContext { settings, logger, .. } = *context;
         let BootReplica { group, record, progress, tail, .. } = boot;
         let id = record.replica;
         let generation = record.generation;
@@ -116,10 +116,10 @@ impl RaftGroup {
             gate: Arc::new(gate),
             record_dirty: false,
             progress_dirty: false,
-            stamped: None,
-            condition: Condition::Sound,
+            proposed_time: None,
+            health: DataHealth::Healthy,
             senders: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            alive_until: BTreeMap::new(),
         }
     }
 
@@ -134,18 +134,18 @@ impl RaftGroup {
     }
 
     /// Records a follower's response to this leader.
-    pub fn note_heard<R>(&mut self, follower: ReplicaId, turn: &Turn<'_, R>) {
-        let until = self.heard.entry(follower).or_default();
-        *until = (turn.now + turn.settings.scaled(HEARD_WITHIN)).max(*until);
+    pub fn note_alive<R>(&mut self, follower: ReplicaId, turn: &Turn<'_, R>) {
+        let until = self.alive_until.entry(follower).or_default();
+        *until = (turn.now + turn.settings.scaled(LIVENESS_WINDOW)).max(*until);
     }
 
-    pub fn note_heard_until(&mut self, follower: ReplicaId, until: Time) {
-        self.heard.insert(follower, until);
+    pub fn set_alive_until(&mut self, follower: ReplicaId, until: Time) {
+        self.alive_until.insert(follower, until);
     }
 
     /// Marks the data as unreadable or untrustworthy, and closes the read gate.
     pub fn mark_damaged(&mut self) {
-        self.condition = Condition::Damaged;
+        self.health = DataHealth::Damaged;
         self.gate.close();
     }
 
@@ -185,7 +185,7 @@ impl RaftGroup {
     }
 
     /// Returns whether `node` may send messages as `replica`. It may unless the configuration places the replica on another node.
-    pub fn may_speak_for(&self, node: NodeId, replica: ReplicaId) -> bool {
+    pub fn may_send_as(&self, node: NodeId, replica: ReplicaId) -> bool {
         self.configuration().node_of(replica).is_none_or(|known| known == node)
     }
 
@@ -194,7 +194,7 @@ impl RaftGroup {
     }
 
     /// Returns whether this replica leads and has committed an entry of its own term. Its commit index then covers everything that earlier leaders committed.
-    pub fn leads_with_authority(&self) -> bool {
+    pub fn is_established_leader(&self) -> bool {
         self.is_leader() && self.raw.raft.commit_to_current_term()
     }
 
@@ -229,7 +229,7 @@ impl RaftGroup {
 
     /// Returns whether the data is damaged, in which case another replica should lead.
     pub fn is_damaged(&self) -> bool {
-        self.condition == Condition::Damaged
+        self.health == DataHealth::Damaged
     }
 
     /// Returns whether the replica was set aside because its log contradicts its leader's.
@@ -238,7 +238,7 @@ impl RaftGroup {
     }
 
     /// Returns whether the message is a heartbeat that commits entries beyond the local log. A leader sends such a commit index only if this replica has acknowledged those entries.
-    pub fn is_counted_on(&self, message: &Message) -> bool {
+    pub fn commits_beyond_log(&self, message: &Message) -> bool {
         let inner = &self.raw.raft;
         message.get_msg_type() == MessageType::MsgHeartbeat
             && message.term >= inner.term
@@ -248,17 +248,17 @@ impl RaftGroup {
     /// Returns whether a heartbeat shows that acknowledged entries were lost, and records the loss.
     ///
     /// Entries can be lost only before the process starts. Once the log is confirmed, `check_message` therefore rejects such a heartbeat as invalid.
-    pub fn has_forgotten(&mut self, message: &Message) -> bool {
-        let has_forgotten = self.is_counted_on(message);
-        if has_forgotten {
-            self.condition = Condition::Forgetful(LogIndex(message.commit));
+    pub fn has_lost_entries(&mut self, message: &Message) -> bool {
+        let has_lost_entries = self.commits_beyond_log(message);
+        if has_lost_entries {
+            self.health = DataHealth::LostEntries(LogIndex(message.commit));
         }
-        has_forgotten
+        has_lost_entries
     }
 
     /// Returns an error if the log has lost acknowledged entries.
-    pub fn check_memory(&self) -> Result<(), StoreError> {
-        let Condition::Forgetful(confirmed) = self.condition else { return Ok(()) };
+    pub fn check_lost_entries(&self) -> Result<(), StoreError> {
+        let DataHealth::LostEntries(confirmed) = self.health else { return Ok(()) };
         let last = self.raw.raft.raft_log.last_index();
         let whose = match self.group.partition() {
             Some(partition) => format!("partition {partition}"),
@@ -270,7 +270,7 @@ impl RaftGroup {
              start the node with a new, empty data directory, then replace the old node with \
              `kvctl replace`"
         );
-        Err(StoreError { what: StoreError::FORGOTTEN, reason })
+        Err(StoreError { what: StoreError::LOST_ENTRIES, reason })
     }
 
     /// Requests a snapshot from the leader if the data is damaged. Called repeatedly until the snapshot arrives.
@@ -284,27 +284,27 @@ impl RaftGroup {
     /// Clears the damage after a snapshot has replaced all data.
     pub fn data_replaced<R>(&mut self, turn: &mut Turn<'_, R>) {
         if self.is_damaged() {
-            self.condition = Condition::Sound;
+            self.health = DataHealth::Healthy;
             turn.effects.push(Effect::DataReplaced { group: self.group });
         }
     }
 
     /// Returns whether a follower has responded to this leader recently.
-    pub fn is_heard(&self, replica: ReplicaId, now: Time) -> bool {
-        self.heard.get(&replica).is_some_and(|until| now < *until)
+    pub fn is_alive(&self, replica: ReplicaId, now: Time) -> bool {
+        self.alive_until.get(&replica).is_some_and(|until| now < *until)
     }
 
     /// Returns whether a follower lacks more than `BEHIND_BYTES` of committed entries, estimated from the average entry size.
-    pub fn lacks_much(&self, replica: ReplicaId) -> bool {
+    pub fn is_far_behind(&self, replica: ReplicaId) -> bool {
         let log = self.log();
         let entries = log.last().get().saturating_sub(log.record.truncated.index.get());
         let matched = self.raw.raft.prs().get(replica.get()).map_or(0, |it| it.matched);
-        let lacks = self.committed().get().saturating_sub(matched);
-        lacks.saturating_mul(log.progress.log_bytes / entries.max(1)) > BEHIND_BYTES
+        let lag = self.committed().get().saturating_sub(matched);
+        lag.saturating_mul(log.progress.log_bytes / entries.max(1)) > BEHIND_BYTES
     }
 
     /// Returns the last applied index that all followers have. On a follower, returns the applied index.
-    pub fn had_by_all(&self) -> LogIndex {
+    pub fn fully_replicated_index(&self) -> LogIndex {
         let applied = self.log().progress.applied.index;
         let tracked = self.is_leader().then(|| self.raw.raft.prs().iter()).into_iter().flatten();
         tracked.map(|(_, it)| LogIndex(it.matched)).fold(applied, LogIndex::min)
@@ -326,18 +326,18 @@ impl RaftGroup {
     }
 
     /// Returns the voter statistics, which the node sums over its groups.
-    pub fn voters_at_a_glance(&self, is_fit: impl Fn(NodeId) -> bool, now: Time) -> Voters {
+    pub fn voter_stats(&self, is_healthy: impl Fn(NodeId) -> bool, now: Time) -> VoterStats {
         let last = self.raw.raft.raft_log.last_index();
-        let mut voters = Voters::default();
+        let mut voters = VoterStats::default();
         let configuration = self.configuration();
         for member in configuration.members.iter().filter(|it| configuration.is_voter(it.replica)) {
             let progress = self.raw.raft.prs().get(member.replica.get());
-            let lacks = progress.map_or(last, |it| last.saturating_sub(it.matched));
-            let lives = member.replica == self.id
-                || (self.is_heard(member.replica, now) && is_fit(member.node));
-            let healthy = lives && lacks <= migration::LAG_MAX && !self.lacks_much(member.replica);
+            let lag = progress.map_or(last, |it| last.saturating_sub(it.matched));
+            let is_up = member.replica == self.id
+                || (self.is_alive(member.replica, now) && is_healthy(member.node));
+            let healthy = is_up && lag <= migration::LAG_MAX && !self.is_far_behind(member.replica);
             voters.healthy += usize::from(healthy);
-            voters.backlog += if member.replica == self.id { 0 } else { lacks };
+            voters.backlog += if member.replica == self.id { 0 } else { lag };
         }
         voters
     }
@@ -351,7 +351,7 @@ impl RaftGroup {
     }
 
     /// Returns whether `receiver` is a partition's learner in the `Replicate` state. It counts toward no quorum, and raft-rs pipelines its appends.
-    pub fn follows_as_learner(&self, receiver: ReplicaId) -> bool {
+    pub fn is_replicating_learner(&self, receiver: ReplicaId) -> bool {
         let progress = self.raw.raft.prs().get(receiver.get());
         self.group != GroupId::CLUSTER
             && self.configuration().learners.contains(&receiver)
@@ -359,14 +359,14 @@ impl RaftGroup {
     }
 
     /// Sends the appends that are held for this group's learners.
-    pub fn hurry_learners<R>(&self, turn: &mut Turn<'_, R>) {
+    pub fn flush_learner_batches<R>(&self, turn: &mut Turn<'_, R>) {
         for node in self.configuration().members.iter().map(|member| member.node) {
-            turn.learner_mail.release_group(node, self.group, turn.effects);
+            turn.learner_batches.release_group(node, self.group, turn.effects);
         }
     }
 
     /// Resets the progress of a node's replicas after an operator has chosen another clone of its data directory. The clone is merely behind, and must not appear to have lost the entries that the previous one acknowledged.
-    pub fn forget_acknowledged(&mut self, node: NodeId) {
+    pub fn reset_progress(&mut self, node: NodeId) {
         let members = self.configuration().members.iter();
         let replicas: Vec<u64> =
             members.filter(|it| it.node == node).map(|it| it.replica.get()).collect();
@@ -396,7 +396,7 @@ impl RaftGroup {
         }
     }
 
-    pub fn sweep<R>(&self, generation: Generation, turn: &mut Turn<'_, R>) {
+    pub fn sweep_generation<R>(&self, generation: Generation, turn: &mut Turn<'_, R>) {
         if let Some(partition) = self.group.partition() {
             turn.effects.push(Effect::SweepGeneration { partition, generation });
         }

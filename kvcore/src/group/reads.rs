@@ -57,7 +57,7 @@ impl<R> Reads<R> {
             let leader = if raft.is_leader() { None } else { raft.leader_node() };
             turn.reply(reply, turn.not_leader(leader));
         } else if self.waiting.len() >= turn.settings.reads_per_group_max {
-            turn.reply(reply, Reply::Refused(Rejection::Overloaded));
+            turn.reply(reply, Reply::Rejected(Rejection::Overloaded));
         } else {
             self.waiting.push(reply);
         }
@@ -73,7 +73,7 @@ impl<R> Reads<R> {
     /// Waits until the leader has committed an entry of its own term, because raft-rs drops earlier ReadIndex requests. A context is never reused.
     pub fn start_round(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
         if raft.is_leader() && !raft.may_serve(turn) {
-            self.refuse(raft, turn);
+            self.reject(raft, turn);
             return;
         }
         let wanted = self.renewal_wanted || !self.waiting.is_empty();
@@ -162,21 +162,21 @@ impl<R> Reads<R> {
     }
 
     /// Responds with `NotLeader` to all unconfirmed reads. Confirmed reads stay valid after a leader change, so they are kept.
-    pub fn refuse(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+    pub fn reject(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         self.renewal_wanted = false;
         let leader = if raft.is_leader() { None } else { raft.leader_node() };
-        let elsewhere = turn.not_leader(leader);
+        let not_leader = turn.not_leader(leader);
         let round = self.round.take().map(|round| round.reads).unwrap_or_default();
         let waiting = std::mem::take(&mut self.waiting);
-        turn.reply_all(round.into_iter().chain(waiting), &elsewhere);
+        turn.reply_all(round.into_iter().chain(waiting), &not_leader);
     }
 
     /// Responds with `NotLeader` to all reads, because the replica is stopping.
     pub fn abandon(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
-        self.refuse(raft, turn);
-        let elsewhere = turn.not_leader(None);
+        self.reject(raft, turn);
+        let not_leader = turn.not_leader(None);
         for (_, reads) in std::mem::take(&mut self.confirmed) {
-            turn.reply_all(reads, &elsewhere);
+            turn.reply_all(reads, &not_leader);
         }
     }
 }

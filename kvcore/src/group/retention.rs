@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::proposals::Work;
+use super::proposals::GroupCommand;
 use super::propose::Proposer;
 use super::raft_group::RaftGroup;
 use super::turn::Turn;
@@ -10,19 +10,19 @@ use crate::partition::Command;
 use crate::time::Time;
 
 /// A command that has not been applied within this time is considered lost in a leader change.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks the removal of a partition's events.
 #[derive(Debug, Default)]
 pub(crate) struct EventRetention {
     /// When the `TrimEvents` command in flight was submitted.
-    forgetting_since: Option<Time>,
+    trimming_since: Option<Time>,
 }
 
 impl EventRetention {
     /// Records that the command was applied.
-    pub fn forgotten(&mut self) {
-        self.forgetting_since = None;
+    pub fn note_trimmed(&mut self) {
+        self.trimming_since = None;
     }
 
     /// Submits a `TrimEvents` command if there are events to remove and no such command is in flight.
@@ -33,12 +33,13 @@ impl EventRetention {
         turn: &mut Turn<'_, R>,
     ) {
         let events = raft.log().progress.state.events;
-        if !events.are_over(raft.partition_ms(turn)) || !raft.is_leader() || !raft.may_serve(turn) {
+        if !events.need_trim(raft.partition_ms(turn)) || !raft.is_leader() || !raft.may_serve(turn)
+        {
             return;
         }
-        if self.forgetting_since.is_none_or(|since| turn.now.since(since) >= PATIENCE) {
-            self.forgetting_since = Some(turn.now);
-            proposer.submit(raft, Work::Partition(Command::ForgetEvents), None, turn);
+        if self.trimming_since.is_none_or(|since| turn.now.since(since) >= TIMEOUT) {
+            self.trimming_since = Some(turn.now);
+            proposer.submit(raft, GroupCommand::Partition(Command::TrimEvents), None, turn);
         }
     }
 }

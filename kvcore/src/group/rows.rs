@@ -8,7 +8,7 @@ use placement::PartitionId;
 use super::prefetch::Prefetched;
 use super::turn::Turn;
 use crate::ids::Generation;
-use crate::partition::system::{Due, Memory};
+use crate::partition::system::{Expiration, IdempotencyRecord};
 use crate::partition::{Need, Record, RecordHead, Records, RowKind, RowRead};
 use crate::storage::{ReadError, Store, Unreadable, WriteOp};
 
@@ -19,15 +19,15 @@ const ROWS_KEPT: usize = 28;
 
 /// The changed rows that have not been written to the store yet.
 #[derive(Debug, Default)]
-pub(crate) struct Written {
+pub(crate) struct WriteOverlay {
     records: Rows,
     system: Rows,
     /// A sequence number for the entry that is being applied. It is not a log index.
     entry: u64,
     /// The previous state of each row that the current entry has changed.
-    before: Vec<(RowKind, Bytes, Option<Row>)>,
+    undo_log: Vec<(RowKind, Bytes, Option<Row>)>,
     /// The earliest expiry time that the current entry has written, in Unix milliseconds.
-    first_due_ms: Option<u64>,
+    first_expiry_ms: Option<u64>,
     /// The rows that were read from disk for the next entries. Changed rows take precedence over them.
     pub(super) prefetched: Prefetched,
 }
@@ -50,7 +50,7 @@ struct Row {
     entry: u64,
 }
 
-impl Written {
+impl WriteOverlay {
     pub fn is_empty(&self) -> bool {
         self.records.is_empty() && self.system.is_empty()
     }
@@ -65,15 +65,15 @@ impl Written {
     /// Finishes the current entry. Returns the earliest expiry time that it wrote.
     pub fn end_entry(&mut self) -> Option<u64> {
         self.entry += 1;
-        for (kind, key, _) in self.before.drain(..) {
-            self.prefetched.void(kind, &key);
+        for (kind, key, _) in self.undo_log.drain(..) {
+            self.prefetched.invalidate(kind, &key);
         }
-        self.first_due_ms.take()
+        self.first_expiry_ms.take()
     }
 
     /// Rolls back all changes of the current entry.
     pub fn undo_entry(&mut self) {
-        for (kind, key, before) in std::mem::take(&mut self.before) {
+        for (kind, key, before) in std::mem::take(&mut self.undo_log) {
             match before {
                 Some(row) => self.rows(kind).insert(key, row),
                 None => self.rows(kind).remove(&key),
@@ -111,7 +111,7 @@ impl Written {
             }
             rows.shrink_to(ROWS_KEPT);
         }
-        self.before.shrink_to(ROWS_KEPT);
+        self.undo_log.shrink_to(ROWS_KEPT);
     }
 
     fn rows(&mut self, kind: RowKind) -> &mut Rows {
@@ -127,20 +127,20 @@ pub(super) struct TurnRecords<'a, 'b, R, S> {
     pub partition: PartitionId,
     pub generation: Generation,
     pub disk: &'a S,
-    pub written: &'a mut Written,
+    pub overlay: &'a mut WriteOverlay,
     pub turn: &'a mut Turn<'b, R>,
 }
 
 impl<R, S: Store> TurnRecords<'_, '_, R, S> {
     fn row(&self, kind: RowKind, key: &[u8], need: Need) -> Result<Option<Bytes>, Unavailable> {
-        let written = match kind {
-            RowKind::Record => &self.written.records,
-            RowKind::System => &self.written.system,
+        let overlay = match kind {
+            RowKind::Record => &self.overlay.records,
+            RowKind::System => &self.overlay.system,
         };
-        if let Some(row) = written.get(key) {
+        if let Some(row) = overlay.get(key) {
             return Ok(row.value.clone());
         }
-        if let Some(row) = self.written.prefetched.get(kind, key, need) {
+        if let Some(row) = self.overlay.prefetched.get(kind, key, need) {
             return row.clone().map_err(Unavailable::Unreadable);
         }
         self.disk.row(self.partition, self.generation.of(kind), key, need).map_err(|error| {
@@ -156,16 +156,16 @@ impl<R, S: Store> TurnRecords<'_, '_, R, S> {
     }
 
     fn change(&mut self, kind: RowKind, key: Bytes, value: Option<Bytes>) {
-        let entry = self.written.entry;
+        let entry = self.overlay.entry;
         self.turn.record_bytes += value.as_ref().map_or(0, Bytes::len);
-        let before = self.written.rows(kind).insert(key.clone(), Row { value, entry });
+        let before = self.overlay.rows(kind).insert(key.clone(), Row { value, entry });
         if before.is_none() {
             self.turn.record_bytes += ROW_BYTES + key.len();
         }
         let replaced = before.as_ref().and_then(|row| row.value.as_ref()).map_or(0, Bytes::len);
         self.turn.record_bytes = self.turn.record_bytes.saturating_sub(replaced);
         if before.as_ref().is_none_or(|row| row.entry != entry) {
-            self.written.before.push((kind, key, before));
+            self.overlay.undo_log.push((kind, key, before));
         }
     }
 }
@@ -196,18 +196,18 @@ impl<R, S: Store> Records for TurnRecords<'_, '_, R, S> {
         self.change(RowKind::Record, key, None);
     }
 
-    fn memory(&self, row: &[u8]) -> Result<Option<Memory>, Unavailable> {
+    fn idempotency_record(&self, row: &[u8]) -> Result<Option<IdempotencyRecord>, Unavailable> {
         if self.turn.faults.writes_forgotten() {
             return Ok(None);
         }
         let row = self.row(RowKind::System, row, Need::Whole)?;
-        row.as_deref().map(Memory::decode).transpose().map_err(unreadable)
+        row.as_deref().map(IdempotencyRecord::decode).transpose().map_err(unreadable)
     }
 
     fn put_system(&mut self, row: Bytes, value: Bytes) {
-        if let Some(due) = Due::parse(&row) {
-            let first = self.written.first_due_ms.unwrap_or(u64::MAX);
-            self.written.first_due_ms = Some(first.min(due.at_ms));
+        if let Some(expiration) = Expiration::parse(&row) {
+            let first = self.overlay.first_expiry_ms.unwrap_or(u64::MAX);
+            self.overlay.first_expiry_ms = Some(first.min(expiration.at_ms));
         }
         self.change(RowKind::System, row, Some(value));
     }
@@ -227,16 +227,16 @@ mod tests {
 
     #[test]
     fn a_large_turn_leaves_no_capacity_behind() {
-        let mut written = Written::default();
+        let mut overlay = WriteOverlay::default();
         for number in 0..1000_u32 {
             let key = Bytes::copy_from_slice(&number.to_be_bytes());
-            written.records.insert(key.clone(), Row { value: None, entry: 0 });
-            written.before.push((RowKind::Record, key, None));
+            overlay.records.insert(key.clone(), Row { value: None, entry: 0 });
+            overlay.undo_log.push((RowKind::Record, key, None));
         }
-        written.end_entry();
+        overlay.end_entry();
         let mut ops = Vec::new();
-        written.take_into(&mut ops, PartitionId::new(0), Generation(1));
+        overlay.take_into(&mut ops, PartitionId::new(0), Generation(1));
         assert_eq!(ops.len(), 1000);
-        assert!(written.records.capacity().max(written.before.capacity()) <= 2 * ROWS_KEPT);
+        assert!(overlay.records.capacity().max(overlay.undo_log.capacity()) <= 2 * ROWS_KEPT);
     }
 }

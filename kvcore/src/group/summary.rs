@@ -3,7 +3,7 @@
 use placement::NodeId;
 
 use super::verify::Difference;
-use crate::cluster::Remnant;
+use crate::cluster::SurvivingReplica;
 use crate::configuration::Configuration;
 use crate::ids::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term};
 use crate::partition::PartitionState;
@@ -59,8 +59,8 @@ pub struct GroupSummary {
 impl GroupSummary {
     /// Describes this replica for a recovery.
     #[must_use]
-    pub fn remnant(&self) -> Remnant {
-        Remnant {
+    pub fn surviving_replica(&self) -> SurvivingReplica {
+        SurvivingReplica {
             replica: self.replica,
             applied: self.applied,
             last: LogPosition { index: self.last, term: self.last_term },

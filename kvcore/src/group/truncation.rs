@@ -10,9 +10,9 @@ use raft::{Progress, ProgressState};
 use super::raft_group::RaftGroup;
 use super::snapshot::Transfers;
 use super::turn::Turn;
-use crate::flow::log_space::Claim;
+use crate::flow::log_space::RetentionReason;
 use crate::ids::{LogIndex, ReplicaId};
-use crate::message::DiskRoom;
+use crate::message::FreeSpace;
 use crate::time::Time;
 
 /// The factor by which the partition's limit grows while a member is in maintenance.
@@ -28,30 +28,30 @@ const GRACE_PERIOD: Duration = Duration::from_millis(500);
 pub(super) type GracePeriods = BTreeMap<ReplicaId, Time>;
 
 /// Returns the highest index through which the log may be truncated.
-pub(super) fn through<R>(
+pub(super) fn truncation_index<R>(
     raft: &RaftGroup,
     transfers: &mut Transfers,
-    graces: &mut GracePeriods,
+    grace_periods: &mut GracePeriods,
     turn: &Turn<'_, R>,
 ) -> LogIndex {
     let log = raft.log();
     let followers = raft.raw.raft.prs().iter().filter(|(id, _)| **id != raft.id.get());
     let behind = followers.filter(|(_, it)| it.matched < log.progress.applied.index.get());
-    let earlier = std::mem::take(graces);
+    let earlier = std::mem::take(grace_periods);
     let needed = behind.filter_map(|(id, progress)| {
         let id = ReplicaId(*id);
         let has_grace = || {
             let since = earlier.get(&id).copied().unwrap_or(turn.now);
-            graces.insert(id, since);
+            grace_periods.insert(id, since);
             turn.now.since(since) < turn.settings.scaled(GRACE_PERIOD)
         };
         kept_after(raft, id, progress, has_grace, turn)
     });
     let disks_allow = |replica, is_running| {
-        let claim = match (raft.is_heard(replica, turn.now), is_running) {
-            (false, _) => Claim::Absent,
-            (true, false) => Claim::Lagging,
-            (true, true) => Claim::Transfer,
+        let claim = match (raft.is_alive(replica, turn.now), is_running) {
+            (false, _) => RetentionReason::Absent,
+            (true, false) => RetentionReason::Lagging,
+            (true, true) => RetentionReason::Transfer,
         };
         bytes_allowed_by_disks(raft, replica, claim, turn)
     };
@@ -70,23 +70,24 @@ fn kept_after<R>(
     let log = raft.log();
     let (truncated, last) = (log.record.truncated.index.get(), log.last().get());
     let (bytes, entries) = (log.progress.log_bytes, last - truncated);
-    let lacked = bytes / entries.max(1) * (last - progress.matched.max(truncated));
+    let lag_bytes = bytes / entries.max(1) * (last - progress.matched.max(truncated));
     let retained = retained_bytes_max(raft, turn);
     let disks_allow = |claim| bytes_allowed_by_disks(raft, follower, claim, turn);
     // On a new leader `matched` is still 0, and only `next_idx` bounds the follower's log.
     let is_cut_off = progress.next_idx <= truncated || (1..truncated).contains(&progress.matched);
-    if !raft.is_heard(follower, turn.now) {
-        let is_kept = !is_cut_off && lacked <= retained.min(disks_allow(Claim::Absent));
+    if !raft.is_alive(follower, turn.now) {
+        let is_kept =
+            !is_cut_off && lag_bytes <= retained.min(disks_allow(RetentionReason::Absent));
         return is_kept.then_some(LogIndex(progress.matched));
     }
     // Keep some log even for a follower that needs a snapshot, or the snapshot would be outdated before it is offered. A single entry can exceed the partition's limit, and a follower that drops it must be able to receive it again.
     let in_flight = MESSAGES_BEHIND_MIN * log.large_entry_bytes();
     let own_limit = retained.max(in_flight);
-    let allowed = own_limit.min(disks_allow(Claim::Lagging));
+    let allowed = own_limit.min(disks_allow(RetentionReason::Lagging));
     // A healthy follower must not need a snapshot. The memory pools bound the entries in flight for the whole node.
-    let is_close = !is_cut_off && lacked <= own_limit.min(in_flight_bytes_max(turn));
+    let is_close = !is_cut_off && lag_bytes <= own_limit.min(in_flight_bytes_max(turn));
     let is_all_sent = progress.state == ProgressState::Replicate && progress.next_idx > last;
-    if lacked <= allowed || (is_close && (is_all_sent || has_grace())) {
+    if lag_bytes <= allowed || (is_close && (is_all_sent || has_grace())) {
         return Some(LogIndex(progress.matched));
     }
     let kept = allowed / 2 * entries / bytes;
@@ -97,20 +98,20 @@ fn kept_after<R>(
 fn bytes_allowed_by_disks<R>(
     raft: &RaftGroup,
     behind: ReplicaId,
-    claim: Claim,
+    claim: RetentionReason,
     turn: &Turn<'_, R>,
 ) -> u64 {
     let space = &turn.flow.log_space;
     let members = raft.configuration().members.iter().filter(|it| it.replica != behind);
     let pressures = members.filter_map(|member| match member.replica == raft.id {
-        true => Some(space.here()),
-        false => space.of(member.node).filter(|_| raft.is_heard(member.replica, turn.now)),
+        true => Some(space.local()),
+        false => space.of(member.node).filter(|_| raft.is_alive(member.replica, turn.now)),
     });
     let allowed = pressures.map(|it| it.bytes_allowed(claim)).min().unwrap_or(u64::MAX);
     // Each partition gets a minimum. The minimum for a transfer is larger, because only a few transfers run at a time, while a node can lag in all partitions.
     allowed.max(match claim {
-        Claim::Absent | Claim::Lagging => turn.settings.short_log_bytes(),
-        Claim::Transfer => in_flight_bytes_max(turn),
+        RetentionReason::Absent | RetentionReason::Lagging => turn.settings.short_log_bytes(),
+        RetentionReason::Transfer => in_flight_bytes_max(turn),
     })
 }
 
@@ -122,8 +123,8 @@ fn in_flight_bytes_max<R>(turn: &Turn<'_, R>) -> u64 {
 fn retained_bytes_max<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> u64 {
     let nodes = || raft.configuration().members.iter().map(|member| member.node);
     let in_maintenance = |node| turn.view.as_ref().is_some_and(|it| it.maintenance.contains(&node));
-    let keeps_more =
-        nodes().any(in_maintenance) && nodes().all(|it| turn.rooms.of(it) == DiskRoom::Enough);
+    let keeps_more = nodes().any(in_maintenance)
+        && nodes().all(|it| turn.free_space.of(it) == FreeSpace::Enough);
     let factor = if keeps_more { MAINTENANCE_LOG_FACTOR } else { 1 };
     turn.settings.log_retain_bytes_max.saturating_mul(factor)
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use placement::{Epoch, NodeId};
 
 use super::heartbeats::Heartbeats;
-use super::learner_mail::LearnerMail;
+use super::learner_mail::LearnerBatches;
 use crate::clocks::Clocks;
 use crate::cluster::ClusterState;
 use crate::cluster::RecentChanges;
@@ -16,7 +16,7 @@ use crate::flow::Flow;
 use crate::identity::Incarnation;
 use crate::ids::SyncId;
 use crate::level::Level;
-use crate::message::DiskRoom;
+use crate::message::FreeSpace;
 use crate::rejection::Rejection;
 use crate::settings::Settings;
 use crate::storage::{WriteBatch, WriteOp};
@@ -38,13 +38,13 @@ pub(crate) struct Turn<'a, R> {
     pub warm_entries: &'a mut u32,
     pub effects: &'a mut Vec<Effect<R>>,
     /// The appends that are held for learners.
-    pub learner_mail: &'a mut LearnerMail,
+    pub learner_batches: &'a mut LearnerBatches,
     /// The coalesced heartbeats to send at the end of the tick.
     pub heartbeats: Heartbeats,
     /// The sync that this turn requests if `sync_needed` is set.
     pub sync: SyncId,
     pub sync_needed: bool,
-    pub durable: &'a mut Durable,
+    pub completed_syncs: &'a mut CompletedSyncs,
     /// Whether the disk has hung for so long that local leaders stop sending. Other replicas then take over even if a leadership transfer has failed.
     pub muted: bool,
     /// Set during a tick if a sync has taken so long that the node should lead no group.
@@ -52,7 +52,7 @@ pub(crate) struct Turn<'a, R> {
     /// Set during a tick if the disk is stalled and its recent syncs were slow too, as opposed to a sudden hang.
     pub is_disk_slow: bool,
     /// Whether idle groups send their heartbeats on this tick. All periodic messages share this tick, so that an idle node and its peers wake rarely.
-    pub is_pulse: bool,
+    pub is_heartbeat_tick: bool,
     /// The current feature level.
     pub level: Level,
     pub incarnation: Incarnation,
@@ -60,7 +60,7 @@ pub(crate) struct Turn<'a, R> {
     pub clocks: &'a mut Clocks,
     /// The view at the start of the turn.
     pub view: Option<Arc<ClusterState>>,
-    pub rooms: Rooms,
+    pub free_space: ClusterFreeSpace,
     /// The flow control state: how well the nodes keep up with writes.
     pub flow: &'a mut Flow,
     /// The recent changes that led to the newest cluster state.
@@ -71,9 +71,9 @@ pub(crate) struct Turn<'a, R> {
 
 /// The most recent completed syncs, newest first, each with the time at which its completion was reported.
 #[derive(Debug, Default)]
-pub(crate) struct Durable(VecDeque<(SyncId, Time)>);
+pub(crate) struct CompletedSyncs(VecDeque<(SyncId, Time)>);
 
-impl Durable {
+impl CompletedSyncs {
     /// A short history is enough, because the times serve only to show clients where a slow write waited.
     const KEPT: usize = 64;
 
@@ -83,36 +83,36 @@ impl Durable {
     }
 
     /// Returns when a sync completed, or `None` while it is in progress.
-    pub fn since(&self, sync: SyncId) -> Option<Time> {
+    pub fn completed_at(&self, sync: SyncId) -> Option<Time> {
         self.0.iter().take_while(|(complete, _)| *complete >= sync).last().map(|(_, at)| *at)
     }
 }
 
 /// The free space on each node's disk, as last reported. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Rooms {
+pub(crate) struct ClusterFreeSpace {
     /// The free space on this node.
-    pub here: DiskRoom,
+    pub local: FreeSpace,
     /// The nodes that are short of space, which may include this node.
-    lacking: Arc<BTreeMap<NodeId, DiskRoom>>,
+    low_nodes: Arc<BTreeMap<NodeId, FreeSpace>>,
 }
 
-impl Rooms {
+impl ClusterFreeSpace {
     /// Records a node's free space.
-    pub fn note(&mut self, node: NodeId, room: DiskRoom) {
-        if self.of(node) == room {
+    pub fn note(&mut self, node: NodeId, space: FreeSpace) {
+        if self.of(node) == space {
             return;
         }
-        let lacking = Arc::make_mut(&mut self.lacking);
-        match room {
-            DiskRoom::Enough => lacking.remove(&node),
-            DiskRoom::Low | DiskRoom::Full => lacking.insert(node, room),
+        let low_nodes = Arc::make_mut(&mut self.low_nodes);
+        match space {
+            FreeSpace::Enough => low_nodes.remove(&node),
+            FreeSpace::Low | FreeSpace::Full => low_nodes.insert(node, space),
         };
     }
 
     /// Returns the free space that a node last reported.
-    pub fn of(&self, node: NodeId) -> DiskRoom {
-        self.lacking.get(&node).copied().unwrap_or_default()
+    pub fn of(&self, node: NodeId) -> FreeSpace {
+        self.low_nodes.get(&node).copied().unwrap_or_default()
     }
 }
 
@@ -122,17 +122,17 @@ impl<R> Turn<'_, R> {
     }
 
     pub fn reply(&mut self, to: R, reply: Reply) {
-        self.effects.push(Effect::Reply { to, reply, steps: None });
+        self.effects.push(Effect::Reply { to, reply, commit_times: None });
     }
 
     /// The reply of a replica that does not lead its group.
     pub fn not_leader(&self, leader: Option<NodeId>) -> Reply {
-        Reply::Refused(Rejection::NotLeader { leader, epoch: self.epoch() })
+        Reply::Rejected(Rejection::NotLeader { leader, epoch: self.epoch() })
     }
 
     /// The reply to a request for a group that has no replica on this node.
     pub fn no_replica(&self) -> Reply {
-        Reply::Refused(Rejection::NoReplica { epoch: self.epoch() })
+        Reply::Rejected(Rejection::NoReplica { epoch: self.epoch() })
     }
 
     fn epoch(&self) -> Epoch {

@@ -10,7 +10,7 @@ use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::leadership::Leadership;
-use super::proposals::{Outcomes, Work};
+use super::proposals::{GroupCommand, Outcomes};
 use super::propose::Proposer;
 use super::raft_group::RaftGroup;
 use super::turn::Turn;
@@ -26,14 +26,14 @@ use crate::time::Time;
 /// The comparison timeout is doubled at most this many times. That gives over three days, which is enough to read any disk.
 const DOUBLINGS_MAX: u32 = 16;
 /// Another replica may take this many times as long as the leader to compute its digest, because a new node computes digests for many leaders.
-const SLOWER_MAX: u32 = 16;
+const SLOWDOWN_MAX: u32 = 16;
 /// The range that is reported if a replica's data is unreadable.
-const UNREADABLE: &str = "all of its data: it cannot be read";
+const UNREADABLE_RANGE: &str = "all of its data: it cannot be read";
 
 /// The range that is reported until a new leader has compared the replicas itself.
-const FOUND_BEFORE: &str = "unknown: the replicas are being compared again";
+const UNKNOWN_RANGE: &str = "unknown: the replicas are being compared again";
 /// The initial timeout of a scrub, which reads the data at a limited rate.
-const SCRUB_PATIENCE: Duration = Duration::from_secs(600);
+const SCRUB_TIMEOUT: Duration = Duration::from_secs(600);
 /// Replicas that differ are compared again after this time, because an operator may have replaced some of them, or the result may be outdated.
 const DIFFERENCE_AGE_MAX: Duration = Duration::from_secs(600);
 
@@ -42,16 +42,16 @@ const DIFFERENCE_AGE_MAX: Duration = Duration::from_secs(600);
 pub(crate) struct Verifier {
     /// The digest to request at the end of the turn.
     boundary: Option<Boundary>,
-    asked: Option<Asked>,
+    pending: Option<PendingComparison>,
     last: Option<Verification>,
     /// The number of consecutive comparisons that timed out.
-    overdue: u32,
+    timeouts: u32,
     /// The due time of the last completed scrub, in Unix milliseconds. It is kept because the requester's clock may have been ahead of the partition's.
     scrubbed_ms: u64,
     /// The difference that this leader last found, and when to compare again.
     difference: Option<(Difference, Time)>,
     /// The index and the generation of this replica's newest digest.
-    digested: Option<(LogIndex, Generation)>,
+    last_digest: Option<(LogIndex, Generation)>,
     /// The installations that followers have reported to this leader, for a rollback.
     installations: BTreeMap<ReplicaId, Installation>,
 }
@@ -60,16 +60,16 @@ pub(crate) struct Verifier {
 #[derive(Clone, Copy, Debug)]
 struct Boundary {
     index: LogIndex,
-    at_leisure: bool,
+    is_scrub: bool,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct PendingComparison {
     term: Term,
     index: LogIndex,
     since: Time,
     /// How long this replica took to compute its own digest.
-    own_took: Option<Duration>,
+    own_duration: Option<Duration>,
     /// For a scrub, the time at which it became due, in Unix milliseconds. `None` for a comparison that a move waits for.
     scrub_due_ms: Option<u64>,
     replicas: Vec<Member>,
@@ -77,7 +77,7 @@ struct Asked {
     generations: BTreeMap<ReplicaId, u64>,
 }
 
-impl Asked {
+impl PendingComparison {
     fn is_scrub(&self) -> bool {
         self.scrub_due_ms.is_some()
     }
@@ -89,7 +89,7 @@ pub struct Difference {
     /// The first part of the data that differs.
     pub range: String,
     /// The nodes, grouped by equal digest. The leader's set comes first.
-    pub alike: Vec<Vec<NodeId>>,
+    pub matching: Vec<Vec<NodeId>>,
 }
 
 impl Verifier {
@@ -105,19 +105,21 @@ impl Verifier {
 
     /// Returns whether a comparison for a move is in progress.
     pub fn is_busy(&self) -> bool {
-        self.asked.as_ref().is_some_and(|asked| !asked.is_scrub())
+        self.pending.as_ref().is_some_and(|pending| !pending.is_scrub())
     }
 
     /// Clears a mismatch, so that a move that it blocked requests another comparison.
-    fn forget_difference(&mut self) {
+    fn clear_mismatch(&mut self) {
         self.last.take_if(|last| matches!(last, Verification::Differs { .. }));
     }
 
     /// Handles a replica that discards its data and requests a snapshot. Drops the results about that replica, and any comparison that would wait for its digest.
-    pub fn data_given_up(&mut self, replica: ReplicaId) {
-        self.last.take_if(|last| last.is_about(replica));
-        let is_part = |asked: &mut Asked| asked.replicas.iter().any(|it| it.replica == replica);
-        self.asked.take_if(is_part);
+    pub fn data_discarded(&mut self, replica: ReplicaId) {
+        self.last.take_if(|last| last.depends_on(replica));
+        let includes_replica = |pending: &mut PendingComparison| {
+            pending.replicas.iter().any(|it| it.replica == replica)
+        };
+        self.pending.take_if(includes_replica);
         self.installations.remove(&replica);
     }
 
@@ -147,19 +149,19 @@ impl Verifier {
         index: LogIndex,
         generation: DigestGeneration,
     ) {
-        if let Some(asked) = self.asked.as_mut().filter(|asked| asked.index == index) {
-            asked.generations.extend(generation.0.map(|it| (replica, it.get())));
+        if let Some(pending) = self.pending.as_mut().filter(|pending| pending.index == index) {
+            pending.generations.extend(generation.0.map(|it| (replica, it.get())));
         }
     }
 
     /// Returns whether no comparison is in progress and no difference is known.
     pub fn is_idle(&self) -> bool {
-        self.asked.is_none() && self.boundary.is_none() && self.difference.is_none()
+        self.pending.is_none() && self.boundary.is_none() && self.difference.is_none()
     }
 
     /// Returns whether a scrub is in progress.
     pub fn is_scrubbing(&self) -> bool {
-        self.asked.as_ref().is_some_and(Asked::is_scrub)
+        self.pending.as_ref().is_some_and(PendingComparison::is_scrub)
     }
 }
 
@@ -169,8 +171,7 @@ impl Verifier {
         let Outcomes::Partition(outcomes) = outcomes else { return };
         for outcome in outcomes {
             if matches!(outcome, WriteOutcome::Verify | WriteOutcome::Scrub) {
-                self.boundary =
-                    Some(Boundary { index, at_leisure: *outcome == WriteOutcome::Scrub });
+                self.boundary = Some(Boundary { index, is_scrub: *outcome == WriteOutcome::Scrub });
             } else if let WriteOutcome::Compared { differ } = *outcome {
                 let log = raft.raw.mut_store();
                 log.record.compared = Comparison { at_ms: log.progress.state.wall_ms(), differ };
@@ -180,16 +181,16 @@ impl Verifier {
     }
 
     /// Requests from the driver the digest of the state after the turn's batch.
-    pub fn ask_for_digest<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
-        let Some(Boundary { index, at_leisure }) = self.boundary.take() else { return };
+    pub fn request_digest<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        let Some(Boundary { index, is_scrub }) = self.boundary.take() else { return };
         let log = raft.log();
-        self.digested = Some((index, log.record.generation));
+        self.last_digest = Some((index, log.record.generation));
         turn.effects.push(Effect::ComputeDigest {
             group: raft.group,
             index,
             generation: log.record.generation,
             state: log.progress.state,
-            at_leisure,
+            is_background: is_scrub,
         });
     }
 
@@ -204,7 +205,7 @@ impl Verifier {
     ) {
         if !self.is_busy() {
             self.compare_with(raft, leadership, proposer, replicas, None, turn);
-            raft.hurry_learners(turn);
+            raft.flush_learner_batches(turn);
         }
     }
 
@@ -225,7 +226,7 @@ impl Verifier {
 
     /// Stops waiting for the digests of a scrub. The partition stays due.
     pub fn abandon_scrub(&mut self) {
-        self.asked.take_if(|asked| asked.is_scrub());
+        self.pending.take_if(|pending| pending.is_scrub());
     }
 
     fn compare_with<R>(
@@ -246,11 +247,11 @@ impl Verifier {
             return;
         }
         proposer.note_proposal(raft, vec![None], turn.now);
-        self.asked = Some(Asked {
+        self.pending = Some(PendingComparison {
             term: raft.term(),
             index: LogIndex(raft.raw.raft.raft_log.last_index()),
             since: turn.now,
-            own_took: None,
+            own_duration: None,
             scrub_due_ms,
             replicas,
             digests: BTreeMap::new(),
@@ -263,23 +264,23 @@ impl Verifier {
         &self,
         raft: &RaftGroup,
         due_ms: u64,
-        is_fit: impl Fn(NodeId) -> bool,
+        is_healthy: impl Fn(NodeId) -> bool,
         turn: &Turn<'_, R>,
     ) -> bool {
         let Comparison { at_ms, differ } = self.compared(raft);
-        let is_news = match &self.difference {
-            Some((_, again_at)) => turn.now >= *again_at,
+        let needs_update = match &self.difference {
+            Some((_, recheck_at)) => turn.now >= *recheck_at,
             // A previous leader may have found a difference.
             None => differ,
         };
-        (at_ms < due_ms || is_news)
+        (at_ms < due_ms || needs_update)
             // A new comparison would replace the pending one, which a move may be waiting for.
-            && self.asked.is_none()
-            && raft.leads_with_authority()
+            && self.pending.is_none()
+            && raft.is_established_leader()
             && !raft.is_damaged()
             && !raft.configuration().is_joint()
             && !raft.is_sending_snapshot()
-            && raft.voters_at_a_glance(is_fit, turn.now).healthy
+            && raft.voter_stats(is_healthy, turn.now).healthy
                 == raft.configuration().voters.len()
     }
 
@@ -292,43 +293,43 @@ impl Verifier {
     /// Abandons a comparison after a leader change, the loss of a participant or a timeout.
     pub fn tick<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         if !raft.is_leader() {
-            self.asked = None;
+            self.pending = None;
             self.last = None;
             self.installations.clear();
-            self.difference_over(raft, turn);
+            self.resolve_difference(raft, turn);
             return;
         }
-        if self.asked.is_none() && self.difference.is_none() {
+        if self.pending.is_none() && self.difference.is_none() {
             return;
         }
-        let is_copied_anew = raft.is_sending_snapshot();
-        if let Some((_, again_at)) = &mut self.difference
-            && is_copied_anew
+        let is_sending_snapshot = raft.is_sending_snapshot();
+        if let Some((_, recheck_at)) = &mut self.difference
+            && is_sending_snapshot
         {
             // The snapshot may resolve the difference.
-            *again_at = turn.now;
+            *recheck_at = turn.now;
         }
-        let Some(asked) = &self.asked else { return };
-        let for_move = turn.settings.scaled(turn.settings.verify_patience);
-        let first = if asked.is_scrub() { SCRUB_PATIENCE } else { for_move };
-        let patience = patience(first, self.overdue);
+        let Some(pending) = &self.pending else { return };
+        let for_move = turn.settings.scaled(turn.settings.verify_timeout);
+        let first = if pending.is_scrub() { SCRUB_TIMEOUT } else { for_move };
+        let timeout = timeout(first, self.timeouts);
         let configuration = raft.configuration();
         let silent = |member: &Member| {
             !configuration.contains(member.replica)
-                || (!asked.digests.contains_key(&member.replica)
-                    && !raft.is_heard(member.replica, turn.now))
+                || (!pending.digests.contains_key(&member.replica)
+                    && !raft.is_alive(member.replica, turn.now))
         };
-        if asked.replicas.iter().any(silent) || (asked.is_scrub() && is_copied_anew) {
+        if pending.replicas.iter().any(silent) || (pending.is_scrub() && is_sending_snapshot) {
             // A participant was removed, has failed or is receiving a snapshot, so its digest will not arrive.
-            self.asked = None;
-        } else if asked.term != raft.term() {
-            self.asked = None;
+            self.pending = None;
+        } else if pending.term != raft.term() {
+            self.pending = None;
             self.last = None;
-        } else if asked.own_took.is_some_and(|took| {
-            turn.now.since(asked.since) >= patience.max(took.saturating_mul(SLOWER_MAX))
+        } else if pending.own_duration.is_some_and(|duration| {
+            turn.now.since(pending.since) >= timeout.max(duration.saturating_mul(SLOWDOWN_MAX))
         }) {
-            self.asked = None;
-            self.overdue += 1;
+            self.pending = None;
+            self.timeouts += 1;
         }
     }
 
@@ -343,12 +344,12 @@ impl Verifier {
     ) {
         if digest.is_none() && raft.is_damaged() {
             // The replica will receive a snapshot, and is compared again after that.
-            self.asked = None;
+            self.pending = None;
             return;
         }
         let is_reported = turn.level >= Level::GATE_REUSE;
-        let digested = self.digested.filter(|(at, _)| *at == index && is_reported);
-        let generation = DigestGeneration(digested.map(|(_, generation)| generation));
+        let last_digest = self.last_digest.filter(|(at, _)| *at == index && is_reported);
+        let generation = DigestGeneration(last_digest.map(|(_, generation)| generation));
         if raft.is_leader() {
             self.note_generation(raft.id, index, generation);
             self.digest_arrived(raft, proposer, raft.id, index, digest, turn);
@@ -377,42 +378,43 @@ impl Verifier {
     ) {
         let own = raft.id;
         let term = raft.term();
-        let leads = raft.is_leader();
-        let Some(asked) = &mut self.asked else { return };
-        if !leads || asked.term != term || asked.index != index {
+        let is_leader = raft.is_leader();
+        let Some(pending) = &mut self.pending else { return };
+        if !is_leader || pending.term != term || pending.index != index {
             return;
         }
         let has_source = raft.configuration().voters.iter().any(|voter| *voter != replica);
-        if digest.is_none() && has_source && !asked.is_scrub() {
+        if digest.is_none() && has_source && !pending.is_scrub() {
             // Unreadable data is not a difference here: the replica receives a snapshot, and the move is compared again.
-            self.asked = None;
+            self.pending = None;
             return;
         }
         if replica == own {
-            asked.own_took = Some(turn.now.since(asked.since));
+            pending.own_duration = Some(turn.now.since(pending.since));
         }
-        asked.digests.insert(replica, digest);
-        let complete = asked.digests.contains_key(&own)
-            && asked.replicas.iter().all(|member| asked.digests.contains_key(&member.replica));
+        pending.digests.insert(replica, digest);
+        let complete = pending.digests.contains_key(&own)
+            && pending.replicas.iter().all(|member| pending.digests.contains_key(&member.replica));
         if !complete {
             return;
         }
-        let asked = self.asked.take().expect("a comparison is pending");
-        self.overdue = 0;
-        self.scrubbed_ms = self.scrubbed_ms.max(asked.scrub_due_ms.unwrap_or_default());
-        let found = compare(raft, &asked);
+        let pending = self.pending.take().expect("a comparison is pending");
+        self.timeouts = 0;
+        self.scrubbed_ms = self.scrubbed_ms.max(pending.scrub_due_ms.unwrap_or_default());
+        let found = compare(raft, &pending);
         let voters = &raft.configuration().voters;
-        let is_complete = voters.iter().all(|voter| asked.digests.contains_key(voter));
+        let is_complete = voters.iter().all(|voter| pending.digests.contains_key(voter));
         match &found {
             Verification::Differs { index: _, member, range } => {
                 let (group, node, range) = (raft.group, member.node, range.clone());
-                let difference = Difference { range: range.clone(), alike: alike(raft, &asked) };
+                let difference =
+                    Difference { range: range.clone(), matching: matching(raft, &pending) };
                 self.difference = Some((difference, turn.now + DIFFERENCE_AGE_MAX));
                 turn.effects.push(Effect::Alarm(Alarm::ReplicasDiffer { group, node, range }));
             }
             Verification::Agreed { .. } if is_complete => {
-                self.difference_over(raft, turn);
-                self.forget_difference();
+                self.resolve_difference(raft, turn);
+                self.clear_mismatch();
             }
             // Voters outside this comparison may still differ.
             Verification::Agreed { .. } => {}
@@ -420,12 +422,17 @@ impl Verifier {
         let compared = raft.log().record.compared;
         let differ = self.difference.is_some() || (compared.differ && !is_complete);
         // A replica that started from a snapshot has no record of earlier comparisons, so `at_ms` is 0.
-        let is_news =
-            asked.is_scrub() || differ != compared.differ || (is_complete && compared.at_ms == 0);
-        if is_news && turn.level >= Level::SCRUBS {
-            proposer.submit(raft, Work::Partition(Command::NoteCompared { differ }), None, turn);
+        let needs_update =
+            pending.is_scrub() || differ != compared.differ || (is_complete && compared.at_ms == 0);
+        if needs_update && turn.level >= Level::SCRUBS {
+            proposer.submit(
+                raft,
+                GroupCommand::Partition(Command::RecordComparison { differ }),
+                None,
+                turn,
+            );
         }
-        if !asked.is_scrub() {
+        if !pending.is_scrub() {
             self.last = Some(found);
         }
     }
@@ -435,60 +442,64 @@ impl Verifier {
         match &self.difference {
             Some((difference, _)) => Some(difference.clone()),
             None if raft.is_leader() && raft.log().record.compared.differ => {
-                Some(Difference { range: FOUND_BEFORE.to_owned(), alike: Vec::new() })
+                Some(Difference { range: UNKNOWN_RANGE.to_owned(), matching: Vec::new() })
             }
             None => None,
         }
     }
 
-    fn difference_over<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+    fn resolve_difference<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         if self.difference.take().is_some() {
-            turn.effects.push(Effect::DifferenceOver { group: raft.group });
+            turn.effects.push(Effect::DifferenceCleared { group: raft.group });
         }
     }
 }
 
-fn compare(raft: &RaftGroup, asked: &Asked) -> Verification {
-    let index = asked.index;
-    let here = raft.configuration().node_of(raft.id);
-    let unreadable =
-        |member: Member| Verification::Differs { index, member, range: UNREADABLE.to_owned() };
-    let Some(Some(own)) = asked.digests.get(&raft.id) else {
-        let node = here.expect("a leader is part of its configuration");
+fn compare(raft: &RaftGroup, pending: &PendingComparison) -> Verification {
+    let index = pending.index;
+    let local_node = raft.configuration().node_of(raft.id);
+    let unreadable = |member: Member| Verification::Differs {
+        index,
+        member,
+        range: UNREADABLE_RANGE.to_owned(),
+    };
+    let Some(Some(own)) = pending.digests.get(&raft.id) else {
+        let node = local_node.expect("a leader is part of its configuration");
         return unreadable(Member { replica: raft.id, node });
     };
-    for member in &asked.replicas {
-        let Some(Some(digest)) = asked.digests.get(&member.replica) else {
+    for member in &pending.replicas {
+        let Some(Some(digest)) = pending.digests.get(&member.replica) else {
             return unreadable(*member);
         };
         if let Some(range) = own.first_difference(digest) {
             return Verification::Differs { index, member: *member, range: range.to_string() };
         }
     }
-    let asked_of = asked.replicas.iter().map(|member| member.replica);
-    let replicas = asked_of.chain([raft.id]).collect();
-    let generations = asked.generations.iter().map(|(id, generation)| (*id, *generation)).collect();
+    let participants = pending.replicas.iter().map(|member| member.replica);
+    let replicas = participants.chain([raft.id]).collect();
+    let generations =
+        pending.generations.iter().map(|(id, generation)| (*id, *generation)).collect();
     Verification::Agreed { index, digest: own.whole.0, replicas, generations }
 }
 
 /// Groups the nodes by equal digest. A replica with unreadable data matches no other replica.
-fn alike(raft: &RaftGroup, asked: &Asked) -> Vec<Vec<NodeId>> {
-    let mut alike: Vec<(Option<Digest>, Vec<NodeId>)> = Vec::new();
-    let others = asked.replicas.iter().map(|member| member.replica);
+fn matching(raft: &RaftGroup, pending: &PendingComparison) -> Vec<Vec<NodeId>> {
+    let mut matching: Vec<(Option<Digest>, Vec<NodeId>)> = Vec::new();
+    let others = pending.replicas.iter().map(|member| member.replica);
     for replica in [raft.id].into_iter().chain(others) {
         let Some(node) = raft.configuration().node_of(replica) else { continue };
-        let digest = asked.digests.get(&replica).and_then(Option::as_ref).map(|it| it.whole);
-        match alike.iter_mut().find(|(other, _)| digest.is_some() && *other == digest) {
+        let digest = pending.digests.get(&replica).and_then(Option::as_ref).map(|it| it.whole);
+        match matching.iter_mut().find(|(other, _)| digest.is_some() && *other == digest) {
             Some((_, nodes)) => nodes.push(node),
-            None => alike.push((digest, vec![node])),
+            None => matching.push((digest, vec![node])),
         }
     }
-    alike.into_iter().map(|(_, nodes)| nodes).collect()
+    matching.into_iter().map(|(_, nodes)| nodes).collect()
 }
 
 /// Returns how long to wait for the digests after `timeouts` consecutive comparisons have timed out.
-fn patience(first: Duration, overdue: u32) -> Duration {
-    first * (1 << overdue.min(DOUBLINGS_MAX))
+fn timeout(first: Duration, timeouts: u32) -> Duration {
+    first * (1 << timeouts.min(DOUBLINGS_MAX))
 }
 
 #[cfg(test)]
@@ -496,22 +507,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_partition_that_takes_a_day_to_read_is_compared_in_the_end() {
+    fn a_partition_that_takes_a_day_to_read_is_eventually_compared() {
         let first = Duration::from_secs(5);
-        assert_eq!(patience(first, 0), first);
+        assert_eq!(timeout(first, 0), first);
         let day = Duration::from_secs(24 * 3600);
-        assert!((0..20).any(|overdue| patience(first, overdue) > day));
-        assert!(patience(first, u32::MAX) > day);
+        assert!((0..20).any(|timeouts| timeout(first, timeouts) > day));
+        assert!(timeout(first, u32::MAX) > day);
     }
 
     #[test]
-    fn an_agreement_does_not_outlast_the_data_that_was_compared() {
+    fn a_match_is_dropped_when_a_compared_replica_discards_its_data() {
         let (index, replicas) = (LogIndex(7), vec![ReplicaId(1), ReplicaId(2)]);
         let agreed = Verification::Agreed { index, digest: 1, replicas, generations: Vec::new() };
         let mut verifier = Verifier { last: Some(agreed), ..Verifier::default() };
-        verifier.data_given_up(ReplicaId(3));
+        verifier.data_discarded(ReplicaId(3));
         assert!(verifier.last().is_some());
-        verifier.data_given_up(ReplicaId(2));
+        verifier.data_discarded(ReplicaId(2));
         assert_eq!(verifier.last(), None);
     }
 }

@@ -7,8 +7,8 @@ use std::cmp::Ordering;
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::fence::{Decisions, Fence, IdentityConflict};
-use crate::cluster::{ClusterState, Parting, RecoveryName};
+use super::fence::{Fence, IdentityConflict, OperatorDecisions};
+use crate::cluster::{ClusterState, Divergence, RecoveryInfo};
 use crate::ids::Incarnation;
 
 /// A process's description of itself, which opens the handshake.
@@ -21,9 +21,9 @@ pub struct Introduction {
     /// See [`has_majority`].
     pub has_majority: bool,
     /// The recoveries of group 0 in the sender's history, oldest first.
-    pub recoveries: Vec<RecoveryName>,
+    pub recoveries: Vec<RecoveryInfo>,
     /// The operator's decisions on the sender.
-    pub decisions: Decisions,
+    pub decisions: OperatorDecisions,
 }
 
 /// How a process classifies its peer's incarnation.
@@ -34,7 +34,7 @@ pub enum Verdict {
     /// The peer is the first incarnation of its identity, or a successor of the admitted incarnation.
     New,
     /// The peer is a successor of the admitted incarnation, but that incarnation is still running.
-    Twin,
+    Duplicate,
     /// The peer is neither the admitted incarnation nor a successor of it.
     Outdated,
 }
@@ -43,7 +43,11 @@ pub enum Verdict {
 ///
 /// If an incarnation was admitted before, [`Verdict::New`] is provisional: the caller must probe that incarnation, and the verdict becomes [`Verdict::Duplicate`] if it responds.
 #[must_use]
-pub fn judge(admitted: Option<Incarnation>, offered: Incarnation, includes: bool) -> Verdict {
+pub fn classify_peer(
+    admitted: Option<Incarnation>,
+    offered: Incarnation,
+    includes: bool,
+) -> Verdict {
     match admitted {
         None => Verdict::New,
         Some(admitted) if admitted == offered => Verdict::Known,
@@ -59,17 +63,17 @@ pub fn judge(admitted: Option<Incarnation>, offered: Incarnation, includes: bool
 #[must_use]
 pub fn has_majority(
     view: &ClusterState,
-    here: NodeId,
+    local: NodeId,
     is_connected: impl Fn(NodeId) -> bool,
 ) -> bool {
     let nodes = view.ring.nodes();
-    let present = nodes.iter().filter(|node| node.id == here || is_connected(node.id)).count();
+    let present = nodes.iter().filter(|node| node.id == local || is_connected(node.id)).count();
     present > 1 && 2 * present > nodes.len()
 }
 
 /// One side of a handshake.
 #[derive(Clone, Copy, Debug)]
-pub struct Party<'a> {
+pub struct HandshakeSide<'a> {
     pub introduction: &'a Introduction,
     /// This side's verdict on the other side.
     pub verdict: Verdict,
@@ -77,7 +81,7 @@ pub struct Party<'a> {
 
 /// The outcome of a handshake, for one side.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Meeting {
+pub enum HandshakeOutcome {
     /// The two sides may communicate. This side records the peer's incarnation, and closes connections to the peer's other incarnations.
     Admit,
     /// The peer must stop, for this reason. This side raises an alarm.
@@ -86,38 +90,42 @@ pub enum Meeting {
     Stop(Fence),
 }
 
-impl Meeting {
+impl HandshakeOutcome {
     /// Computes the outcome for the `local` side. `dialled` is whether that side opened the connection.
     #[must_use]
-    pub fn of(here: Party<'_>, there: Party<'_>, dialled: bool) -> Self {
-        let fence = |one: Party<'_>, other: Party<'_>, dialled| {
+    pub fn of(local: HandshakeSide<'_>, remote: HandshakeSide<'_>, dialled: bool) -> Self {
+        let fence = |one: HandshakeSide<'_>, other: HandshakeSide<'_>, dialled| {
             if is_rejection(one.verdict) || is_rejection(other.verdict) {
                 // The recoveries of a rejected incarnation are ignored.
-                let why = rejection(one, other, dialled)?;
+                let reason = rejection(one, other, dialled)?;
                 let admitted = other.introduction.admitted.unwrap_or_default();
-                return Some(Fence::Rejected { why, admitted });
+                return Some(Fence::Rejected { reason, admitted });
             }
-            rivalry(one.introduction, other.introduction)
+            rival_fence(one.introduction, other.introduction)
         };
-        match (fence(here, there, dialled), fence(there, here, !dialled)) {
-            (Some(ours), _) => Self::Stop(ours),
-            (None, Some(theirs)) => Self::Reject(theirs),
+        match (fence(local, remote, dialled), fence(remote, local, !dialled)) {
+            (Some(on_local), _) => Self::Stop(on_local),
+            (None, Some(on_remote)) => Self::Reject(on_remote),
             (None, None) => Self::Admit,
         }
     }
 }
 
 fn is_rejection(verdict: Verdict) -> bool {
-    matches!(verdict, Verdict::Twin | Verdict::Outdated)
+    matches!(verdict, Verdict::Duplicate | Verdict::Outdated)
 }
 
 /// Returns why `one` must stop, if it must, given that at least one side rejects the other.
-fn rejection(one: Party<'_>, other: Party<'_>, dialled: bool) -> Option<IdentityConflict> {
+fn rejection(
+    one: HandshakeSide<'_>,
+    other: HandshakeSide<'_>,
+    dialled: bool,
+) -> Option<IdentityConflict> {
     let majorities = (one.introduction.has_majority, other.introduction.has_majority);
     let loses = match (one.verdict, other.verdict) {
         // A running predecessor is conclusive, and so is a rejection by an already admitted peer.
-        (_, Verdict::Twin) => return Some(IdentityConflict::Twin),
-        (Verdict::Twin, _) | (_, Verdict::Known) => false,
+        (_, Verdict::Duplicate) => return Some(IdentityConflict::Duplicate),
+        (Verdict::Duplicate, _) | (_, Verdict::Known) => false,
         (Verdict::Known, _) => true,
         // The two sides may belong to two clones of the cluster, each of which sees the other as the impostor.
         (Verdict::New | Verdict::Outdated, Verdict::New | Verdict::Outdated) => match majorities {
@@ -130,19 +138,22 @@ fn rejection(one: Party<'_>, other: Party<'_>, dialled: bool) -> Option<Identity
     };
     loses.then_some(match other.verdict {
         Verdict::Outdated => IdentityConflict::Outdated,
-        Verdict::Known | Verdict::New | Verdict::Twin => IdentityConflict::Outvoted,
+        Verdict::Known | Verdict::New | Verdict::Duplicate => IdentityConflict::Outvoted,
     })
 }
 
 /// Returns the fence for `one` if it must stop because the two histories diverge.
-fn rivalry(one: &Introduction, other: &Introduction) -> Option<Fence> {
-    let parting = Parting::of(&one.recoveries, &other.recoveries)?;
-    let (ours, theirs) = (one.decisions.chosen_ms(&parting), other.decisions.chosen_ms(&parting));
-    match ours.cmp(&theirs) {
+fn rival_fence(one: &Introduction, other: &Introduction) -> Option<Fence> {
+    let divergence = Divergence::of(&one.recoveries, &other.recoveries)?;
+    let (on_local, on_remote) =
+        (one.decisions.chosen_ms(&divergence), other.decisions.chosen_ms(&divergence));
+    match on_local.cmp(&on_remote) {
         Ordering::Greater => None,
         // A side that only lacks the recovery decides later, when it receives the view.
-        Ordering::Less if parting.ours.is_none() && ours == 0 => None,
-        Ordering::Equal if !parting.is_rivalry() && ours == 0 => None,
-        Ordering::Equal | Ordering::Less => Some(Fence::Rival { parting, overruled_ms: theirs }),
+        Ordering::Less if divergence.local.is_none() && on_local == 0 => None,
+        Ordering::Equal if !divergence.is_rivalry() && on_local == 0 => None,
+        Ordering::Equal | Ordering::Less => {
+            Some(Fence::Rival { divergence, overruled_ms: on_remote })
+        }
     }
 }

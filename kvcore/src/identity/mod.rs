@@ -12,18 +12,20 @@ use std::collections::BTreeMap;
 
 use placement::NodeId;
 
-pub use admission::{Introduction, Meeting, Party, Verdict, has_majority, judge};
-pub use fence::{Decisions, Fence, IdentityConflict};
+pub use admission::{
+    HandshakeOutcome, HandshakeSide, Introduction, Verdict, classify_peer, has_majority,
+};
+pub use fence::{Fence, IdentityConflict, OperatorDecisions};
 pub use lineage::Lineage;
 
 pub use crate::ids::Incarnation;
 
 /// The identity state that a core starts with. The driver keeps it outside the store.
 #[derive(Clone, Debug, Default)]
-pub struct Provenance {
+pub struct IdentityState {
     /// The incarnation of this process.
     pub incarnation: Incarnation,
     /// The last admitted incarnation of each peer.
     pub admitted: BTreeMap<NodeId, Incarnation>,
-    pub decisions: Decisions,
+    pub decisions: OperatorDecisions,
 }

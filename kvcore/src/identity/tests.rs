@@ -3,8 +3,8 @@ use std::collections::BTreeSet;
 use placement::PartitionId;
 
 use super::*;
-use crate::cluster::tests::founded;
-use crate::cluster::{Recovery, refounded};
+use crate::cluster::tests::bootstrapped;
+use crate::cluster::{Recovery, recover_cluster_state};
 use crate::codec;
 use crate::ids::ReplicaId;
 
@@ -15,7 +15,7 @@ fn started(lineage: &Lineage, random: u64) -> (Lineage, Incarnation) {
 }
 
 fn verdict(admitted: Incarnation, (lineage, offered): &(Lineage, Incarnation)) -> Verdict {
-    judge(Some(admitted), *offered, lineage.includes(admitted))
+    classify_peer(Some(admitted), *offered, lineage.includes(admitted))
 }
 
 #[test]
@@ -49,12 +49,12 @@ fn a_declared_directory_outranks_its_rival_even_with_a_clock_that_is_behind() {
 
 #[test]
 fn where_two_sides_reject_each_other_the_weaker_one_stops() {
-    use Verdict::{Known, New, Outdated, Twin};
+    use Verdict::{Duplicate, Known, New, Outdated};
     // Each row has the verdicts of the dialer and the acceptor, whether each has a majority, and whether each stops.
     for (verdicts, majorities, stops) in [
         ((Known, New), (false, false), (false, false)),
-        ((Twin, Outdated), (false, true), (false, true)),
-        ((Outdated, Twin), (true, true), (true, false)),
+        ((Duplicate, Outdated), (false, true), (false, true)),
+        ((Outdated, Duplicate), (true, true), (true, false)),
         ((Outdated, Known), (false, true), (false, true)),
         ((Outdated, New), (false, false), (false, true)),
         ((Outdated, New), (false, true), (true, false)),
@@ -64,12 +64,12 @@ fn where_two_sides_reject_each_other_the_weaker_one_stops() {
     ] {
         let introduction = |has_majority| Introduction { has_majority, ..Introduction::default() };
         let (one, other) = (introduction(majorities.0), introduction(majorities.1));
-        let dialler = Party { introduction: &one, verdict: verdicts.0 };
-        let acceptor = Party { introduction: &other, verdict: verdicts.1 };
-        let is_stop = |meeting| matches!(meeting, Meeting::Stop(_));
+        let dialler = HandshakeSide { introduction: &one, verdict: verdicts.0 };
+        let acceptor = HandshakeSide { introduction: &other, verdict: verdicts.1 };
+        let is_stop = |outcome| matches!(outcome, HandshakeOutcome::Stop(_));
         let found = (
-            is_stop(Meeting::of(dialler, acceptor, true)),
-            is_stop(Meeting::of(acceptor, dialler, false)),
+            is_stop(HandshakeOutcome::of(dialler, acceptor, true)),
+            is_stop(HandshakeOutcome::of(acceptor, dialler, false)),
         );
         assert_eq!(found, stops, "{verdicts:?} {majorities:?}");
     }
@@ -79,41 +79,45 @@ const PARTITION: PartitionId = PartitionId::new(1);
 
 /// Returns a recovery of group 0, the first replica ID that the recovery did not know, and a replica ID allocated after it.
 fn recovery() -> (Recovery, ReplicaId, ReplicaId) {
-    let before = founded(&["a", "b", "c"]);
-    let after =
-        refounded(&before, (NodeId::from_u128(1), Incarnation::default()), &BTreeSet::new(), 0);
+    let before = bootstrapped(&["a", "b", "c"]);
+    let after = recover_cluster_state(
+        &before,
+        (NodeId::from_u128(1), Incarnation::default()),
+        &BTreeSet::new(),
+        0,
+    );
     (after.recoveries[0].clone(), before.next_replica, after.next_replica)
 }
 
-fn discarded(recovery: &Recovery, replicas: Vec<ReplicaId>) -> Decisions {
-    let mut decisions = Decisions::default();
-    let fence = Fence::LeftOut { recovery: recovery.name(), partitions: vec![PARTITION], replicas };
+fn discarded(recovery: &Recovery, replicas: Vec<ReplicaId>) -> OperatorDecisions {
+    let mut decisions = OperatorDecisions::default();
+    let fence = Fence::LeftOut { recovery: recovery.info(), partitions: vec![PARTITION], replicas };
     assert!(decisions.discard(&fence));
     decisions
 }
 
 #[test]
-fn only_the_replicas_that_a_fence_names_are_given_up() {
+fn only_the_replicas_that_a_fence_lists_are_discarded() {
     let (recovery, unknown, later) = recovery();
     let decisions = discarded(&recovery, vec![unknown]);
-    assert_eq!(codec::decode::<Decisions>(&codec::encode(&decisions)).unwrap(), decisions);
-    assert!(decisions.gives_up(&recovery, PARTITION, unknown));
+    assert_eq!(codec::decode::<OperatorDecisions>(&codec::encode(&decisions)).unwrap(), decisions);
+    assert!(decisions.may_discard(&recovery, PARTITION, unknown));
     for (partition, replica) in [
         (PARTITION, ReplicaId(unknown.get() + 1)),
         (PARTITION, later),
         (PartitionId::new(2), unknown),
     ] {
         assert!(!decisions.accepts(recovery.id(), partition, replica));
-        assert!(!decisions.gives_up(&recovery, partition, replica));
+        assert!(!decisions.may_discard(&recovery, partition, replica));
     }
 }
 
 #[test]
-fn below_level_14_an_accepted_recovery_gives_up_only_the_replicas_that_it_dropped() {
+fn below_level_14_an_accepted_recovery_discards_only_the_replicas_that_it_dropped() {
     let (recovery, unknown, later) = recovery();
     let decisions = discarded(&recovery, Vec::new());
     assert_eq!(codec::encode(&decisions)[0], 1, "older versions read it");
-    let is_given_up = |replica| decisions.gives_up(&recovery, PARTITION, replica);
-    assert_eq!([ReplicaId(1), unknown, later].map(is_given_up), [false, true, false]);
-    assert!(!Decisions::default().gives_up(&recovery, PARTITION, unknown));
+    let may_discard = |replica| decisions.may_discard(&recovery, PARTITION, replica);
+    assert_eq!([ReplicaId(1), unknown, later].map(may_discard), [false, true, false]);
+    assert!(!OperatorDecisions::default().may_discard(&recovery, PARTITION, unknown));
 }

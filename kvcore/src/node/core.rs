@@ -6,7 +6,7 @@ use std::time::Duration;
 use placement::NodeId;
 
 use super::control::Control;
-use super::disk::DiskWatch;
+use super::disk::DiskMonitor;
 use super::election_timeout::ElectionTimeout;
 use super::gauges::Gauges;
 use super::host::{Host, Scope};
@@ -19,11 +19,12 @@ use crate::event::{Effect, Event};
 use crate::faults::Faults;
 use crate::flow::Flow;
 use crate::group::{
-    CopyState, Durable, GroupSummary, Heartbeats, LearnerMail, Origin, Replica, Turn,
+    BootContext, CompletedSyncs, GroupSummary, Heartbeats, LearnerBatches, Replica, TransferState,
+    Turn,
 };
-use crate::identity::{Incarnation, Provenance};
+use crate::identity::{IdentityState, Incarnation};
 use crate::ids::{GroupId, ReplicaId};
-use crate::report::Vitals;
+use crate::report::NodeStats;
 use crate::settings::{ELECTION_TIMEOUT, Settings};
 use crate::shards::{ShardId, Shards};
 use crate::storage::{Boot, Store, StoreError, WriteBatch};
@@ -41,7 +42,7 @@ const LOG_CACHE_ONE_IN: u64 = 4;
 pub struct CoreConfig {
     pub node: NodeId,
     /// The incarnations of this node and its peers, and the operator's decisions.
-    pub provenance: Provenance,
+    pub identity: IdentityState,
     pub settings: Settings,
     /// Injected faults; [`Faults::NONE`] outside tests.
     pub faults: Faults,
@@ -71,8 +72,8 @@ pub struct Core<R> {
     /// This and the following fields are lent to each `Turn`, and shared by the control's and the shard's replicas.
     clocks: Clocks,
     flow: Flow,
-    durable: Durable,
-    learner_mail: LearnerMail,
+    durable: CompletedSyncs,
+    learner_outbox: LearnerBatches,
     view_changes: RecentChanges,
     warm_entries: u32,
     busy_turns: u64,
@@ -105,7 +106,7 @@ impl<R> Core<R> {
         boot: &mut Boot,
         effects: &mut Vec<Effect<R>>,
     ) -> Self {
-        let CoreConfig { node, provenance, mut settings, faults, now, unix_ms, clock, logger } =
+        let CoreConfig { node, identity, mut settings, faults, now, unix_ms, clock, logger } =
             config;
         settings.election_timeout = boot.election_timeout.unwrap_or(ELECTION_TIMEOUT);
         settings.turn_bytes_max = shards.share(settings.turn_bytes_max);
@@ -116,24 +117,24 @@ impl<R> Core<R> {
         #[cfg(feature = "faults")]
         std::hint::black_box(crate::faults::MARK);
         let logger = logger.unwrap_or_else(|| slog::Logger::root(slog::Discard, slog::o!()));
-        let origin = Origin { now, settings: &settings, logger: &logger };
-        let decisions = provenance.decisions.clone();
+        let origin = BootContext { now, settings: &settings, logger: &logger };
+        let decisions = identity.decisions.clone();
         let mut host = |shard| {
             let owner = (node, Scope { shard, shards }, decisions.clone());
             Host::boot(owner, boot, (&origin, faults), effects)
         };
-        let incarnation = provenance.incarnation;
+        let incarnation = identity.incarnation;
         let link = match shard {
             0 => ControlLink::Local(
-                Box::new(Control::new(host(None), provenance, clock, now)),
+                Box::new(Control::new(host(None), identity, clock, now)),
                 RemoteShards::new(shards),
             ),
-            _ => ControlLink::Remote(RemoteControl::new(clock, provenance.admitted)),
+            _ => ControlLink::Remote(RemoteControl::new(clock, identity.admitted)),
         };
-        let disk = DiskWatch::new(shard, shards, gauges.clone());
+        let disk = DiskMonitor::new(shard, shards, gauges.clone());
         let shard = Shard::new(host(Some(shard)), gauges.clone());
         Self {
-            parts: Parts { link, shard, disk, gauges, group0_answer: None },
+            parts: Parts { link, shard, disk, gauges, group0_response: None },
             incarnation,
             next_tick: now + settings.tick,
             raft_tick_passed: Duration::ZERO,
@@ -144,8 +145,8 @@ impl<R> Core<R> {
             last_turn: now,
             clocks: Clocks::new(unix_ms, now),
             flow: Flow::default(),
-            durable: Durable::default(),
-            learner_mail: LearnerMail::default(),
+            durable: CompletedSyncs::default(),
+            learner_outbox: LearnerBatches::default(),
             view_changes: RecentChanges::default(),
             warm_entries: 0,
             busy_turns: 0,
@@ -163,7 +164,7 @@ impl<R> Core<R> {
         }
         if self.parts.hosts().any(Host::is_transferring) {
             // A leadership transfer times out in less than a tick.
-            return self.next_tick.min(self.last_turn + self.settings.transfer_patience);
+            return self.next_tick.min(self.last_turn + self.settings.leader_transfer_timeout_min);
         }
         self.next_tick
     }
@@ -200,14 +201,14 @@ impl<R> Core<R> {
 
     /// Returns the state of the snapshot transfer to a replica. `None` if the replica needs no snapshot, or if this core does not lead its group.
     #[must_use]
-    pub fn copy_of(&self, group: GroupId, replica: ReplicaId) -> Option<CopyState> {
+    pub fn transfer_to(&self, group: GroupId, replica: ReplicaId) -> Option<TransferState> {
         let leader = self.parts.hosts().find_map(|host| host.replicas.get(group))?;
-        leader.transfers.to(&leader.raft, replica)
+        leader.transfers.state_for(&leader.raft, replica)
     }
 
     /// Returns the running and failed snapshot transfers of all groups that this core leads.
     #[must_use]
-    pub fn copies(&self) -> Vec<(GroupId, ReplicaId, CopyState)> {
+    pub fn transfers(&self) -> Vec<(GroupId, ReplicaId, TransferState)> {
         let of = |replica: &Replica<R>| {
             let group = replica.raft.group;
             replica
@@ -221,14 +222,17 @@ impl<R> Core<R> {
 
     /// Returns this node's measurements of its disk, links and clock. Only this shard's replicas are counted.
     #[must_use]
-    pub fn vitals(&self, now: Time) -> Vitals {
+    pub fn node_stats(&self, now: Time) -> NodeStats {
         let host = &self.parts.shard.host;
-        let down = self.view().map(|view| view.down_or_lost()).unwrap_or_default();
-        Vitals {
-            sync: self.parts.disk.typical(now),
+        let down = self.view().map(|view| view.down_or_evicted()).unwrap_or_default();
+        NodeStats {
+            typical_sync: self.parts.disk.typical(now),
             slowest_link: self.clocks.slowest_link(now),
             clock_step: self.clocks.last_step(now),
-            heard: down.into_iter().filter(|node| host.peers.is_fit(*node, now)).collect(),
+            down_but_reachable: down
+                .into_iter()
+                .filter(|node| host.peers.is_healthy(*node, now))
+                .collect(),
             catching_up: self.replicas().map(|it| u32::from(it.is_catching_up())).sum(),
         }
     }
@@ -276,16 +280,16 @@ impl<R> Core<R> {
         if self.parts.is_fenced() {
             events.clear();
         } else {
-            self.work((now, elapsed), events, store, effects)?;
+            self.run_turn((now, elapsed), events, store, effects)?;
         }
         if self.parts.is_fenced() {
-            self.parts.hosts_mut().for_each(Host::fall_silent);
+            self.parts.hosts_mut().for_each(Host::stop_serving);
             self.next_tick = now + self.settings.tick;
         }
         Ok(())
     }
 
-    fn work<S: Store>(
+    fn run_turn<S: Store>(
         &mut self,
         (now, elapsed): (Time, Duration),
         events: &mut Vec<Event<R>>,
@@ -307,16 +311,16 @@ impl<R> Core<R> {
                 / replicas.max(1) as u64)
                 .min(settings.log_cache_bytes as u64),
             effects,
-            learner_mail: &mut self.learner_mail,
+            learner_batches: &mut self.learner_outbox,
             heartbeats: Heartbeats::default(),
             sync: parts.disk.next_sync(),
             sync_needed: false,
-            durable: &mut self.durable,
+            completed_syncs: &mut self.durable,
             level: parts.shard.host.level(),
             incarnation: self.incarnation,
             clocks: &mut self.clocks,
             view: parts.shard.host.view.clone(),
-            rooms: parts.shard.host.peers.rooms.clone(),
+            free_space: parts.shard.host.peers.free_space.clone(),
             flow: &mut self.flow,
             warm_entries: &mut self.warm_entries,
             view_changes: &mut self.view_changes,
@@ -324,7 +328,7 @@ impl<R> Core<R> {
             muted: parts.disk.waiting(now) >= settings.scaled(settings.disk_stall) * 2,
             is_disk_stalled: false,
             is_disk_slow: false,
-            is_pulse: false,
+            is_heartbeat_tick: false,
         };
 
         // 1. Handle the events.
@@ -345,7 +349,7 @@ impl<R> Core<R> {
                 let burst = if self.faults.tick_bursts() { missed } else { 0 };
                 if rest.is_some() {
                     self.pulse_ticks = (self.pulse_ticks + 1) % settings.heartbeat_ticks;
-                    turn.is_pulse = self.pulse_ticks == 0;
+                    turn.is_heartbeat_tick = self.pulse_ticks == 0;
                 }
                 parts.tick(u128::from(rest.is_some()) + burst, &mut turn);
                 let host = &parts.shard.host;
@@ -353,7 +357,7 @@ impl<R> Core<R> {
                     self.election_timeout.note_stalls(parts.disk.typical(now), &turn);
                 }
             } else {
-                parts.hosts_mut().for_each(|host| host.end_overdue_transfers(&mut turn));
+                parts.hosts_mut().for_each(|host| host.abort_overdue_transfers(&mut turn));
             }
         }
 
@@ -367,7 +371,8 @@ impl<R> Core<R> {
 
         // 3. Write the batch, and request a sync if anything depends on its durability.
         parts.hosts_mut().for_each(|host| host.end_turn(&mut turn));
-        let timeout = follow_timeout(parts, &mut self.election_timeout, elapsed, &mut turn);
+        let timeout =
+            update_election_timeout(parts, &mut self.election_timeout, elapsed, &mut turn);
         let Turn { sync, sync_needed, after_sync, .. } = turn;
         settings.election_timeout = timeout;
         write(batch, self.faults, store)?;
@@ -375,13 +380,13 @@ impl<R> Core<R> {
             parts.disk.requested(sync, now, after_sync);
             effects.push(Effect::Sync { sync });
         }
-        parts.written(effects);
+        parts.batch_written(effects);
         Ok(())
     }
 }
 
 /// Returns the election timeout for the next turn. The control decides the timeout, and sends it to the other shards.
-fn follow_timeout<R>(
+fn update_election_timeout<R>(
     parts: &mut Parts<R>,
     recorded: &mut ElectionTimeout,
     elapsed: Duration,
@@ -392,7 +397,7 @@ fn follow_timeout<R>(
         ControlLink::Local(control, remote_shards) => {
             let view = control.host.view.as_ref();
             let wanted = view.map_or(ELECTION_TIMEOUT, |view| view.settings.election_timeout());
-            let timeout = recorded.follow(wanted, elapsed, (&parts.disk, &parts.gauges), turn);
+            let timeout = recorded.update(wanted, elapsed, (&parts.disk, &parts.gauges), turn);
             // If the node is fenced, paused shards must stay paused.
             if !control.is_fenced() {
                 remote_shards.flush(timeout, turn);
@@ -402,7 +407,7 @@ fn follow_timeout<R>(
         ControlLink::Remote(control) => {
             let Some((timeout, as_of)) = control.timeout.take() else { return current };
             let promised_until = if timeout < current { turn.now + current } else { Time::ZERO };
-            parts.gauges.show_timeout(as_of, promised_until);
+            parts.gauges.set_timeout(as_of, promised_until);
             timeout
         }
     }

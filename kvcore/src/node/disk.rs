@@ -15,7 +15,7 @@ const SAMPLES: usize = 5;
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(300);
 
 /// A shard's pending syncs and recent sync latencies.
-pub(super) struct DiskWatch<R> {
+pub(super) struct DiskMonitor<R> {
     last: SyncId,
     shards: Shards,
     gauges: Gauges,
@@ -38,7 +38,7 @@ pub(super) struct Completed<R> {
     pub effects: Vec<Effect<R>>,
 }
 
-impl<R> DiskWatch<R> {
+impl<R> DiskMonitor<R> {
     pub fn new(shard: ShardId, shards: Shards, gauges: Gauges) -> Self {
         Self {
             last: SyncId(shard.into()),
@@ -57,7 +57,7 @@ impl<R> DiskWatch<R> {
     pub fn requested(&mut self, sync: SyncId, now: Time, effects: Vec<Effect<R>>) {
         self.last = sync;
         self.pending.push_back(Pending { sync, since: now, groups: Vec::new(), effects });
-        self.show_oldest();
+        self.share_oldest();
     }
 
     /// Schedules a group to be woken when a pending sync completes.
@@ -80,17 +80,17 @@ impl<R> DiskWatch<R> {
             completed.groups.extend(pending.groups);
             completed.effects.extend(pending.effects);
         }
-        self.show_oldest();
+        self.share_oldest();
         completed
     }
 
-    fn show_oldest(&self) {
-        self.gauges.show_syncing_since(self.pending.front().map(|pending| pending.since));
+    fn share_oldest(&self) {
+        self.gauges.set_syncing_since(self.pending.front().map(|pending| pending.since));
     }
 
     /// Shares this shard's typical sync latency with the other shards.
-    pub fn show_typical(&self, now: Time) {
-        self.gauges.show_typical_sync(self.typical_here(now), self.last_end());
+    pub fn share_typical(&self, now: Time) {
+        self.gauges.set_typical_sync(self.typical_local(now), self.last_end());
     }
 
     fn last_end(&self) -> Time {
@@ -104,10 +104,10 @@ impl<R> DiskWatch<R> {
 
     /// Returns the typical recent sync latency, from the shard that synced last. Zero if there were no recent syncs.
     pub fn typical(&self, now: Time) -> Duration {
-        self.gauges.typical_sync_after(self.last_end()).unwrap_or_else(|| self.typical_here(now))
+        self.gauges.typical_sync_after(self.last_end()).unwrap_or_else(|| self.typical_local(now))
     }
 
-    fn typical_here(&self, now: Time) -> Duration {
+    fn typical_local(&self, now: Time) -> Duration {
         let recent = self.recent.iter().filter(|(end, _)| now.since(*end) < SAMPLE_AGE_MAX);
         let mut times: Vec<Duration> = recent.map(|(_, took)| *took).collect();
         times.sort_unstable();

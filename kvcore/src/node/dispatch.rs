@@ -5,9 +5,9 @@ use placement::NodeId;
 use super::parts::{ControlLink, Parts};
 use crate::configuration::Member;
 use crate::event::{Effect, Event, Reply};
-use crate::group::{Replica, Turn, Work};
+use crate::group::{GroupCommand, Replica, Turn};
 use crate::ids::{GroupId, SyncId};
-use crate::message::{CopyFailure, GroupHeartbeat, PeerMessage};
+use crate::message::{GroupHeartbeat, PeerMessage, TransferFailure};
 use crate::rejection::Rejection;
 use crate::shard_message::Change;
 use crate::time::Time;
@@ -28,7 +28,7 @@ impl<R> Parts<R> {
                 }
             }
             Event::Write { partition, command, reply } => {
-                let work = Work::Partition(command);
+                let work = GroupCommand::Partition(command);
                 self.submit(GroupId::of_partition(partition), work, reply, turn);
             }
             Event::Read { partition, reply } => {
@@ -59,7 +59,7 @@ impl<R> Parts<R> {
                     replica.snapshot_built(snapshot, turn);
                 }
             }
-            Event::SnapshotProgress { group, to } => {
+            Event::SnapshotChunkSent { group, to } => {
                 if let Some(replica) = self.touch(group) {
                     replica.transfers.chunk_served(
                         &replica.raft,
@@ -69,21 +69,23 @@ impl<R> Parts<R> {
                     );
                 }
             }
-            Event::SnapshotTaken { group, generation, bytes } => {
+            Event::SnapshotChunkReceived { group, generation, bytes } => {
                 if let Some(replica) = self.touch(group) {
-                    replica.incoming.progressed(generation, bytes);
+                    replica.incoming.note_progress(generation, bytes);
                 }
             }
             Event::SnapshotReceived { group, generation, outcome } => {
                 // The view was adopted because this replica had nothing that the recovery lacks. A snapshot from before the recovery could change that.
                 let host = self.host(group);
-                let is_old = host.replicas.get(group).is_some_and(|it| host.is_superseded(it));
-                let outcome = if is_old { Err(CopyFailure::SourceGone) } else { outcome };
+                let is_superseded =
+                    host.replicas.get(group).is_some_and(|it| host.is_superseded(it));
+                let outcome =
+                    if is_superseded { Err(TransferFailure::SnapshotMissing) } else { outcome };
                 if let Some(replica) = self.touch(group) {
                     replica.snapshot_received(generation, outcome, turn);
                 }
             }
-            Event::RetryCopies => {
+            Event::RetryTransfers => {
                 self.hosts_mut().for_each(|host| host.retry_transfers(turn.now));
             }
             Event::DigestComputed { group, index, digest } => {
@@ -99,7 +101,13 @@ impl<R> Parts<R> {
             }
             Event::ExpiredFound { group, due, next_ms } => {
                 if let Some(replica) = self.touch(group) {
-                    replica.expiry.found(&replica.raft, &mut replica.proposer, due, next_ms, turn);
+                    replica.expiry.search_completed(
+                        &replica.raft,
+                        &mut replica.proposer,
+                        due,
+                        next_ms,
+                        turn,
+                    );
                 }
             }
             Event::PeerAdmitted { node, incarnation } => {
@@ -114,7 +122,7 @@ impl<R> Parts<R> {
                         Some(to) => {
                             replica.leadership.transfer(&mut replica.raft, to, Some(reply), turn)
                         }
-                        None => turn.reply(reply, Reply::Refused(Rejection::NotNow)),
+                        None => turn.reply(reply, Reply::Rejected(Rejection::NotNow)),
                     }
                 }
                 None => turn.reply(reply, turn.no_replica()),
@@ -126,7 +134,7 @@ impl<R> Parts<R> {
             }
             Event::ReplaceData { group } => match self.touch(group) {
                 Some(replica) if replica.raft.is_set_aside() => {
-                    self.host(group).empty_replica(group, turn)
+                    self.host(group).wipe_replica(group, turn)
                 }
                 Some(replica) if group != GroupId::CLUSTER => replica.replace_data(turn),
                 Some(_) | None => {}
@@ -143,19 +151,21 @@ impl<R> Parts<R> {
         };
         match event {
             Event::Cluster { mut command, reply } => {
-                command.stamp(control.cluster_ms(turn.clocks, turn.now));
-                self.submit(GroupId::CLUSTER, Work::Cluster(command), reply, turn);
+                command.set_time(control.cluster_ms(turn.clocks, turn.now));
+                self.submit(GroupId::CLUSTER, GroupCommand::Cluster(command), reply, turn);
             }
             Event::AdoptView(state) => control.offer_view(state, turn),
-            Event::RecoverGroup0 { gone, reply } => control.recover_group0(&gone, reply, turn),
+            Event::RecoverGroup0 { lost_nodes, reply } => {
+                control.recover_group0(&lost_nodes, reply, turn)
+            }
             Event::HandOver => control.announce(Change::HandOver, turn),
             Event::Misrouted { per_mille } => control.misrouted_per_mille = per_mille,
             Event::WallClock { unix_ms } => {
                 remote_shards.is_due |= control.read_clock(unix_ms, turn)
             }
-            Event::DiskRoom(room) => {
-                control.announce(Change::DiskRoom(room), turn);
-                turn.rooms = control.host.peers.rooms.clone();
+            Event::FreeSpace(free_space) => {
+                control.announce(Change::FreeSpace(free_space), turn);
+                turn.free_space = control.host.peers.free_space.clone();
             }
             Event::DiskHeadroom(headroom) => turn.flow.log_space.headroom = Some(headroom),
             Event::StorePressure(pressure) => turn.flow.store = pressure,
@@ -164,7 +174,7 @@ impl<R> Parts<R> {
         }
     }
 
-    fn submit(&mut self, group: GroupId, work: Work, reply: R, turn: &mut Turn<'_, R>) {
+    fn submit(&mut self, group: GroupId, work: GroupCommand, reply: R, turn: &mut Turn<'_, R>) {
         match self.touch(group) {
             Some(replica) => replica.submit(work, Some(reply), turn),
             None => turn.reply(reply, turn.no_replica()),
@@ -174,33 +184,41 @@ impl<R> Parts<R> {
     fn peer_message(&mut self, from: NodeId, message: PeerMessage, turn: &mut Turn<'_, R>) {
         match message {
             PeerMessage::Raft { group, message } => {
-                if self.shard.host.may_speak(from) {
+                if self.shard.host.may_communicate(from) {
                     self.host(group).step(group, from, message, turn);
                 }
             }
-            PeerMessage::OutlineRequest { group, from: replica } => {
-                if self.shard.host.may_speak(from)
+            PeerMessage::LogSummaryRequest { group, from: replica } => {
+                if self.shard.host.may_communicate(from)
                     && let Some(leader) = self.host(group).replicas.get_mut(group)
                 {
-                    leader.outline_requested(from, replica, turn);
+                    leader.log_summary_requested(from, replica, turn);
                 }
             }
-            PeerMessage::Outline { group, from: leader, to, outline } => {
-                if self.shard.host.may_speak(from)
+            PeerMessage::LogSummary { group, from: leader, to, log_summary } => {
+                if self.shard.host.may_communicate(from)
                     && let Some(replica) = self.touch(group)
                     && replica.raft.id == to
-                    && replica.raft.may_speak_for(from, leader)
+                    && replica.raft.may_send_as(from, leader)
                 {
-                    replica.compare_logs(Member { replica: leader, node: from }, &outline, turn);
+                    replica.compare_logs(
+                        Member { replica: leader, node: from },
+                        &log_summary,
+                        turn,
+                    );
                 }
             }
             PeerMessage::GroupHeartbeats { sent, heartbeats } => {
                 self.group_heartbeats(from, sent, heartbeats, turn);
             }
-            PeerMessage::GroupHeartbeatAnswers { sent, answers } => {
-                if self.shard.host.may_speak(from) {
-                    for answer in answers {
-                        self.host(answer.group).group_heartbeat_answer(from, (answer, sent), turn);
+            PeerMessage::GroupHeartbeatResponses { sent, responses } => {
+                if self.shard.host.may_communicate(from) {
+                    for response in responses {
+                        self.host(response.group).group_heartbeat_response(
+                            from,
+                            (response, sent),
+                            turn,
+                        );
                     }
                 }
             }
@@ -237,20 +255,20 @@ impl<R> Parts<R> {
                 }
             }
             PeerMessage::Destroy { group, replica, .. } => {
-                self.host(group).destroy(from, group, replica, turn)
+                self.host(group).handle_destroy(from, group, replica, turn)
             }
             PeerMessage::Destroyed { group, replica } => {
                 self.host(group).replica_destroyed(group, replica)
             }
             PeerMessage::Orphan { group, replica } => {
-                self.host(group).orphan(from, group, replica, turn)
+                self.host(group).handle_orphan(from, group, replica, turn)
             }
             PeerMessage::SnapshotFailed { group, replica, reason } => {
                 if let Some(it) = self.touch(group) {
                     it.transfers.failed(&mut it.raft, &mut it.offers, replica, reason, turn);
                 }
             }
-            PeerMessage::SnapshotTaking { group, replica, progress } => {
+            PeerMessage::ReceivingSnapshot { group, replica, progress } => {
                 if let Some(it) = self.touch(group) {
                     it.transfers.progress_reported(&mut it.raft, replica, progress, turn);
                 }
@@ -263,10 +281,10 @@ impl<R> Parts<R> {
             unreachable!("messages for the control go to the first shard");
         };
         match message {
-            PeerMessage::Heartbeat(heartbeat) => control.heartbeat(from, heartbeat, turn),
+            PeerMessage::Heartbeat(heartbeat) => control.handle_heartbeat(from, heartbeat, turn),
             PeerMessage::View(state) => control.view_arrived(from, state, Vec::new(), turn),
             PeerMessage::ViewChanges { changes, checksum } => {
-                control.follow_changes(from, changes, checksum, turn);
+                control.apply_view_changes(from, changes, checksum, turn);
             }
             PeerMessage::ViewRequest { known } => control.view_requested(from, known, turn),
             PeerMessage::Report(reports) => control.note_reports(reports, turn.now),
@@ -282,38 +300,38 @@ impl<R> Parts<R> {
         heartbeats: Vec<GroupHeartbeat>,
         turn: &mut Turn<'_, R>,
     ) {
-        if !self.shard.host.may_speak(from) {
+        if !self.shard.host.may_communicate(from) {
             return;
         }
-        let mut answers = Vec::with_capacity(heartbeats.len());
+        let mut responses = Vec::with_capacity(heartbeats.len());
         for heartbeat in heartbeats {
-            answers.extend(self.host(heartbeat.group).group_heartbeat(
+            responses.extend(self.host(heartbeat.group).group_heartbeat(
                 from,
                 (heartbeat, sent),
                 turn,
             ));
         }
-        if answers.is_empty() {
+        if responses.is_empty() {
             return;
         }
-        let may_wait = answers.iter().all(|answer| answer.group == GroupId::CLUSTER);
-        let message = PeerMessage::GroupHeartbeatAnswers { sent: turn.now, answers };
-        let answer = Effect::Send { to: from, message };
+        let may_wait = responses.iter().all(|response| response.group == GroupId::CLUSTER);
+        let message = PeerMessage::GroupHeartbeatResponses { sent: turn.now, responses };
+        let response = Effect::Send { to: from, message };
         // A response for group 0 alone waits for this node's next pulse. If the leader's pulse is faster, its next heartbeat releases the waiting response.
         turn.effects.extend(if may_wait {
-            self.group0_answer.replace(answer)
+            self.group0_response.replace(response)
         } else {
-            Some(answer)
+            Some(response)
         });
     }
 
     fn synced(&mut self, sync: SyncId, turn: &mut Turn<'_, R>) {
         let completed = self.disk.completed(sync, turn.now);
-        turn.durable.note(sync, turn.now);
+        turn.completed_syncs.note(sync, turn.now);
         turn.effects.extend(completed.effects);
         for group in completed.groups {
             if let Some(replica) = self.touch(group) {
-                replica.catch_up_on_syncs(turn);
+                replica.process_completed_syncs(turn);
             }
         }
     }

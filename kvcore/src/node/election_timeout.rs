@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::disk::DiskWatch;
+use super::disk::DiskMonitor;
 use super::gauges::Gauges;
 use crate::group::Turn;
 use crate::ids::SyncId;
@@ -23,7 +23,7 @@ const RAISED_SYNCS: u32 = 8;
 /// The persisted election timeout, and the state that determines when it may change.
 #[derive(Debug)]
 pub(super) struct ElectionTimeout {
-    recorded: Duration,
+    persisted: Duration,
     /// The pending sync that makes a longer timeout durable.
     sync: Option<SyncId>,
     /// The end of the promises made before the timeout was last lowered.
@@ -35,9 +35,9 @@ pub(super) struct ElectionTimeout {
 
 impl ElectionTimeout {
     /// Starts from the persisted timeout, which is also the current timeout.
-    pub fn new(recorded: Duration) -> Self {
+    pub fn new(persisted: Duration) -> Self {
         Self {
-            recorded,
+            persisted,
             sync: None,
             promised_until: Time::ZERO,
             lowered_at: Time::ZERO,
@@ -58,11 +58,11 @@ impl ElectionTimeout {
     /// Moves toward the `wanted` timeout, and returns the timeout for the next turn. `elapsed` is the time since the last turn.
     ///
     /// The timeout rises no faster than time passes. Followers that learn of the change slightly later than their leader then still receive its heartbeats in time.
-    pub fn follow<R>(
+    pub fn update<R>(
         &mut self,
         wanted: Duration,
         elapsed: Duration,
-        (disk, gauges): (&DiskWatch<R>, &Gauges),
+        (disk, gauges): (&DiskMonitor<R>, &Gauges),
         turn: &mut Turn<'_, R>,
     ) -> Duration {
         let current = turn.settings.election_timeout;
@@ -73,18 +73,18 @@ impl ElectionTimeout {
             self.lowered_at = turn.now;
         }
         let promised_until =
-            || self.promised_until.max(gauges.promised_apart_until(self.lowered_at));
-        if wanted > self.recorded {
-            self.record(wanted, turn);
+            || self.promised_until.max(gauges.others_promised_until(self.lowered_at));
+        if wanted > self.persisted {
+            self.persist(wanted, turn);
             self.sync = Some(turn.sync);
-        } else if wanted < self.recorded && promised_until() <= turn.now + wanted {
-            self.record(wanted, turn);
+        } else if wanted < self.persisted && promised_until() <= turn.now + wanted {
+            self.persist(wanted, turn);
         }
         wanted.min(if self.sync.is_some() { current } else { current + elapsed })
     }
 
-    fn record<R>(&mut self, timeout: Duration, turn: &mut Turn<'_, R>) {
-        self.recorded = timeout;
+    fn persist<R>(&mut self, timeout: Duration, turn: &mut Turn<'_, R>) {
+        self.persisted = timeout;
         turn.write(WriteOp::ElectionTimeout { timeout });
         turn.sync_needed = true;
     }

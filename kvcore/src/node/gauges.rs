@@ -56,11 +56,11 @@ impl Gauges {
     }
 
     /// Returns the gauges of all shards except the first, which runs the control.
-    fn apart(&self) -> &[Gauge] {
+    fn others(&self) -> &[Gauge] {
         &self.shared.shards[1..]
     }
 
-    pub fn show_syncing_since(&self, since: Option<Time>) {
+    pub fn set_syncing_since(&self, since: Option<Time>) {
         self.own().syncing_since.store(since.map_or(0, |it| it.as_nanos().max(1)), Relaxed);
     }
 
@@ -70,7 +70,7 @@ impl Gauges {
         all.filter(|since| *since > 0).min().map(Time::from_nanos)
     }
 
-    pub fn show_typical_sync(&self, typical: Duration, last: Time) {
+    pub fn set_typical_sync(&self, typical: Duration, last: Time) {
         self.own().typical_sync.store((Time::ZERO + typical).as_nanos(), Relaxed);
         self.own().synced_at.store(last.as_nanos(), Relaxed);
     }
@@ -82,16 +82,16 @@ impl Gauges {
         is_newer.then(|| Duration::from_nanos(newest.typical_sync.load(Relaxed)))
     }
 
-    pub fn show_unapplied_bytes(&self, bytes: u64) {
+    pub fn set_unapplied_bytes(&self, bytes: u64) {
         self.own().unapplied_bytes.store(bytes, Relaxed);
     }
 
     /// Returns the bytes of committed but unapplied entries on all shards except the first.
-    pub fn unapplied_bytes_apart(&self) -> u64 {
-        self.apart().iter().map(|it| it.unapplied_bytes.load(Relaxed)).sum()
+    pub fn others_unapplied_bytes(&self) -> u64 {
+        self.others().iter().map(|it| it.unapplied_bytes.load(Relaxed)).sum()
     }
 
-    pub fn show_retained(&self, logs: RetainedLogs) {
+    pub fn set_retained(&self, logs: RetainedLogs) {
         self.own().retained_bytes.store(logs.bytes, Relaxed);
         self.own().longest_log_bytes.store(logs.longest_bytes, Relaxed);
     }
@@ -102,18 +102,18 @@ impl Gauges {
             bytes: it.retained_bytes.load(Relaxed),
             longest_bytes: it.longest_log_bytes.load(Relaxed),
         });
-        logs.fold(RetainedLogs::default(), RetainedLogs::and)
+        logs.fold(RetainedLogs::default(), RetainedLogs::merge)
     }
 
-    pub fn show_led(&self, led: LedPartitions) {
+    pub fn set_led(&self, led: LedPartitions) {
         self.own().led.store(led.count, Relaxed);
         self.own().under_replicated.store(led.under_replicated, Relaxed);
         self.own().backlog.store(led.backlog, Relaxed);
     }
 
     /// Adds the partitions led by all shards except the first to `led`.
-    pub fn add_led_apart(&self, led: LedPartitions) -> LedPartitions {
-        self.apart().iter().fold(led, |sum, it| LedPartitions {
+    pub fn add_others_led(&self, led: LedPartitions) -> LedPartitions {
+        self.others().iter().fold(led, |sum, it| LedPartitions {
             count: sum.count + it.led.load(Relaxed),
             under_replicated: sum.under_replicated + it.under_replicated.load(Relaxed),
             backlog: sum.backlog + it.backlog.load(Relaxed),
@@ -121,18 +121,18 @@ impl Gauges {
     }
 
     /// Records that this shard uses the election timeout from the control update sent at `as_of`.
-    pub fn show_timeout(&self, as_of: Time, promised_until: Time) {
+    pub fn set_timeout(&self, as_of: Time, promised_until: Time) {
         self.own().promised_until.fetch_max(promised_until.as_nanos(), Relaxed);
         self.own().timeout_as_of.store(as_of.as_nanos(), Release);
     }
 
     /// Returns when the promises end that the other shards made before the timeout was `lowered`. Returns `Time::NEVER` while a shard still uses the old timeout.
-    pub fn promised_apart_until(&self, lowered: Time) -> Time {
+    pub fn others_promised_until(&self, lowered: Time) -> Time {
         let until = |it: &Gauge| match it.timeout_as_of.load(Acquire) > lowered.as_nanos() {
             true => Time::from_nanos(it.promised_until.load(Relaxed)),
             false => Time::NEVER,
         };
-        self.apart().iter().map(until).max().unwrap_or(Time::ZERO)
+        self.others().iter().map(until).max().unwrap_or(Time::ZERO)
     }
 
     /// Tries to acquire the node's single scrub permit.

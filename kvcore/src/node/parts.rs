@@ -3,7 +3,7 @@
 use placement::NodeId;
 
 use super::control::Control;
-use super::disk::DiskWatch;
+use super::disk::DiskMonitor;
 use super::gauges::Gauges;
 use super::host::Host;
 use super::remote::{RemoteControl, RemoteShards, to_control};
@@ -19,10 +19,10 @@ use crate::shard_message::{ControlMessage, Payload, ShardMessage, ShardReport};
 pub(super) struct Parts<R> {
     pub link: ControlLink<R>,
     pub shard: Shard<R>,
-    pub disk: DiskWatch<R>,
+    pub disk: DiskMonitor<R>,
     pub gauges: Gauges,
     /// The response to group 0's heartbeat, held until the next pulse.
-    pub group0_answer: Option<Effect<R>>,
+    pub group0_response: Option<Effect<R>>,
 }
 
 /// Where the control runs, as seen from a shard.
@@ -56,11 +56,11 @@ impl<R> Parts<R> {
     }
 
     /// Notifies the hosts that the turn's batch is written.
-    pub fn written(&mut self, effects: &mut Vec<Effect<R>>) {
+    pub fn batch_written(&mut self, effects: &mut Vec<Effect<R>>) {
         if let ControlLink::Local(control, _) = &mut self.link {
-            control.host.written(&mut self.disk, effects);
+            control.host.batch_written(&mut self.disk, effects);
         }
-        self.shard.host.written(&mut self.disk, effects);
+        self.shard.host.batch_written(&mut self.disk, effects);
     }
 
     pub fn host(&mut self, group: GroupId) -> &mut Host<R> {
@@ -80,7 +80,7 @@ impl<R> Parts<R> {
     /// Records that the driver has fenced the node.
     pub fn fence(&mut self) {
         match &mut self.link {
-            ControlLink::Local(control, _) => control.fenced_by_shell(),
+            ControlLink::Local(control, _) => control.fenced_by_driver(),
             ControlLink::Remote(control) => control.is_fenced = true,
         }
     }
@@ -110,7 +110,7 @@ impl<R> Parts<R> {
                 for message in &update.messages {
                     self.shard.handle(message.clone(), turn);
                 }
-                turn.rooms = self.shard.host.peers.rooms.clone();
+                turn.free_space = self.shard.host.peers.free_space.clone();
             }
             (ControlLink::Local(control, _), Payload::ToControl(report)) => {
                 control.handle(report, turn)
@@ -145,11 +145,11 @@ impl<R> Parts<R> {
 
     /// Advances the replicas by `ticks` Raft ticks, and does the periodic work.
     pub fn tick(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
-        self.disk.show_typical(turn.now);
+        self.disk.share_typical(turn.now);
         let stall = turn.settings.scaled(turn.settings.disk_stall);
         turn.is_disk_stalled = self.disk.waiting(turn.now) >= stall;
         turn.is_disk_slow = turn.is_disk_stalled && self.disk.typical(turn.now) >= stall / 4;
-        turn.effects.extend(self.group0_answer.take_if(|_| turn.is_pulse));
+        turn.effects.extend(self.group0_response.take_if(|_| turn.is_heartbeat_tick));
 
         // 1. Tick the replicas, and measure their backlog.
         match &mut self.link {
@@ -157,12 +157,12 @@ impl<R> Parts<R> {
                 remote_shards.is_due = true;
                 control.host.tick_replicas(ticks, turn);
                 let backlog = self.shard.tick_replicas(ticks, turn);
-                control.measure_flow(backlog + self.gauges.unapplied_bytes_apart(), turn);
+                control.measure_flow(backlog + self.gauges.others_unapplied_bytes(), turn);
                 control.measure_logs(self.gauges.retained(), turn);
                 control.begin_tick(turn);
             }
             ControlLink::Remote(_) => {
-                self.gauges.show_unapplied_bytes(self.shard.tick_replicas(ticks, turn));
+                self.gauges.set_unapplied_bytes(self.shard.tick_replicas(ticks, turn));
             }
         }
         self.exchange(turn);
@@ -178,14 +178,14 @@ impl<R> Parts<R> {
                 control.end_tick(turn);
                 self.shard.tick(control.cluster_ms(turn.clocks, turn.now), turn);
                 if control.is_heartbeat_due(turn) {
-                    let led = self.gauges.add_led_apart(self.shard.led_partitions(turn.now));
+                    let led = self.gauges.add_others_led(self.shard.led_partitions(turn.now));
                     control.send_heartbeats(led, turn);
                 }
             }
             ControlLink::Remote(control) => {
                 self.shard.tick(control.clock.unix_ms(turn.now), turn);
-                if turn.is_pulse {
-                    self.gauges.show_led(self.shard.led_partitions(turn.now));
+                if turn.is_heartbeat_tick {
+                    self.gauges.set_led(self.shard.led_partitions(turn.now));
                 }
             }
         }
@@ -194,29 +194,29 @@ impl<R> Parts<R> {
 
     /// Acts on what driving the groups has changed. Returns whether any group was driven.
     pub fn after_drive(&mut self, turn: &mut Turn<'_, R>) -> bool {
-        let mut has_moved = false;
+        let mut was_driven = false;
         match &mut self.link {
             ControlLink::Local(control, _) => {
-                let has_group0_moved = control.host.after_drive(turn);
-                has_moved |= self.shard.host.after_drive(turn) || has_group0_moved;
-                if has_group0_moved {
-                    control.cluster_moved(turn);
+                let was_group0_driven = control.host.after_drive(turn);
+                was_driven |= self.shard.host.after_drive(turn) || was_group0_driven;
+                if was_group0_driven {
+                    control.group0_advanced(turn);
                     self.exchange(turn);
                 }
             }
             ControlLink::Remote(_) => {
-                has_moved |= self.shard.host.after_drive(turn);
+                was_driven |= self.shard.host.after_drive(turn);
                 turn.effects.extend(self.shard.list_replicas().map(to_control));
             }
         }
-        self.leave_out_barred(turn.effects);
-        has_moved
+        self.drop_messages_to_evicted(turn.effects);
+        was_driven
     }
 
     /// Drops Raft traffic to evicted nodes. An evicted node that is still running then never applies its own removal, so its data stays intact.
-    fn leave_out_barred(&self, effects: &mut Vec<Effect<R>>) {
+    fn drop_messages_to_evicted(&self, effects: &mut Vec<Effect<R>>) {
         let host = &self.shard.host;
-        if host.view.as_ref().is_some_and(|view| view.departed.values().any(|it| it.is_lost)) {
+        if host.view.as_ref().is_some_and(|view| view.departed.values().any(|it| it.is_evicted)) {
             effects.retain(|effect| match effect {
                 Effect::Send {
                     to,
@@ -224,7 +224,7 @@ impl<R> Parts<R> {
                         PeerMessage::Raft { .. }
                         | PeerMessage::GroupHeartbeats { .. }
                         | PeerMessage::SleepHeartbeat(_),
-                } => !host.is_barred(*to),
+                } => !host.is_evicted(*to),
                 _ => true,
             });
         }

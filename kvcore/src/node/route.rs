@@ -15,9 +15,9 @@ impl Shards {
             |event: &dyn Fn() -> Event<R>| self.all().for_each(|shard| deliver(shard, event()));
         let shard = match event {
             Event::Peer { from, messages } => {
-                let mut sorted = vec![Vec::new(); self.get()];
-                messages.into_iter().for_each(|message| self.sort(message, &mut sorted));
-                for (shard, messages) in self.all().zip(sorted).filter(|(_, it)| !it.is_empty()) {
+                let mut by_shard = vec![Vec::new(); self.get()];
+                messages.into_iter().for_each(|message| self.route_message(message, &mut by_shard));
+                for (shard, messages) in self.all().zip(by_shard).filter(|(_, it)| !it.is_empty()) {
                     deliver(shard, Event::Peer { from, messages });
                 }
                 return;
@@ -25,7 +25,7 @@ impl Shards {
             Event::PeerAdmitted { node, incarnation } => {
                 return to_all(&|| Event::PeerAdmitted { node, incarnation });
             }
-            Event::RetryCopies => return to_all(&|| Event::RetryCopies),
+            Event::RetryTransfers => return to_all(&|| Event::RetryTransfers),
             Event::Fence => return to_all(&|| Event::Fence),
             Event::Write { partition, .. }
             | Event::Read { partition, .. }
@@ -33,8 +33,8 @@ impl Shards {
             Event::Prefetched { ticket, .. } => self.of(GroupId::of_partition(ticket.partition)),
             Event::EntriesFetched { group, .. }
             | Event::SnapshotBuilt { group, .. }
-            | Event::SnapshotProgress { group, .. }
-            | Event::SnapshotTaken { group, .. }
+            | Event::SnapshotChunkSent { group, .. }
+            | Event::SnapshotChunkReceived { group, .. }
             | Event::SnapshotReceived { group, .. }
             | Event::DigestComputed { group, .. }
             | Event::ExpiredFound { group, .. }
@@ -49,7 +49,7 @@ impl Shards {
             | Event::HandOver
             | Event::Misrouted { .. }
             | Event::WallClock { .. }
-            | Event::DiskRoom(_)
+            | Event::FreeSpace(_)
             | Event::DiskHeadroom(_)
             | Event::StorePressure(_)
             | Event::Hold(_) => 0,
@@ -57,11 +57,12 @@ impl Shards {
         deliver(shard, event);
     }
 
-    fn sort(self, message: PeerMessage, sorted: &mut [Vec<PeerMessage>]) {
+    fn route_message(self, message: PeerMessage, by_shard: &mut [Vec<PeerMessage>]) {
         let mut split = |all: Vec<GroupHeartbeat>, message: &dyn Fn(_) -> PeerMessage| {
             let mut parts = vec![Vec::new(); self.get()];
             all.into_iter().for_each(|it| parts[usize::from(self.of(it.group))].push(it));
-            for (messages, part) in sorted.iter_mut().zip(parts).filter(|(_, it)| !it.is_empty()) {
+            for (messages, part) in by_shard.iter_mut().zip(parts).filter(|(_, it)| !it.is_empty())
+            {
                 messages.push(message(part));
             }
         };
@@ -70,21 +71,21 @@ impl Shards {
                 let message = |heartbeats| PeerMessage::GroupHeartbeats { sent, heartbeats };
                 return split(heartbeats, &message);
             }
-            PeerMessage::GroupHeartbeatAnswers { sent, answers } => {
-                let message = |answers| PeerMessage::GroupHeartbeatAnswers { sent, answers };
-                return split(answers, &message);
+            PeerMessage::GroupHeartbeatResponses { sent, responses } => {
+                let message = |responses| PeerMessage::GroupHeartbeatResponses { sent, responses };
+                return split(responses, &message);
             }
             PeerMessage::Raft { group, .. }
             | PeerMessage::SnapshotFailed { group, .. }
-            | PeerMessage::SnapshotTaking { group, .. }
+            | PeerMessage::ReceivingSnapshot { group, .. }
             | PeerMessage::Digest { group, .. }
             | PeerMessage::Destroy { group, .. }
             | PeerMessage::Destroyed { group, .. }
             | PeerMessage::Orphan { group, .. }
             | PeerMessage::InstallationRequest { group }
             | PeerMessage::Installation { group, .. }
-            | PeerMessage::OutlineRequest { group, .. }
-            | PeerMessage::Outline { group, .. } => self.of(group),
+            | PeerMessage::LogSummaryRequest { group, .. }
+            | PeerMessage::LogSummary { group, .. } => self.of(group),
             PeerMessage::SleepHeartbeat(ref beat) => beat.shards.follower,
             PeerMessage::SleepResponse(ref response) => response.shards.leader,
             PeerMessage::Heartbeat(_)
@@ -94,7 +95,7 @@ impl Shards {
             | PeerMessage::Report(_) => 0,
         };
         // A peer may address a shard that this node only had before its restart.
-        if let Some(messages) = sorted.get_mut(usize::from(shard)) {
+        if let Some(messages) = by_shard.get_mut(usize::from(shard)) {
             messages.push(message);
         }
     }

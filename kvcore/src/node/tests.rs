@@ -4,10 +4,10 @@ mod durable;
 mod expiry;
 mod flow;
 mod harness;
+mod invalid_messages;
 mod lost_majority;
 mod prefetch;
 mod reads;
-mod refused;
 mod truncation;
 
 use std::sync::Arc;
@@ -20,14 +20,14 @@ use raft::eraftpb::{Message, MessageType};
 
 use self::harness::{Trio, node_id};
 use crate::cluster::{
-    ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Departure, Health, PlanProposal,
-    apply,
+    ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, Departure, Health,
+    PlanProposal, apply,
 };
 use crate::event::{Effect, Event, Reply};
 use crate::group::Role;
 use crate::ids::{GroupId, Revision, Version};
 use crate::level::Level;
-use crate::message::{DiskRoom, NodeHeartbeat, PeerMessage};
+use crate::message::{FreeSpace, NodeHeartbeat, PeerMessage};
 use crate::partition::{Action, Command, Condition, Write, WriteOutcome};
 use crate::rejection::Rejection;
 
@@ -48,18 +48,18 @@ fn put(key: &str, value: &str) -> Command {
 
 fn write(trio: &mut Trio, number: usize, key: &str, value: &str) -> Reply {
     let command = put(key, value);
-    trio.ask(number, |reply| Event::Write { partition: PARTITION, command, reply })
+    trio.request(number, |reply| Event::Write { partition: PARTITION, command, reply })
 }
 
 fn with_leader(bits: u8) -> (Trio, usize) {
-    let mut trio = Trio::found(bits);
+    let mut trio = Trio::bootstrap(bits);
     trio.run_until("a leader of group 0", |trio| trio.leader(GroupId::CLUSTER));
     let leader = trio.run_until("a leader", |trio| trio.leader(group()));
     (trio, leader)
 }
 
 #[test]
-fn short_commands_that_write_long_values_anew_are_spread_over_turns() {
+fn short_commands_that_rewrite_long_values_are_spread_over_turns() {
     const LONG: usize = 1 << 20;
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, "long", &"x".repeat(LONG));
@@ -68,46 +68,46 @@ fn short_commands_that_write_long_values_anew_are_spread_over_turns() {
         let action =
             Action::Append { value: "x".into(), content_type: None, value_bytes_max: u32::MAX };
         let (key, condition) = ("long".into(), Condition::Always);
-        let command = Command::Write(Write { key, action, condition, once: None });
+        let command = Command::Write(Write { key, action, condition, idempotency_key: None });
         last = trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
     }
-    trio.run_until("the last reply", |trio| trio.answer(last));
+    trio.run_until("the last reply", |trio| trio.reply(last));
     trio.run_until("the same value on all nodes", |trio| {
         let length =
             |number| trio.value(number, PARTITION, b"long").expect("it is there").value.len();
         (0..3).all(|number| length(number) == LONG + 100).then_some(())
     });
     for number in 0..3 {
-        let most = trio.most_written(number);
+        let most = trio.largest_batch_bytes(number);
         assert!(most < 20 * LONG, "{most}");
     }
 }
 
 /// Simulates a node whose data directory was replaced by an older copy.
 #[test]
-fn a_node_that_has_forgotten_what_it_confirmed_does_not_go_on() {
+fn a_node_that_lost_acknowledged_entries_stops() {
     let (mut trio, leader) = with_leader(0);
     let follower = (leader + 1) % 3;
     trio.restart(follower);
     let summary = |number| trio.summary(number, group()).expect("it runs");
     let (from, to) = (summary(leader), summary(follower));
-    let outline = crate::outline::Outline { term: from.term, ..Default::default() };
+    let log_summary = crate::log_summary::LogSummary { term: from.term, ..Default::default() };
     trio.deliver(
         follower,
         leader,
-        PeerMessage::Outline { group: group(), from: from.replica, to: to.replica, outline },
+        PeerMessage::LogSummary { group: group(), from: from.replica, to: to.replica, log_summary },
     );
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgHeartbeat);
     (message.from, message.to) = (from.replica.get(), to.replica.get());
     (message.term, message.commit) = (from.term.get(), 1000);
     trio.deliver(follower, leader, PeerMessage::Raft { group: group(), message });
-    let told = trio.last_turn(follower).to_string();
-    assert!(told.contains("had acknowledged entries up to 1000"), "{told}");
+    let reported = trio.failing_turn(follower).to_string();
+    assert!(reported.contains("had acknowledged entries up to 1000"), "{reported}");
 }
 
 #[test]
-fn a_founded_cluster_elects_and_every_replica_applies_what_is_written() {
+fn a_new_cluster_elects_leaders_and_every_replica_applies_writes() {
     let (mut trio, leader) = with_leader(1);
     let reply = write(&mut trio, leader, "k", "v");
     assert_eq!(reply, Reply::Written(WriteOutcome::Put(Version(1))));
@@ -118,7 +118,7 @@ fn a_founded_cluster_elects_and_every_replica_applies_what_is_written() {
 }
 
 #[test]
-fn followers_learn_of_a_commit_from_the_heartbeat_of_all_groups() {
+fn followers_learn_of_a_commit_from_the_coalesced_heartbeat() {
     let (mut trio, leader) = with_leader(3);
     trio.run_for(Duration::from_millis(600));
     write(&mut trio, leader, "k", "1");
@@ -131,7 +131,7 @@ fn followers_learn_of_a_commit_from_the_heartbeat_of_all_groups() {
 }
 
 #[test]
-fn groups_at_rest_keep_their_leaders_without_a_message_of_their_own() {
+fn idle_groups_keep_their_leaders_without_raft_messages() {
     let (mut trio, leader) = with_leader(3);
     write(&mut trio, leader, "k", "1");
     (0..500).for_each(|_| trio.step());
@@ -151,11 +151,11 @@ fn groups_at_rest_keep_their_leaders_without_a_message_of_their_own() {
 }
 
 #[test]
-fn a_follower_refuses_writes_and_names_the_leader() {
+fn a_follower_rejects_writes_and_returns_the_leader() {
     let (mut trio, leader) = with_leader(0);
     let follower = (leader + 1) % 3;
     let reply = write(&mut trio, follower, "k", "v");
-    let Reply::Refused(Rejection::NotLeader { leader: hint, .. }) = reply else {
+    let Reply::Rejected(Rejection::NotLeader { leader: hint, .. }) = reply else {
         panic!("{reply:?}")
     };
     assert_eq!(hint, Some(node_id(leader)));
@@ -166,7 +166,7 @@ fn a_read_is_confirmed_by_a_round_and_the_round_opens_the_gate() {
     let (mut trio, leader) = with_leader(0);
     let margin = Duration::from_millis(100);
     assert!(trio.gate(leader, group()).arrive(trio.now, margin).is_none(), "no lease yet");
-    let reply = trio.ask(leader, |reply| Event::Read { partition: PARTITION, reply });
+    let reply = trio.request(leader, |reply| Event::Read { partition: PARTITION, reply });
     assert_eq!(reply, Reply::Readable);
     let gate = trio.gate(leader, group());
     let ticket = gate.arrive(trio.now, margin).expect("the round granted a lease");
@@ -176,7 +176,7 @@ fn a_read_is_confirmed_by_a_round_and_the_round_opens_the_gate() {
 }
 
 #[test]
-fn a_restarted_replica_keeps_what_it_had_and_catches_up() {
+fn a_restarted_replica_keeps_its_data_and_catches_up() {
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, "k", "1");
     let follower = (leader + 1) % 3;
@@ -193,14 +193,14 @@ fn a_restarted_replica_keeps_what_it_had_and_catches_up() {
 }
 
 #[test]
-fn a_replica_on_a_node_that_was_given_up_gets_nothing_any_more() {
+fn a_replica_on_an_evicted_node_receives_no_entries() {
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, "k", "1");
     let [lost, other] = [(leader + 1) % 3, (leader + 2) % 3];
     trio.run_until("the value", |trio| trio.value(lost, PARTITION, b"k"));
     let mut view = (**trio.view(leader)).clone();
     let name = view.nodes[&node_id(lost)].registration.name.clone();
-    let departure = Departure { name, is_lost: true, epoch: view.epoch() };
+    let departure = Departure { name, is_evicted: true, epoch: view.epoch() };
     view.departed.insert(node_id(lost), departure);
     // Far ahead, so that the revisions that group 0 commits in the meantime are older.
     view.revision = crate::Revision(view.revision.get() + 1000);
@@ -219,7 +219,7 @@ fn a_replica_on_a_node_that_was_given_up_gets_nothing_any_more() {
 }
 
 #[test]
-fn writes_go_on_after_the_leader_stops_for_good() {
+fn writes_continue_after_the_leader_stops_permanently() {
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, "k", "1");
     trio.stop(leader);
@@ -232,7 +232,7 @@ fn leadership_is_transferred_on_request() {
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, "k", "v");
     let to = (leader + 1) % 3;
-    let reply = trio.ask(leader, |reply| Event::TransferLeadership {
+    let reply = trio.request(leader, |reply| Event::TransferLeadership {
         group: group(),
         to: node_id(to),
         reply,
@@ -245,7 +245,7 @@ fn leadership_is_transferred_on_request() {
 }
 
 #[test]
-fn the_whole_cluster_comes_back_after_every_node_restarted() {
+fn the_cluster_recovers_after_every_node_restarts() {
     let (mut trio, leader) = with_leader(1);
     write(&mut trio, leader, "k", "v");
     for number in 0..3 {
@@ -260,7 +260,7 @@ fn the_whole_cluster_comes_back_after_every_node_restarted() {
 fn a_heartbeat_of_an_unknown_node_changes_nothing() {
     let (mut trio, _) = with_leader(0);
     trio.run_for(Duration::from_secs(2));
-    trio.lone_turn(0);
+    trio.isolated_turn(0);
     let known = trio.view(0).revision;
     let heartbeat =
         NodeHeartbeat { revision: Revision(known.get() + 100), ..NodeHeartbeat::default() };
@@ -270,7 +270,7 @@ fn a_heartbeat_of_an_unknown_node_changes_nothing() {
             Effect::Send { to, message: PeerMessage::ViewRequest { .. } } => Some(to),
             _ => None,
         };
-        trio.lone_turn(0).into_iter().filter_map(recipient).collect::<Vec<NodeId>>()
+        trio.isolated_turn(0).into_iter().filter_map(recipient).collect::<Vec<NodeId>>()
     };
     assert_eq!(view_requests_after(77), Vec::<NodeId>::new());
     assert_eq!(view_requests_after(1), [node_id(1)], "the same heartbeat from a member");
@@ -278,23 +278,23 @@ fn a_heartbeat_of_an_unknown_node_changes_nothing() {
 }
 
 /// Returns the state after publishing a plan that drains a live node from every group.
-fn without(state: &ClusterState, node: NodeId) -> ClusterState {
+fn with_node_drained(state: &ClusterState, node: NodeId) -> ClusterState {
     let mut state = state.clone();
-    let mut give = |command| {
+    let mut commit = |command| {
         let revision = Revision(state.revision.get() + 1);
         let outcome = apply(&mut state, revision, command);
-        assert!(!matches!(outcome, ClusterOutcome::Refused(_)), "{outcome:?}");
+        assert!(!matches!(outcome, ClusterOutcome::Rejected(_)), "{outcome:?}");
         state.clone()
     };
-    give(ClusterCommand::SetHealth(vec![(node, Health::Down)]));
+    commit(ClusterCommand::SetHealth(vec![(node, Health::Down)]));
     let changes = vec![Change::Remove(node)];
-    let staged = give(ClusterCommand::StageAll(changes.clone()));
+    let staged = commit(ClusterCommand::StageAll(changes.clone()));
     let plan = placement::plan(&staged.ring, &changes, &staged.settings.rules()).unwrap();
-    let applied = give(ClusterCommand::Apply(Box::new(PlanProposal::of(&plan, 1))));
+    let applied = commit(ClusterCommand::Apply(Box::new(PlanProposal::of(&plan, 1))));
     let (plan, epoch) = (applied.last_plan().unwrap(), applied.epoch());
     let skip = |(id, _)| (id, Some(Step::Pending), Advance::to(Transition::Skip));
-    give(ClusterCommand::Advance { epoch, moves: plan.numbered().map(skip).collect(), at_ms: 2 });
-    give(ClusterCommand::Publish { plan: plan.id, base_epoch: epoch, at_ms: 3 });
+    commit(ClusterCommand::Advance { epoch, moves: plan.numbered().map(skip).collect(), at_ms: 2 });
+    commit(ClusterCommand::Publish { plan: plan.id, base_epoch: epoch, at_ms: 3 });
     // Turn the eviction into a drain.
     state.departed.remove(&node);
     state.plans[0].changes = vec![Change::Drain(node)];
@@ -304,11 +304,11 @@ fn without(state: &ClusterState, node: NodeId) -> ClusterState {
 }
 
 #[test]
-fn a_group_gives_a_voter_up_only_once_all_that_stay_have_answered() {
+fn a_voter_is_removed_only_after_all_remaining_voters_respond() {
     let (mut trio, leader) = with_leader(0);
     let [leaves, stays] = [(leader + 1) % 3, (leader + 2) % 3];
     write(&mut trio, leader, "k", "1");
-    let view = Arc::new(without(trio.view(leader), node_id(leaves)));
+    let view = Arc::new(with_node_drained(trio.view(leader), node_id(leaves)));
     trio.stop(stays);
     for number in [leader, leaves] {
         trio.deliver(number, leader, PeerMessage::View(Arc::clone(&view)));
@@ -330,11 +330,11 @@ fn a_group_gives_a_voter_up_only_once_all_that_stay_have_answered() {
 fn delete(trio: &mut Trio, number: usize, key: &str) -> Reply {
     let key = Bytes::copy_from_slice(key.as_bytes());
     let command = Command::Delete { key, condition: Condition::Always };
-    trio.ask(number, |reply| Event::Write { partition: PARTITION, command, reply })
+    trio.request(number, |reply| Event::Write { partition: PARTITION, command, reply })
 }
 
-fn has_room(trio: &mut Trio, number: usize, room: DiskRoom) {
-    trio.tell(number, Event::DiskRoom(room));
+fn set_free_space(trio: &mut Trio, number: usize, free_space: FreeSpace) {
+    trio.inject(number, Event::FreeSpace(free_space));
 }
 
 /// Waits for a leader other than `not`.
@@ -343,37 +343,37 @@ fn other_leader(trio: &mut Trio, not: usize) -> usize {
 }
 
 #[test]
-fn a_leader_gives_way_when_its_disk_runs_low_and_writes_go_on_while_a_majority_has_room() {
+fn a_leader_low_on_disk_hands_over_and_writes_continue_while_a_majority_has_space() {
     let (mut trio, first) = with_leader(0);
-    has_room(&mut trio, first, DiskRoom::Low);
+    set_free_space(&mut trio, first, FreeSpace::Low);
     let second = other_leader(&mut trio, first);
     assert_eq!(write(&mut trio, second, "k", "1"), Reply::Written(WriteOutcome::Put(Version(1))));
 
     // With two of three disks below their reserve, puts are rejected but deletes are accepted.
     let third = 3 - first - second;
-    has_room(&mut trio, third, DiskRoom::Low);
+    set_free_space(&mut trio, third, FreeSpace::Low);
     (0..100).for_each(|_| trio.step());
     let leader = trio.run_until("a leader", |trio| trio.leader(group()));
-    assert_eq!(write(&mut trio, leader, "l", "1"), Reply::Refused(Rejection::DiskFull));
+    assert_eq!(write(&mut trio, leader, "l", "1"), Reply::Rejected(Rejection::DiskFull));
     assert_eq!(delete(&mut trio, leader, "k"), Reply::Written(WriteOutcome::Deleted(Version(2))));
 
-    has_room(&mut trio, third, DiskRoom::Enough);
+    set_free_space(&mut trio, third, FreeSpace::Enough);
     (0..100).for_each(|_| trio.step());
     let leader = trio.run_until("a leader", |trio| trio.leader(group()));
     assert_eq!(write(&mut trio, leader, "l", "1"), Reply::Written(WriteOutcome::Put(Version(3))));
 }
 
 #[test]
-fn a_follower_whose_disk_is_full_takes_no_entries_and_catches_up_when_there_is_room() {
+fn a_follower_with_a_full_disk_rejects_entries_and_catches_up_once_it_has_space() {
     let (mut trio, leader) = with_leader(0);
     let follower = (leader + 1) % 3;
-    has_room(&mut trio, follower, DiskRoom::Full);
+    set_free_space(&mut trio, follower, FreeSpace::Full);
     trio.step();
     assert_eq!(write(&mut trio, leader, "k", "1"), Reply::Written(WriteOutcome::Put(Version(1))));
     (0..300).for_each(|_| trio.step());
     assert!(trio.value(follower, PARTITION, b"k").is_none(), "the follower accepted an entry");
     assert_eq!(trio.leader(group()), Some(leader), "the follower still accepts heartbeats");
-    has_room(&mut trio, follower, DiskRoom::Enough);
+    set_free_space(&mut trio, follower, FreeSpace::Enough);
     trio.run_until("the value", |trio| trio.value(follower, PARTITION, b"k"));
 }
 
@@ -382,20 +382,20 @@ fn a_leader_that_was_elected_while_two_disks_are_full_serves_reads() {
     let (mut trio, first) = with_leader(0);
     write(&mut trio, first, "k", "1");
     for number in [first, (first + 1) % 3] {
-        has_room(&mut trio, number, DiskRoom::Full);
+        set_free_space(&mut trio, number, FreeSpace::Full);
     }
     let leader = other_leader(&mut trio, first);
-    let reply = trio.ask(leader, |reply| Event::Read { partition: PARTITION, reply });
+    let reply = trio.request(leader, |reply| Event::Read { partition: PARTITION, reply });
     assert_eq!(reply, Reply::Readable);
 }
 
 #[test]
-fn a_node_in_maintenance_leads_nothing_until_it_is_over() {
+fn a_node_leads_nothing_until_its_maintenance_ends() {
     let (mut trio, leader) = with_leader(1);
     let manager = trio.run_until("a leader of group 0", |trio| trio.leader(GroupId::CLUSTER));
     let set = |trio: &mut Trio, manager, on| {
         let command = ClusterCommand::SetMaintenance { node: node_id(leader), on };
-        let reply = trio.ask(manager, |reply| Event::Cluster { command, reply });
+        let reply = trio.request(manager, |reply| Event::Cluster { command, reply });
         assert_eq!(reply, Reply::Cluster(ClusterOutcome::Done));
     };
     let leads = |trio: &Trio| {
@@ -411,7 +411,7 @@ fn a_node_in_maintenance_leads_nothing_until_it_is_over() {
 }
 
 #[test]
-fn one_wrong_clock_does_not_change_what_time_it_is_for_group_0() {
+fn one_wrong_clock_does_not_change_the_cluster_time() {
     const NOON: u64 = 1_800_000_000_000;
     const HOUR: u64 = 3_600_000;
     for wrong in 0..3 {
@@ -422,24 +422,27 @@ fn one_wrong_clock_does_not_change_what_time_it_is_for_group_0() {
         }
         (0..300).for_each(|_| trio.step());
         for number in 0..3 {
-            let told = trio.cluster_ms(number);
-            assert!(told.abs_diff(NOON + 3000) < 100, "by n{number}, n{wrong} is wrong: {told}");
+            let reported = trio.cluster_ms(number);
+            assert!(
+                reported.abs_diff(NOON + 3000) < 100,
+                "by n{number}, n{wrong} is wrong: {reported}"
+            );
         }
     }
 }
 
 #[test]
-fn what_older_programs_do_not_know_is_refused_until_the_upgrade_is_finished() {
-    let mut trio = Trio::found_at(Level::REPAIRS, 0);
+fn commands_of_a_newer_level_are_rejected_until_the_upgrade_is_finished() {
+    let mut trio = Trio::bootstrap_at(Level::REPAIRS, 0);
     let leader = trio.run_until("a leader of group 0", |trio| trio.leader(GroupId::CLUSTER));
-    let mut order = |command| trio.ask(leader, |reply| Event::Cluster { command, reply });
-    let refused = ClusterRefusal::LevelTooLow { needed: Level::TTL_AND_BATCHES };
+    let mut submit = |command| trio.request(leader, |reply| Event::Cluster { command, reply });
+    let rejected = ClusterRejection::LevelTooLow { needed: Level::TTL_AND_BATCHES };
     let scrub = || ClusterCommand::Scrub { at_ms: 0 };
-    assert_eq!(order(scrub()), Reply::Cluster(ClusterOutcome::Refused(refused)));
+    assert_eq!(submit(scrub()), Reply::Cluster(ClusterOutcome::Rejected(rejected)));
     let supported_by = (0..3).map(node_id).collect();
     let raise = ClusterCommand::RaiseLevel { to: Level::NEWEST, supported_by };
     for command in [raise, scrub()] {
-        assert_eq!(order(command), Reply::Cluster(ClusterOutcome::Done));
+        assert_eq!(submit(command), Reply::Cluster(ClusterOutcome::Done));
     }
 }
 
@@ -447,16 +450,16 @@ fn what_older_programs_do_not_know_is_refused_until_the_upgrade_is_finished() {
 fn group_0_is_recovered_only_without_a_majority() {
     let (mut trio, _) = with_leader(0);
     let recover = |trio: &mut Trio, number| {
-        let gone = (0..3).filter(|it| *it != number).map(node_id).collect();
-        trio.ask(number, |reply| Event::RecoverGroup0 { gone, reply })
+        let lost_nodes = (0..3).filter(|it| *it != number).map(node_id).collect();
+        trio.request(number, |reply| Event::RecoverGroup0 { lost_nodes, reply })
     };
     for number in 0..3 {
-        assert_eq!(recover(&mut trio, number), Reply::Refused(Rejection::NotNow), "n{number}");
+        assert_eq!(recover(&mut trio, number), Reply::Rejected(Rejection::NotNow), "n{number}");
     }
     trio.stop(1);
     (0..300).for_each(|_| trio.step());
     for number in [0, 2] {
-        assert_eq!(recover(&mut trio, number), Reply::Refused(Rejection::NotNow), "n{number}");
+        assert_eq!(recover(&mut trio, number), Reply::Rejected(Rejection::NotNow), "n{number}");
     }
     trio.stop(2);
     (0..300).for_each(|_| trio.step());
@@ -465,17 +468,17 @@ fn group_0_is_recovered_only_without_a_majority() {
     assert_eq!(trio.view(0).group0.iter().map(|it| it.node).collect::<Vec<_>>(), [node_id(0)]);
 }
 
-fn order_scrub(trio: &mut Trio) {
+fn request_scrub(trio: &mut Trio) {
     let leader = trio.run_until("a leader of group 0", |trio| trio.leader(GroupId::CLUSTER));
     let command = ClusterCommand::Scrub { at_ms: 0 };
-    let reply = trio.ask(leader, |reply| Event::Cluster { command, reply });
+    let reply = trio.request(leader, |reply| Event::Cluster { command, reply });
     assert_eq!(reply, Reply::Cluster(ClusterOutcome::Done));
 }
 
 #[test]
-fn all_copies_are_compared_on_order_and_every_replica_knows_when() {
+fn a_requested_scrub_covers_all_partitions_and_every_replica_records_it() {
     let (mut trio, _) = with_leader(2);
-    order_scrub(&mut trio);
+    request_scrub(&mut trio);
     let groups: Vec<GroupId> = trio.view(0).groups().skip(1).collect();
     assert_eq!(groups.len(), 4);
     for group in groups {
@@ -493,71 +496,71 @@ fn a_requested_scrub_does_not_wait_for_a_digest_that_a_quick_restart_lost() {
     // With one of these delays the follower restarts after it applied the command and before it sent its digest.
     for delay in 0..40 {
         let (mut trio, leader) = with_leader(0);
-        order_scrub(&mut trio);
+        request_scrub(&mut trio);
         (0..delay).for_each(|_| trio.step());
         trio.restart((leader + 1) % 3);
         (0..300).for_each(|_| trio.step());
-        order_scrub(&mut trio);
+        request_scrub(&mut trio);
         (0..300).for_each(|_| trio.step());
         let compared = trio.summary(leader, group()).expect("it runs").compared;
-        assert!(compared.at_ms >= trio.view(leader).scrub_ordered_ms, "delay {delay}");
+        assert!(compared.at_ms >= trio.view(leader).scrub_requested_ms, "delay {delay}");
     }
 }
 
 #[test]
-fn copies_are_compared_once_for_each_order_though_the_clocks_were_ahead_when_it_was_given() {
+fn a_scrub_runs_once_per_request_even_if_the_clocks_were_ahead_at_the_request() {
     const NOON: u64 = 1_800_000_000_000;
     const HOUR: u64 = 3_600_000;
     let (mut trio, leader) = with_leader(0);
     let set_clocks = |trio: &mut Trio, unix_ms| {
-        (0..3).for_each(|number| trio.tell(number, Event::WallClock { unix_ms }));
+        (0..3).for_each(|number| trio.inject(number, Event::WallClock { unix_ms }));
         (0..300).for_each(|_| trio.step());
     };
     set_clocks(&mut trio, NOON + HOUR);
     // A scrub cannot run until all replicas are up.
     let away = (leader + 1) % 3;
     trio.stop(away);
-    order_scrub(&mut trio);
+    request_scrub(&mut trio);
     set_clocks(&mut trio, NOON);
     trio.start(away);
     for _ in 0..2 {
-        let ordered_ms = trio.view(leader).scrub_ordered_ms;
+        let requested_ms = trio.view(leader).scrub_requested_ms;
         trio.run_until("the comparison", |trio| {
             let leader = trio.leader(group())?;
-            (trio.summary(leader, group())?.compared.at_ms >= ordered_ms).then_some(())
+            (trio.summary(leader, group())?.compared.at_ms >= requested_ms).then_some(())
         });
         (0..300).for_each(|_| trio.step());
         let applied = trio.applied(leader, group());
         (0..3000).for_each(|_| trio.step());
         let entries = trio.applied(leader, group()).get() - applied.get();
         assert!(entries < 10, "{entries} entries while nothing happens");
-        order_scrub(&mut trio);
+        request_scrub(&mut trio);
         trio.run_until("the next scrub request", |trio| {
-            (trio.view(leader).scrub_ordered_ms > ordered_ms).then_some(())
+            (trio.view(leader).scrub_requested_ms > requested_ms).then_some(())
         });
     }
 }
 
 #[test]
-fn a_record_that_one_disk_has_lost_is_found_and_the_next_leader_knows_of_it() {
+fn a_scrub_detects_a_lost_record_and_the_next_leader_still_reports_it() {
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, "k", "v");
     let wrong = (leader + 1) % 3;
     trio.run_until("the value", |trio| trio.value(wrong, PARTITION, b"k"));
-    trio.lose(wrong, PARTITION, b"k");
-    order_scrub(&mut trio);
+    trio.drop_record(wrong, PARTITION, b"k");
+    request_scrub(&mut trio);
     let found = |trio: &Trio, number: usize| {
         let difference = trio.summary(number, group())?.difference?;
-        (difference.alike.len() == 2).then_some(difference.alike)
+        (difference.matching.len() == 2).then_some(difference.matching)
     };
-    let alike = trio.run_until("the difference", |trio| found(trio, leader));
+    let matching = trio.run_until("the difference", |trio| found(trio, leader));
     let right = vec![node_id(leader), node_id((leader + 2) % 3)];
     let sorted = |mut nodes: Vec<NodeId>| {
         nodes.sort();
         nodes
     };
-    let alike: Vec<_> = alike.into_iter().map(sorted).collect();
-    assert_eq!(alike, [sorted(right), vec![node_id(wrong)]]);
+    let matching: Vec<_> = matching.into_iter().map(sorted).collect();
+    assert_eq!(matching, [sorted(right), vec![node_id(wrong)]]);
 
     trio.stop(leader);
     let next = trio.run_until("another leader", |trio| trio.leader(group()));
@@ -565,7 +568,7 @@ fn a_record_that_one_disk_has_lost_is_found_and_the_next_leader_knows_of_it() {
     let known = trio.run_until("the new leader to report the difference", |trio| {
         trio.summary(next, group())?.difference
     });
-    assert!(known.alike.is_empty(), "a comparison needs all replicas: {known:?}");
+    assert!(known.matching.is_empty(), "a comparison needs all replicas: {known:?}");
     trio.start(leader);
     trio.run_until("the current leader's comparison", |trio| {
         (0..3).find_map(|number| found(trio, number))

@@ -4,14 +4,14 @@ use bytes::Bytes;
 use placement::key_tag;
 use serde::{Deserialize, Serialize};
 
-use super::clock::{ClockOffset, JITTER_MS, Stamp};
-use super::command::{Command, Condition, Limits, Restored};
+use super::clock::{ClockOffset, EntryTime, JITTER_MS};
+use super::command::{Command, Condition, Limits, RestoredRecord};
 use super::events::{self, Change, Events};
-use super::once;
+use super::idempotency;
 use super::record::{Record, RecordHead};
 use super::staged::Staged;
-use super::system::{Due, Ending, Memory};
-use super::write::{Action, Lifetime, OnceRefusal, Settled, Write, WriteResult};
+use super::system::{Expiration, ExpiryTarget, IdempotencyRecord};
+use super::write::{Action, IdempotencyError, Lifetime, StoredResult, Write, WriteResult};
 use crate::codec::Since;
 use crate::ids::{COUNTER_MAX, LogIndex, Version};
 
@@ -27,7 +27,7 @@ pub struct PartitionState {
     pub expiring: u64,
     /// The number of writes that have an idempotency record. A successful batch counts once per write.
     #[serde(with = "Since::<3>")]
-    pub remembered: u64,
+    pub idempotency_records: u64,
     /// Which events are retained for watches.
     #[serde(with = "Since::<4>")]
     pub events: Events,
@@ -41,7 +41,7 @@ pub struct PartitionState {
 
 impl PartitionState {
     /// Applies the time that an entry carries. An entry time that is behind the partition's clock does not change the offset.
-    pub fn take_stamp(&mut self, Stamp { clock_ms, ahead_ms }: Stamp) {
+    pub fn apply_entry_time(&mut self, EntryTime { clock_ms, ahead_ms }: EntryTime) {
         if clock_ms > 0 && clock_ms.saturating_add(JITTER_MS) >= self.clock_ms {
             let since_ms = match ahead_ms {
                 0 => 0,
@@ -66,8 +66,8 @@ impl PartitionState {
 
     /// Returns whether any record or idempotency record has an expiry time.
     #[must_use]
-    pub fn has_endings(&self) -> bool {
-        self.expiring > 0 || self.remembered > 0
+    pub fn has_expiring_rows(&self) -> bool {
+        self.expiring > 0 || self.idempotency_records > 0
     }
 
     /// Returns the wall time until which the partition is read-only, or `None` if it is writable at partition time `clock_ms`.
@@ -78,9 +78,10 @@ impl PartitionState {
 
     /// Returns whether all counters are far from overflowing. Used to validate snapshots from other nodes.
     #[must_use]
-    pub fn can_count_on(&self) -> bool {
+    pub fn has_valid_counters(&self) -> bool {
         let [_, after, removed] = self.events.numbers();
-        let counters = [self.version.get(), self.expiring, self.remembered, after, removed];
+        let counters =
+            [self.version.get(), self.expiring, self.idempotency_records, after, removed];
         counters.into_iter().all(|it| it < COUNTER_MAX)
     }
 
@@ -113,7 +114,7 @@ pub trait Records {
     fn delete(&mut self, key: Bytes);
 
     /// Returns the idempotency record in a system row.
-    fn memory(&self, row: &[u8]) -> Result<Option<Memory>, Self::Error>;
+    fn idempotency_record(&self, row: &[u8]) -> Result<Option<IdempotencyRecord>, Self::Error>;
 
     /// Stores a system row.
     fn put_system(&mut self, row: Bytes, value: Bytes);
@@ -143,13 +144,13 @@ pub enum WriteOutcome {
         differ: bool,
     },
     /// The result of a [`Command::Write`] or [`Command::Batch`]. Since feature level 3.
-    Settled {
-        settled: Settled,
+    Completed {
+        stored_result: StoredResult,
         /// Whether the write was a retry, in which case `stored_result` is the result of the first attempt.
         is_repeat: bool,
     },
     /// A write with an idempotency key was rejected without being executed. Since feature level 3.
-    NotTaken(OnceRefusal),
+    Rejected(IdempotencyError),
     /// Expired rows were removed. Since feature level 3.
     Expired,
     /// The partition's clock was advanced. Since feature level 3.
@@ -162,7 +163,7 @@ pub enum WriteOutcome {
         version: Version,
     },
     /// Events that no watch needs were removed. Since feature level 4.
-    EventsForgotten,
+    EventsTrimmed,
     /// The outcome of each write of a [`Command::Series`]. Since feature level 4.
     Series(Vec<WriteOutcome>),
     /// Records from a backup were stored. No version up to this one is issued again. Since feature level 5.
@@ -195,32 +196,37 @@ pub fn apply<R: Records>(
     match command {
         Command::Put { key, value, content_type, condition } => {
             let action = Action::Put { value, content_type, lifetime: Lifetime::Unlimited };
-            apply_plain(state, records, Write { key, action, condition, once: None })
+            apply_plain(state, records, Write { key, action, condition, idempotency_key: None })
         }
         Command::Delete { key, condition } => apply_plain(
             state,
             records,
-            Write { key, action: Action::Delete, condition, once: None },
+            Write { key, action: Action::Delete, condition, idempotency_key: None },
         ),
         Command::Truncate { through } => Ok(WriteOutcome::Truncate(through)),
         Command::Verify => Ok(WriteOutcome::Verify),
         Command::Scrub => Ok(WriteOutcome::Scrub),
-        Command::NoteCompared { differ } => Ok(WriteOutcome::Compared { differ }),
+        Command::RecordComparison { differ } => Ok(WriteOutcome::Compared { differ }),
         Command::Write(write) => apply_write(state, records, write),
         Command::Batch(writes) => {
             let row = match writes.first() {
-                Some(Write { key, once: Some(once), .. }) => {
+                Some(Write { key, idempotency_key: Some(idempotency_key), .. }) => {
                     // A batch is identified by the tag of its keys, so the order of its writes does not affect the row.
-                    Some(once::row_of_batch(state, records, key_tag(key).unwrap_or(key), once)?)
+                    Some(idempotency::row_of_batch(
+                        state,
+                        records,
+                        key_tag(key).unwrap_or(key),
+                        idempotency_key,
+                    )?)
                 }
                 _ => None,
             };
-            once::apply(state, records, (row, writes), perform_all)
+            idempotency::apply(state, records, (row, writes), perform_all)
         }
         Command::Series(writes) => {
             // Each write may rewrite a large value, so stage the writes and store only the final value.
             let mut staged = Staged::new(records);
-            let full = WriteOutcome::NotTaken(OnceRefusal::Full);
+            let full = WriteOutcome::Rejected(IdempotencyError::Full);
             let mut outcomes: Vec<WriteOutcome> = Vec::with_capacity(writes.len());
             for write in writes {
                 outcomes.push(match outcomes.last() {
@@ -243,9 +249,9 @@ pub fn apply<R: Records>(
             let after = events::keep(state, millis, with_touches);
             Ok(WriteOutcome::EventsKept { after, version: state.next_version() })
         }
-        Command::ForgetEvents => {
-            events::forget(state, records);
-            Ok(WriteOutcome::EventsForgotten)
+        Command::TrimEvents => {
+            events::trim(state, records);
+            Ok(WriteOutcome::EventsTrimmed)
         }
         Command::Restore { above, records: restored } => restore(state, records, above, restored),
         Command::SetReadOnly { millis } => {
@@ -255,7 +261,7 @@ pub fn apply<R: Records>(
             };
             let version = state.next_version();
             if millis > 0 {
-                events::note(state, records, Change::ReadOnly, &[]);
+                events::emit(state, records, Change::ReadOnly, &[]);
             }
             Ok(WriteOutcome::ReadOnlySet(version))
         }
@@ -267,19 +273,19 @@ fn restore<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     above: Version,
-    restored: Vec<Restored>,
+    restored: Vec<RestoredRecord>,
 ) -> Result<WriteOutcome, R::Error> {
     // Ignore a version that would overflow the counter and so disable the partition.
     if above > state.version && above.get() < COUNTER_MAX {
-        events::leap(state, records, above);
+        events::skip_to_version(state, records, above);
     }
-    for Restored { key, value, content_type, expires_at_ms } in restored {
+    for RestoredRecord { key, value, content_type, expires_at_ms } in restored {
         let expires_at_ms = expires_at_ms.map(|at_ms| state.offset.to_partition(at_ms));
         if expires_at_ms.is_some_and(|at_ms| at_ms <= state.clock_ms) {
             continue;
         }
         let version = state.next_version();
-        events::note(state, records, Change::Put, &key);
+        events::emit(state, records, Change::Put, &key);
         store(state, records, key, Record { version, expires_at_ms, content_type, value })?;
     }
     Ok(WriteOutcome::Restored(state.version))
@@ -306,10 +312,13 @@ fn apply_write<R: Records>(
     records: &mut R,
     write: Write,
 ) -> Result<WriteOutcome, R::Error> {
-    let row = write.once.as_ref().map(|once| once::row(state, records, &write.key, once));
-    once::apply(state, records, (row.transpose()?, vec![write]), |state, records, writes| {
+    let row = write
+        .idempotency_key
+        .as_ref()
+        .map(|idempotency_key| idempotency::row(state, records, &write.key, idempotency_key));
+    idempotency::apply(state, records, (row.transpose()?, vec![write]), |state, records, writes| {
         let write = writes.into_iter().next().expect("there is exactly one write");
-        perform(state, records, write).map(Settled::One)
+        perform(state, records, write).map(StoredResult::Single)
     })
 }
 
@@ -319,8 +328,8 @@ fn perform<R: Records>(
     records: &mut R,
     write: Write,
 ) -> Result<WriteResult, R::Error> {
-    let Write { key, action, condition, once: _ } = write;
-    if let Some(current) = refused(state, records, &key, condition)? {
+    let Write { key, action, condition, idempotency_key: _ } = write;
+    if let Some(current) = failed_condition(state, records, &key, condition)? {
         return Ok(WriteResult::ConditionFailed(current));
     }
     match action {
@@ -330,11 +339,11 @@ fn perform<R: Records>(
                     live_head(state, records, &key)?.and_then(|head| head.expires_at_ms)
                 }
                 Lifetime::Unlimited | Lifetime::Millis(_) | Lifetime::Until(_) => {
-                    ends_at(state, lifetime)
+                    expiry_time(state, lifetime)
                 }
             };
             let version = state.next_version();
-            events::note(state, records, Change::Put, &key);
+            events::emit(state, records, Change::Put, &key);
             store(state, records, key, Record { version, expires_at_ms, content_type, value })?;
             Ok(WriteResult::Put(version))
         }
@@ -352,7 +361,7 @@ fn perform<R: Records>(
                 return Ok(WriteResult::TooLong { bytes, bytes_max: value_bytes_max });
             }
             let version = state.next_version();
-            events::note(state, records, Change::Put, &key);
+            events::emit(state, records, Change::Put, &key);
             let record = match current {
                 // An expiry change uses an empty append to bump the version, so avoid copying a large value.
                 Some(record) if value.is_empty() => Record { version, ..record },
@@ -372,13 +381,13 @@ fn perform<R: Records>(
             let expires_at_ms = match lifetime {
                 Lifetime::Kept => record.expires_at_ms,
                 Lifetime::Unlimited | Lifetime::Millis(_) | Lifetime::Until(_) => {
-                    ends_at(state, lifetime)
+                    expiry_time(state, lifetime)
                 }
             };
             let version = record.version;
             if state.events.have_touches() {
                 state.next_version();
-                events::note(state, records, Change::Touched, &key);
+                events::emit(state, records, Change::Touched, &key);
             }
             store(state, records, key, Record { expires_at_ms, ..record })?;
             Ok(WriteResult::Touched(version))
@@ -386,7 +395,7 @@ fn perform<R: Records>(
         Action::Check => Ok(WriteResult::Checked),
         Action::Read => {
             let record = live_record(state, records, &key)?;
-            Ok(WriteResult::Read(record.map(|record| state.offset.show(record).encode())))
+            Ok(WriteResult::Read(record.map(|record| state.offset.record_to_wall(record).encode())))
         }
     }
 }
@@ -411,18 +420,18 @@ fn increment<R: Records>(
         return Ok(WriteResult::Overflow(version));
     };
     let version = state.next_version();
-    events::note(state, records, Change::Put, &key);
+    events::emit(state, records, Change::Put, &key);
     let value = Bytes::from(number.to_string());
     let record = match current {
         Some(record) => Record { version, value, ..record },
         None => {
             let (expires_at_ms, content_type) =
-                (ends_at(state, lifetime), Some("text/plain".into()));
+                (expiry_time(state, lifetime), Some("text/plain".into()));
             Record { version, expires_at_ms, content_type, value }
         }
     };
     store(state, records, key, record)?;
-    Ok(WriteResult::Counted { version, number })
+    Ok(WriteResult::Incremented { version, number })
 }
 
 /// Parses a value as a counter.
@@ -435,21 +444,21 @@ fn perform_all<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     writes: Vec<Write>,
-) -> Result<Settled, R::Error> {
+) -> Result<StoredResult, R::Error> {
     let mut after = *state;
     let mut staged = Staged::new(records);
     let mut results = Vec::with_capacity(writes.len());
-    let mut room = Limits::BATCH_READ_BYTES_MAX;
-    for (place, write) in (0..).zip(writes) {
-        let result = perform_within(&mut after, &mut staged, write, &mut room)?;
+    let mut read_budget = Limits::BATCH_READ_BYTES_MAX;
+    for (position, write) in (0..).zip(writes) {
+        let result = perform_within(&mut after, &mut staged, write, &mut read_budget)?;
         if !result.is_success() {
-            return Ok(Settled::None { place, result });
+            return Ok(StoredResult::BatchAborted { position, result });
         }
         results.push(result);
     }
     staged.commit();
     *state = after;
-    Ok(Settled::All(results))
+    Ok(StoredResult::Batch(results))
 }
 
 /// Executes one write of a batch. `read_budget` is the number of record bytes that the batch may still return.
@@ -457,16 +466,16 @@ pub(super) fn perform_within<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     write: Write,
-    room: &mut usize,
+    read_budget: &mut usize,
 ) -> Result<WriteResult, R::Error> {
-    if write.action == Action::Read && *room == 0 {
-        return Ok(WriteResult::Unread);
+    if write.action == Action::Read && *read_budget == 0 {
+        return Ok(WriteResult::ReadSkipped);
     }
     let result = perform(state, records, write)?;
     let WriteResult::Read(Some(record)) = &result else { return Ok(result) };
-    let fits = record.len() <= *room;
-    *room = room.saturating_sub(record.len());
-    Ok(if fits { result } else { WriteResult::Unread })
+    let fits = record.len() <= *read_budget;
+    *read_budget = read_budget.saturating_sub(record.len());
+    Ok(if fits { result } else { WriteResult::ReadSkipped })
 }
 
 /// Stores a record and updates the expiry index.
@@ -476,9 +485,9 @@ fn store<R: Records>(
     key: Bytes,
     record: Record,
 ) -> Result<(), R::Error> {
-    forget_expiry(state, records, &key)?;
+    unindex_expiry(state, records, &key)?;
     if let Some(at_ms) = record.expires_at_ms {
-        let due = Due { at_ms, what: Ending::Record(key.clone()) };
+        let due = Expiration { at_ms, target: ExpiryTarget::Record(key.clone()) };
         records.put_system(due.row(), Bytes::new());
         state.expiring += 1;
     }
@@ -493,19 +502,19 @@ fn delete<R: Records>(
     key: Bytes,
 ) -> Result<Version, R::Error> {
     let before = if state.events.are_kept() { records.head(&key)? } else { None };
-    forget_expiry(state, records, &key)?;
+    unindex_expiry(state, records, &key)?;
     let version = state.next_version();
     if let Some(head) = before {
         let is_live = head.is_live(state.clock_ms);
         let change = if is_live { Change::Deleted } else { Change::Expired };
-        events::note(state, records, change, &key);
+        events::emit(state, records, change, &key);
     }
     records.delete(key);
     Ok(version)
 }
 
 /// Removes a key from the expiry index before its record changes. Reads the record only if the partition has expiring records.
-fn forget_expiry<R: Records>(
+fn unindex_expiry<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     key: &Bytes,
@@ -514,7 +523,8 @@ fn forget_expiry<R: Records>(
         return Ok(());
     }
     if let Some(at_ms) = records.head(key)?.and_then(|head| head.expires_at_ms) {
-        records.delete_system(Due { at_ms, what: Ending::Record(key.clone()) }.row());
+        records
+            .delete_system(Expiration { at_ms, target: ExpiryTarget::Record(key.clone()) }.row());
         state.expiring -= 1;
     }
     Ok(())
@@ -526,30 +536,33 @@ fn expire<R: Records>(
     records: &mut R,
     row: Bytes,
 ) -> Result<(), R::Error> {
-    let Some(Due { at_ms, what }) = Due::parse(&row).filter(|due| due.at_ms <= state.clock_ms)
+    let Some(Expiration { at_ms, target }) =
+        Expiration::parse(&row).filter(|due| due.at_ms <= state.clock_ms)
     else {
         return Ok(());
     };
-    match what {
-        Ending::Record(key) => {
+    match target {
+        ExpiryTarget::Record(key) => {
             if records.head(&key)?.is_some_and(|head| head.expires_at_ms == Some(at_ms)) {
                 state.next_version();
-                events::note(state, records, Change::Expired, &key);
+                events::emit(state, records, Change::Expired, &key);
                 records.delete(key);
                 records.delete_system(row);
                 state.expiring = state.expiring.saturating_sub(1);
             }
         }
-        Ending::Memory(memory_row) => {
-            if let Some(memory) = records.memory(&memory_row)?.filter(|it| it.until_ms == at_ms) {
-                once::forget(state, records, memory_row, &memory);
+        ExpiryTarget::IdempotencyRecord(idempotency_row) => {
+            if let Some(idempotency_record) =
+                records.idempotency_record(&idempotency_row)?.filter(|it| it.until_ms == at_ms)
+            {
+                idempotency::remove(state, records, idempotency_row, &idempotency_record);
             }
         }
     }
     Ok(())
 }
 
-fn ends_at(state: &PartitionState, lifetime: Lifetime) -> Option<u64> {
+fn expiry_time(state: &PartitionState, lifetime: Lifetime) -> Option<u64> {
     match lifetime {
         Lifetime::Unlimited | Lifetime::Kept => None,
         Lifetime::Millis(millis) => Some(state.clock_ms.saturating_add(millis)),
@@ -577,7 +590,7 @@ fn if_live(state: &PartitionState, record: Option<Record>) -> Option<Record> {
     record.filter(|record| record.head().is_live(state.clock_ms))
 }
 
-fn refused<R: Records>(
+fn failed_condition<R: Records>(
     state: &PartitionState,
     records: &R,
     key: &[u8],
@@ -586,6 +599,6 @@ fn refused<R: Records>(
     if condition == Condition::Always {
         return Ok(None);
     }
-    let current = live_head(state, records, key)?.map(|head| state.offset.show_head(head));
+    let current = live_head(state, records, key)?.map(|head| state.offset.head_to_wall(head));
     Ok((!condition.holds(current)).then_some(current.map(|head| head.version)))
 }

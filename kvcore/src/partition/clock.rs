@@ -33,24 +33,24 @@ impl ClockOffset {
 
     /// Converts a stored record's expiry time to wall time, as clients see it.
     #[must_use]
-    pub fn show(self, record: Record) -> Record {
+    pub fn record_to_wall(self, record: Record) -> Record {
         Record { expires_at_ms: record.expires_at_ms.map(|at_ms| self.to_wall(at_ms)), ..record }
     }
 
     /// Converts a record head's expiry time to wall time.
     #[must_use]
-    pub fn show_head(self, head: RecordHead) -> RecordHead {
+    pub fn head_to_wall(self, head: RecordHead) -> RecordHead {
         RecordHead { expires_at_ms: head.expires_at_ms.map(|at_ms| self.to_wall(at_ms)), ..head }
     }
 
     /// Converts an encoded record's expiry time to wall time. Bytes that cannot be decoded are returned unchanged.
     #[must_use]
-    pub fn show_encoded(self, stored: Bytes) -> Bytes {
+    pub fn encoded_to_wall(self, stored: Bytes) -> Bytes {
         if self.ahead_ms == 0 {
             return stored;
         }
         match Record::decode(stored.clone()) {
-            Ok(record) if record.expires_at_ms.is_some() => self.show(record).encode(),
+            Ok(record) if record.expires_at_ms.is_some() => self.record_to_wall(record).encode(),
             Ok(_) | Err(_) => stored,
         }
     }
@@ -58,14 +58,14 @@ impl ClockOffset {
 
 /// The time that a log entry carries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stamp {
+pub struct EntryTime {
     /// The partition's time in Unix milliseconds, or 0 if the leader did not know it.
     pub clock_ms: u64,
     /// How far `clock_ms` is ahead of the wall clock.
     pub ahead_ms: u64,
 }
 
-impl Stamp {
+impl EntryTime {
     /// Returns the next entry time, given the current wall time. `elapsed_ms` is the monotonic time since `self`, which only the leader that produced `self` knows.
     #[must_use]
     pub fn next(self, wall_ms: u64, elapsed_ms: Option<u64>) -> Self {
@@ -93,14 +93,14 @@ mod tests {
     const DAY: u64 = 24 * HOUR;
 
     #[test]
-    fn the_offset_takes_up_steps_of_the_wall_clock_and_nothing_else() {
-        let right = Stamp { clock_ms: NOON, ahead_ms: 0 };
-        let ahead = Stamp { clock_ms: NOON + DAY, ahead_ms: DAY };
+    fn the_offset_absorbs_only_steps_of_the_wall_clock() {
+        let in_sync = EntryTime { clock_ms: NOON, ahead_ms: 0 };
+        let ahead = EntryTime { clock_ms: NOON + DAY, ahead_ms: DAY };
         let cases = [
-            ("jitter", right, NOON - 900, Some(5), 0),
-            ("a step forward without an offset", right, NOON + DAY, Some(5), 0),
-            ("a step back", right, NOON - DAY + 50, Some(50), DAY),
-            ("a step back, seen by a new leader", right, NOON - DAY, None, DAY),
+            ("jitter", in_sync, NOON - 900, Some(5), 0),
+            ("a step forward without an offset", in_sync, NOON + DAY, Some(5), 0),
+            ("a step back", in_sync, NOON - DAY + 50, Some(50), DAY),
+            ("a step back, seen by a new leader", in_sync, NOON - DAY, None, DAY),
             ("jitter while ahead", ahead, NOON + 900, Some(5), DAY),
             ("an idle hour", ahead, NOON + HOUR, Some(HOUR), DAY),
             ("an idle hour, seen by a new leader", ahead, NOON + HOUR, None, DAY),
@@ -109,7 +109,7 @@ mod tests {
             ("a day forward, seen by a new leader", ahead, NOON + DAY + HOUR, None, 0),
         ];
         for (case, last, wall_ms, elapsed_ms, ahead_ms) in cases {
-            let want = Stamp { clock_ms: wall_ms + ahead_ms, ahead_ms };
+            let want = EntryTime { clock_ms: wall_ms + ahead_ms, ahead_ms };
             assert_eq!(last.next(wall_ms, elapsed_ms), want, "{case}");
         }
     }

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::clock::Stamp;
+use super::clock::EntryTime;
 use super::record::RecordHead;
-use super::write::{Action, Once, Write, short_content_type};
+use super::write::{Action, IdempotencyKey, Write, short_content_type};
 use crate::codec::{self, DecodeError, Since};
 use crate::ids::{LogIndex, Version};
 use crate::level::Level;
@@ -49,7 +49,7 @@ pub enum Condition {
 impl Condition {
     /// Returns the condition that a key is unchanged since a client read it.
     #[must_use]
-    pub fn still(read: Option<RecordHead>) -> Self {
+    pub fn unchanged_since(read: Option<RecordHead>) -> Self {
         read.map_or(Self::Absent, Self::Unchanged)
     }
 
@@ -68,9 +68,9 @@ impl Condition {
 
 /// Why a command needs disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Room {
+pub enum SpaceNeed {
     /// The command frees space, and needs only a little to do so.
-    ToMakeRoom,
+    ToFreeSpace,
     /// The command stores values.
     ForValues,
 }
@@ -101,7 +101,7 @@ pub enum Command {
     /// Like [`Command::Verify`], but no move waits for it, so the data is read at a limited rate. Since feature level 3.
     Scrub,
     /// Records that all replicas were compared. Since feature level 3.
-    NoteCompared {
+    RecordComparison {
         /// Whether the replicas differ.
         differ: bool,
     },
@@ -124,7 +124,7 @@ pub enum Command {
         with_touches: bool,
     },
     /// Removes a bounded number of events that no watch needs. Since feature level 4.
-    ForgetEvents,
+    TrimEvents,
     /// Applies writes to one key in order. Each write succeeds or fails on its own. Since feature level 4.
     Series(Vec<Write>),
     /// Stores records from a backup under new versions. Since feature level 5.
@@ -132,7 +132,7 @@ pub enum Command {
         /// All versions issued from now on are higher than this version.
         above: Version,
         /// If empty, the command only raises the version counter.
-        records: Vec<Restored>,
+        records: Vec<RestoredRecord>,
     },
     /// Rejects client writes for the next `millis` milliseconds. Zero makes the partition writable again. Since feature level 5.
     SetReadOnly { millis: u64 },
@@ -140,7 +140,7 @@ pub enum Command {
 
 /// A record from a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restored {
+pub struct RestoredRecord {
     #[serde(deserialize_with = "codec::shared")]
     pub key: Bytes,
     #[serde(deserialize_with = "codec::shared")]
@@ -163,11 +163,11 @@ impl Command {
             Self::Truncate { .. }
             | Self::Verify
             | Self::Scrub
-            | Self::NoteCompared { .. }
+            | Self::RecordComparison { .. }
             | Self::Expire { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
-            | Self::ForgetEvents
+            | Self::TrimEvents
             | Self::SetReadOnly { .. } => None,
         }
     }
@@ -187,15 +187,15 @@ impl Command {
             }
             Self::Expire { due } => OVERHEAD + due.iter().map(|row| 8 + row.len()).sum::<usize>(),
             Self::Restore { records, above: _ } => {
-                OVERHEAD + records.iter().map(Restored::size).sum::<usize>()
+                OVERHEAD + records.iter().map(RestoredRecord::size).sum::<usize>()
             }
             Self::Truncate { .. }
             | Self::Verify
             | Self::Scrub
-            | Self::NoteCompared { .. }
+            | Self::RecordComparison { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
-            | Self::ForgetEvents
+            | Self::TrimEvents
             | Self::SetReadOnly { .. } => OVERHEAD,
         }
     }
@@ -210,11 +210,11 @@ impl Command {
             | Self::Truncate { .. }
             | Self::Verify
             | Self::Scrub
-            | Self::NoteCompared { .. }
+            | Self::RecordComparison { .. }
             | Self::Expire { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
-            | Self::ForgetEvents
+            | Self::TrimEvents
             | Self::Restore { .. }
             | Self::SetReadOnly { .. } => &[],
         }
@@ -222,10 +222,11 @@ impl Command {
 
     /// Returns whether the command is safe to retry.
     #[must_use]
-    pub fn is_once(&self) -> bool {
+    pub fn is_idempotent(&self) -> bool {
         let writes = self.writes();
-        let are_once = !writes.is_empty() && writes.iter().all(|write| write.once.is_some());
-        are_once || matches!(self, Self::Restore { .. } | Self::SetReadOnly { .. })
+        let all_have_keys =
+            !writes.is_empty() && writes.iter().all(|write| write.idempotency_key.is_some());
+        all_have_keys || matches!(self, Self::Restore { .. } | Self::SetReadOnly { .. })
     }
 
     /// Returns whether this is a client command that may change a key.
@@ -239,11 +240,11 @@ impl Command {
             Self::Truncate { .. }
             | Self::Verify
             | Self::Scrub
-            | Self::NoteCompared { .. }
+            | Self::RecordComparison { .. }
             | Self::Expire { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
-            | Self::ForgetEvents
+            | Self::TrimEvents
             | Self::SetReadOnly { .. } => false,
         }
     }
@@ -268,18 +269,18 @@ impl Command {
             | Self::Truncate { .. }
             | Self::Verify
             | Self::Scrub
-            | Self::NoteCompared { .. }
+            | Self::RecordComparison { .. }
             | Self::Expire { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
-            | Self::ForgetEvents
+            | Self::TrimEvents
             | Self::Restore { .. }
             | Self::SetReadOnly { .. } => {}
         }
     }
 
     /// Adds `by_ms` to the receive time of each idempotency key, to convert it from wall time to partition time.
-    pub fn taken_later(&mut self, by_ms: u64) {
+    pub fn shift_received_time(&mut self, by_ms: u64) {
         let writes = match self {
             Self::Write(write) => std::slice::from_mut(write),
             Self::Batch(writes) | Self::Series(writes) => &mut writes[..],
@@ -288,36 +289,39 @@ impl Command {
             | Self::Truncate { .. }
             | Self::Verify
             | Self::Scrub
-            | Self::NoteCompared { .. }
+            | Self::RecordComparison { .. }
             | Self::Expire { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
-            | Self::ForgetEvents
+            | Self::TrimEvents
             | Self::Restore { .. }
             | Self::SetReadOnly { .. } => return,
         };
-        for once in writes.iter_mut().filter_map(|write| write.once.as_mut()) {
-            once.taken_ms = once.taken_ms.saturating_add(by_ms);
+        for idempotency_key in writes.iter_mut().filter_map(|write| write.idempotency_key.as_mut())
+        {
+            idempotency_key.received_ms = idempotency_key.received_ms.saturating_add(by_ms);
         }
     }
 
     /// Returns why the command needs disk space, or `None` if it is admitted even when the disks are full.
     #[must_use]
-    pub fn room(&self) -> Option<Room> {
+    pub fn space_need(&self) -> Option<SpaceNeed> {
         match self {
-            Self::Put { .. } => Some(Room::ForValues),
-            Self::Delete { .. } => Some(Room::ToMakeRoom),
-            Self::Write(write) => Some(write.room()),
-            Self::Batch(writes) | Self::Series(writes) => writes.iter().map(Write::room).max(),
-            Self::Expire { .. } => Some(Room::ToMakeRoom),
-            Self::Restore { .. } => Some(Room::ForValues),
+            Self::Put { .. } => Some(SpaceNeed::ForValues),
+            Self::Delete { .. } => Some(SpaceNeed::ToFreeSpace),
+            Self::Write(write) => Some(write.space_need()),
+            Self::Batch(writes) | Self::Series(writes) => {
+                writes.iter().map(Write::space_need).max()
+            }
+            Self::Expire { .. } => Some(SpaceNeed::ToFreeSpace),
+            Self::Restore { .. } => Some(SpaceNeed::ForValues),
             Self::Truncate { .. }
             | Self::Verify
             | Self::Scrub
-            | Self::NoteCompared { .. }
+            | Self::RecordComparison { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
-            | Self::ForgetEvents
+            | Self::TrimEvents
             | Self::SetReadOnly { .. } => None,
         }
     }
@@ -325,22 +329,22 @@ impl Command {
     /// Whether the command's entry must carry the current time. Only plain puts and deletes, and the commands that keep
     /// the log and moves going, can be proposed before a new leader has read its voters' clocks.
     #[must_use]
-    pub fn needs_clock(&self, has_endings: bool) -> bool {
+    pub fn needs_clock(&self, has_expiring_rows: bool) -> bool {
         match self {
             // A condition treats an expired key as absent.
             Self::Put { condition, .. } | Self::Delete { condition, .. } => {
-                has_endings && *condition != Condition::Always
+                has_expiring_rows && *condition != Condition::Always
             }
             Self::Truncate { .. } | Self::Verify => false,
             Self::Scrub
-            | Self::NoteCompared { .. }
+            | Self::RecordComparison { .. }
             | Self::Write(_)
             | Self::Batch(_)
             | Self::Series(_)
             | Self::Expire { .. }
             | Self::Tick
             | Self::KeepEvents { .. }
-            | Self::ForgetEvents
+            | Self::TrimEvents
             | Self::Restore { .. }
             | Self::SetReadOnly { .. } => true,
         }
@@ -349,18 +353,24 @@ impl Command {
     /// Returns the lowest feature level that supports this command.
     #[must_use]
     pub fn since(&self) -> Level {
-        let has_two_spellings = |once: &Once| once.spelled() != once.name;
+        let has_two_spellings =
+            |idempotency_key: &IdempotencyKey| idempotency_key.as_sent() != idempotency_key.text;
         match self {
             _ if self.writes().iter().any(|write| write.action == Action::DeleteIfPresent) => {
                 Level::MULTI_KEY_COMMANDS
             }
-            _ if self.writes().iter().filter_map(|it| it.once.as_ref()).any(has_two_spellings) => {
+            _ if self
+                .writes()
+                .iter()
+                .filter_map(|it| it.idempotency_key.as_ref())
+                .any(has_two_spellings) =>
+            {
                 Level::UNQUOTED_IDEMPOTENCY_KEYS
             }
             Self::Put { condition: Condition::Unchanged(_), .. }
             | Self::Delete { condition: Condition::Unchanged(_), .. } => Level::REDIS_TRANSACTIONS,
             Self::Write(_) | Self::Batch(_) | Self::Series(_)
-                if self.writes().iter().any(Write::validates) =>
+                if self.writes().iter().any(Write::validates_reads) =>
             {
                 Level::REDIS_TRANSACTIONS
             }
@@ -368,23 +378,23 @@ impl Command {
                 Level::INITIAL
             }
             Self::Write(_) | Self::Batch(_) | Self::Series(_)
-                if self.writes().iter().any(Write::ends_at_a_time) =>
+                if self.writes().iter().any(Write::has_absolute_expiry) =>
             {
                 Level::ABSOLUTE_EXPIRY
             }
-            Self::Scrub | Self::NoteCompared { .. } => Level::SCRUBS,
+            Self::Scrub | Self::RecordComparison { .. } => Level::SCRUBS,
             Self::Write(_) | Self::Batch(_) | Self::Expire { .. } | Self::Tick => {
                 Level::TTL_AND_BATCHES
             }
             Self::KeepEvents { with_touches: true, .. } => Level::TOUCH_EVENTS,
             Self::SetReadOnly { .. } | Self::Restore { .. } => Level::BACKUPS_AND_MIRRORS,
-            Self::KeepEvents { .. } | Self::ForgetEvents => Level::WATCHES_AND_TOKENS,
+            Self::KeepEvents { .. } | Self::TrimEvents => Level::WATCHES_AND_TOKENS,
             Self::Series(_) => Level::WRITE_SERIES,
         }
     }
 }
 
-impl Restored {
+impl RestoredRecord {
     /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -412,8 +422,8 @@ const ENVELOPE_BYTES: usize = 32;
 
 impl EntryPayload {
     #[must_use]
-    pub fn stamp(&self) -> Stamp {
-        Stamp { clock_ms: self.clock_ms, ahead_ms: self.ahead_ms }
+    pub fn entry_time(&self) -> EntryTime {
+        EntryTime { clock_ms: self.clock_ms, ahead_ms: self.ahead_ms }
     }
 
     #[must_use]

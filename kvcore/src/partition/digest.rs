@@ -62,9 +62,9 @@ fn feed_state(hasher: &mut Xxh3, state: &PartitionState) {
     hasher.update(&state.version.get().to_le_bytes());
     hasher.update(&state.clock_ms.to_le_bytes());
     // Fields are hashed only when set, so that a partition that does not use them has the same digest in all versions.
-    if (state.expiring, state.remembered) != (0, 0) {
+    if (state.expiring, state.idempotency_records) != (0, 0) {
         hasher.update(&state.expiring.to_le_bytes());
-        hasher.update(&state.remembered.to_le_bytes());
+        hasher.update(&state.idempotency_records.to_le_bytes());
     }
     if state.events != Events::default() {
         state.events.numbers().iter().for_each(|number| hasher.update(&number.to_le_bytes()));

@@ -16,7 +16,7 @@ pub const EVENTS_MAX: u64 = 1 << 16;
 /// The number of old rows removed with each new event. It exceeds one so that any excess eventually drains.
 const REMOVED_PER_EVENT: u64 = 2;
 /// The number of old rows that one `TrimEvents` command removes, which is a few milliseconds of work.
-const REMOVED_AT_ONCE: u64 = 512;
+const REMOVED_PER_COMMAND: u64 = 512;
 
 /// A partition's event retention state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,25 +56,25 @@ pub struct KeyEvent {
 
 /// Whether a replica can list the events after a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outlook {
+pub enum EventAvailability {
     /// This replica has applied no later change, or has not started to retain events yet.
-    Nothing,
+    NoChanges,
     /// All later events are available.
-    Events,
+    Available,
     /// Some later events are not retained.
-    Gone,
+    Lost,
 }
 
 impl PartitionState {
     /// Returns whether this replica can list the events after version `after`. The caller knows that events were being retained at version `kept_since`.
     #[must_use]
-    pub fn outlook(&self, after: Version, kept_since: Version) -> Outlook {
+    pub fn event_availability(&self, after: Version, kept_since: Version) -> EventAvailability {
         if self.version < kept_since || self.version <= after {
-            return Outlook::Nothing;
+            return EventAvailability::NoChanges;
         }
         match self.events.kept_after() {
-            Some(kept_after) if kept_after <= after => Outlook::Events,
-            Some(_) | None => Outlook::Gone,
+            Some(kept_after) if kept_after <= after => EventAvailability::Available,
+            Some(_) | None => EventAvailability::Lost,
         }
     }
 }
@@ -100,7 +100,7 @@ impl Events {
 
     /// Returns whether a `TrimEvents` command is due at `clock_ms`.
     #[must_use]
-    pub fn are_over(&self, clock_ms: u64) -> bool {
+    pub fn need_trim(&self, clock_ms: u64) -> bool {
         self.end_ms() <= clock_ms
     }
 
@@ -163,7 +163,7 @@ pub(super) fn event_row(version: Version) -> Bytes {
 }
 
 /// Emits an event under the version that was just issued, if events are retained.
-pub(super) fn note<R: Records>(
+pub(super) fn emit<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     change: Change,
@@ -198,18 +198,22 @@ pub(super) fn keep(state: &mut PartitionState, millis: u64, with_touches: bool) 
 }
 
 /// Ends retention if its time has passed, and removes a bounded number of old events.
-pub(super) fn forget<R: Records>(state: &mut PartitionState, records: &mut R) {
+pub(super) fn trim<R: Records>(state: &mut PartitionState, records: &mut R) {
     let PartitionState { version, clock_ms, events, .. } = state;
     if events.are_kept() && events.until_ms <= *clock_ms {
         events.until_ms = 0;
         events.after = *version;
         events.with_touches = false;
     }
-    events.remove(records, REMOVED_AT_ONCE);
+    events.remove(records, REMOVED_PER_COMMAND);
 }
 
 /// Advances the version counter to `to`. All earlier events become unavailable.
-pub(super) fn leap<R: Records>(state: &mut PartitionState, records: &mut R, to: Version) {
+pub(super) fn skip_to_version<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    to: Version,
+) {
     let PartitionState { version, events, .. } = state;
     if events.are_kept() {
         events.after = *version;

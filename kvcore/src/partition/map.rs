@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::apply::Records;
 use super::digest::{Digest, DigestBuilder};
 use super::record::{Record, RecordHead};
-use super::system::{Due, Memory};
+use super::system::{Expiration, IdempotencyRecord};
 use super::{PartitionState, apply};
 
 /// Encoded rows in key order. Simulations and tests use this map instead of a store.
@@ -39,9 +39,9 @@ impl RecordMap {
     /// Returns up to `rows_max` expiry index rows between two inclusive times, and the first expiry time after `through_ms`.
     #[must_use]
     pub fn expired(&self, from_ms: u64, through_ms: u64, rows_max: usize) -> (Vec<Bytes>, u64) {
-        let (from, to) = Due::range(from_ms, through_ms);
+        let (from, to) = Expiration::range(from_ms, through_ms);
         let due: Vec<_> = self.system.range(from..to.clone()).take(rows_max).collect();
-        let next = self.system.range(to..).next().and_then(|(row, _)| Due::parse(row));
+        let next = self.system.range(to..).next().and_then(|(row, _)| Expiration::parse(row));
         let due = due.into_iter().map(|(row, _)| row.clone()).collect();
         (due, next.map_or(u64::MAX, |next| next.at_ms))
     }
@@ -78,9 +78,11 @@ impl Records for RecordMap {
         self.records.remove(&key);
     }
 
-    fn memory(&self, row: &[u8]) -> Result<Option<Memory>, Infallible> {
-        let memory = self.system.get(row).map(|row| Memory::decode(row));
-        Ok(memory.map(|memory| memory.expect("the map holds only valid encodings")))
+    fn idempotency_record(&self, row: &[u8]) -> Result<Option<IdempotencyRecord>, Infallible> {
+        let idempotency_record = self.system.get(row).map(|row| IdempotencyRecord::decode(row));
+        Ok(idempotency_record.map(|idempotency_record| {
+            idempotency_record.expect("the map holds only valid encodings")
+        }))
     }
 
     fn put_system(&mut self, row: Bytes, value: Bytes) {

@@ -7,8 +7,8 @@ mod clock;
 mod command;
 mod digest;
 mod events;
+mod idempotency;
 mod map;
-mod once;
 mod reads;
 mod record;
 mod staged;
@@ -16,16 +16,18 @@ pub mod system;
 mod write;
 
 pub use apply::{PartitionState, Records, WriteOutcome, apply};
-pub use clock::{ClockOffset, JITTER_MS, Stamp};
-pub use command::{Command, Condition, EntryPayload, Limits, Restored, Room};
+pub use clock::{ClockOffset, EntryTime, JITTER_MS};
+pub use command::{Command, Condition, EntryPayload, Limits, RestoredRecord, SpaceNeed};
 pub use digest::{
     Digest, DigestBuilder, PartitionDigest, PartitionDigestBuilder, RangeSums, SUB_RANGES, SubRange,
 };
-pub use events::{Change, EVENTS_MAX, Events, KeyEvent, Outlook};
+pub use events::{Change, EVENTS_MAX, EventAvailability, Events, KeyEvent};
 pub use map::RecordMap;
 pub use reads::{Forecast, Need, RowKind, RowRead};
 pub use record::{Record, RecordError, RecordHead};
-pub use write::{Action, Lifetime, Once, OnceRefusal, Settled, Write, WriteResult};
+pub use write::{
+    Action, IdempotencyError, IdempotencyKey, Lifetime, StoredResult, Write, WriteResult,
+};
 
 #[cfg(test)]
 mod tests;

@@ -7,10 +7,10 @@ use placement::key_tag;
 
 use super::apply::{PartitionState, parse_number};
 use super::command::{Command, Condition};
-use super::once;
+use super::idempotency;
 use super::record::{Record, RecordHead};
-use super::system::{Due, Ending, memory_row};
-use super::write::{Action, Lifetime, Once, Write};
+use super::system::{Expiration, ExpiryTarget, idempotency_row};
+use super::write::{Action, IdempotencyKey, Lifetime, Write};
 
 /// A record up to this size is kept whole for an increment.
 const SHORT_RECORD_BYTES: usize = 128;
@@ -29,7 +29,7 @@ pub enum Need {
 impl Need {
     /// Copies the needed part of a stored row. Only [`Need::Whole`] yields more than a few hundred bytes.
     #[must_use]
-    pub fn of(self, row: &[u8]) -> Bytes {
+    pub fn extract(self, row: &[u8]) -> Bytes {
         match self {
             Self::Head => Bytes::copy_from_slice(&row[..row.len().min(RecordHead::BYTES_MAX)]),
             Self::Number if row.len() > SHORT_RECORD_BYTES => {
@@ -94,18 +94,20 @@ impl Forecast {
             Command::Write(write) => self.single(write),
             Command::Series(writes) => writes.iter().for_each(|write| self.single(write)),
             Command::Batch(writes) => {
-                if let Some(Write { key, once: Some(once), .. }) = writes.first() {
+                if let Some(Write { key, idempotency_key: Some(idempotency_key), .. }) =
+                    writes.first()
+                {
                     let tag = key_tag(key).unwrap_or(key);
-                    self.memory(once::other_row_of_batch(tag, once));
-                    self.memories(tag, once);
+                    self.idempotency_record(idempotency::other_row_of_batch(tag, idempotency_key));
+                    self.idempotency_records(tag, idempotency_key);
                 }
                 writes.iter().for_each(|write| self.write(write));
             }
             Command::Expire { due } => {
-                for Due { what, .. } in due.iter().filter_map(Due::parse) {
-                    match what {
-                        Ending::Record(key) => self.record(&key, Need::Head),
-                        Ending::Memory(row) => self.memory(row),
+                for Expiration { target, .. } in due.iter().filter_map(Expiration::parse) {
+                    match target {
+                        ExpiryTarget::Record(key) => self.record(&key, Need::Head),
+                        ExpiryTarget::IdempotencyRecord(row) => self.idempotency_record(row),
                     }
                 }
             }
@@ -119,24 +121,24 @@ impl Forecast {
             Command::Truncate { .. }
             | Command::Verify
             | Command::Scrub
-            | Command::NoteCompared { .. }
+            | Command::RecordComparison { .. }
             | Command::Tick
-            | Command::ForgetEvents
+            | Command::TrimEvents
             | Command::SetReadOnly { .. } => {}
         }
     }
 
     fn single(&mut self, write: &Write) {
-        if let Some(once) = &write.once {
-            self.memories(&write.key, once);
+        if let Some(idempotency_key) = &write.idempotency_key {
+            self.idempotency_records(&write.key, idempotency_key);
         }
         self.write(write);
     }
 
-    fn memories(&mut self, key: &[u8], once: &Once) {
-        self.memory(memory_row(key, once));
-        if let Some(other) = once.respelled() {
-            self.memory(memory_row(key, &other));
+    fn idempotency_records(&mut self, key: &[u8], idempotency_key: &IdempotencyKey) {
+        self.idempotency_record(idempotency_row(key, idempotency_key));
+        if let Some(other) = idempotency_key.other_spelling() {
+            self.idempotency_record(idempotency_row(key, &other));
         }
     }
 
@@ -162,8 +164,8 @@ impl Forecast {
     }
 
     /// Adds a record's head if the write itself needs it, or if the partition may have expiring records.
-    fn head_if(&mut self, has_reason: bool, key: &Bytes) {
-        if has_reason || self.has_expiring {
+    fn head_if(&mut self, is_needed: bool, key: &Bytes) {
+        if is_needed || self.has_expiring {
             self.record(key, Need::Head);
         }
     }
@@ -172,7 +174,7 @@ impl Forecast {
         self.rows.push(RowRead { kind: RowKind::Record, key: key.clone(), need });
     }
 
-    fn memory(&mut self, key: Bytes) {
+    fn idempotency_record(&mut self, key: Bytes) {
         self.rows.push(RowRead { kind: RowKind::System, key, need: Need::Whole });
     }
 }

@@ -6,32 +6,32 @@ use bytes::Bytes;
 
 use super::apply::Records;
 use super::record::{Record, RecordHead};
-use super::system::Memory;
+use super::system::IdempotencyRecord;
 
 /// Uncommitted changes on top of other `Records`. Dropping the value discards the changes.
 pub(super) struct Staged<'a, R> {
-    below: &'a mut R,
+    base: &'a mut R,
     records: BTreeMap<Bytes, Option<Record>>,
     system: BTreeMap<Bytes, Option<Bytes>>,
 }
 
 impl<'a, R: Records> Staged<'a, R> {
-    pub fn new(below: &'a mut R) -> Self {
-        Self { below, records: BTreeMap::new(), system: BTreeMap::new() }
+    pub fn new(base: &'a mut R) -> Self {
+        Self { base, records: BTreeMap::new(), system: BTreeMap::new() }
     }
 
     /// Writes the changes to the underlying records.
     pub fn commit(self) {
         for (key, record) in self.records {
             match record {
-                Some(record) => self.below.put(key, record),
-                None => self.below.delete(key),
+                Some(record) => self.base.put(key, record),
+                None => self.base.delete(key),
             }
         }
         for (row, value) in self.system {
             match value {
-                Some(value) => self.below.put_system(row, value),
-                None => self.below.delete_system(row),
+                Some(value) => self.base.put_system(row, value),
+                None => self.base.delete_system(row),
             }
         }
     }
@@ -43,21 +43,21 @@ impl<R: Records> Records for Staged<'_, R> {
     fn head(&self, key: &[u8]) -> Result<Option<RecordHead>, R::Error> {
         match self.records.get(key) {
             Some(record) => Ok(record.as_ref().map(Record::head)),
-            None => self.below.head(key),
+            None => self.base.head(key),
         }
     }
 
     fn record(&self, key: &[u8]) -> Result<Option<Record>, R::Error> {
         match self.records.get(key) {
             Some(record) => Ok(record.clone()),
-            None => self.below.record(key),
+            None => self.base.record(key),
         }
     }
 
     fn counter(&self, key: &[u8]) -> Result<Option<Record>, R::Error> {
         match self.records.get(key) {
             Some(record) => Ok(record.clone()),
-            None => self.below.counter(key),
+            None => self.base.counter(key),
         }
     }
 
@@ -69,12 +69,12 @@ impl<R: Records> Records for Staged<'_, R> {
         self.records.insert(key, None);
     }
 
-    fn memory(&self, row: &[u8]) -> Result<Option<Memory>, R::Error> {
+    fn idempotency_record(&self, row: &[u8]) -> Result<Option<IdempotencyRecord>, R::Error> {
         match self.system.get(row) {
-            Some(value) => Ok(value
-                .as_ref()
-                .map(|value| Memory::decode(value).expect("staged rows are valid encodings"))),
-            None => self.below.memory(row),
+            Some(value) => Ok(value.as_ref().map(|value| {
+                IdempotencyRecord::decode(value).expect("staged rows are valid encodings")
+            })),
+            None => self.base.idempotency_record(row),
         }
     }
 

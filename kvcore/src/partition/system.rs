@@ -10,31 +10,31 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use super::write::{Once, Settled};
+use super::write::{IdempotencyKey, StoredResult};
 use crate::codec::{self, DecodeError};
 
-const DUE: u8 = 1;
-const MEMORY: u8 = 2;
+const EXPIRY: u8 = 1;
+const IDEMPOTENCY: u8 = 2;
 pub(super) const EVENT: u8 = 3;
 const OF_RECORD: u8 = 0;
 
 /// The stored result of a write with an idempotency key, which is returned to retries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Memory {
+pub struct IdempotencyRecord {
     /// xxh3-64 over the request's keys, actions and conditions.
-    pub write: u64,
+    pub fingerprint: u64,
     /// When the record expires, in Unix milliseconds of partition time.
     pub until_ms: u64,
-    pub settled: Settled,
+    pub stored_result: StoredResult,
 }
 
-impl Memory {
+impl IdempotencyRecord {
     /// Returns how many writes the record counts as toward the partition's limit.
     #[must_use]
     pub fn weight(&self) -> u64 {
-        match &self.settled {
-            Settled::One(_) | Settled::None { .. } => 1,
-            Settled::All(results) => results.len() as u64,
+        match &self.stored_result {
+            StoredResult::Single(_) | StoredResult::BatchAborted { .. } => 1,
+            StoredResult::Batch(results) => results.len() as u64,
         }
     }
 
@@ -50,31 +50,31 @@ impl Memory {
 
 /// A decoded row of the expiry index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Due {
+pub struct Expiration {
     /// The expiry time, in Unix milliseconds of partition time.
     pub at_ms: u64,
-    pub what: Ending,
+    pub target: ExpiryTarget,
 }
 
 /// The row that expires.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum ExpiryTarget {
     /// The record of this key.
     Record(Bytes),
     /// The idempotency record with this row key.
-    Memory(Bytes),
+    IdempotencyRecord(Bytes),
 }
 
-impl Due {
+impl Expiration {
     /// Encodes the row key.
     #[must_use]
     pub fn row(&self) -> Bytes {
-        let (tag, rest): (&[u8], _) = match &self.what {
-            Ending::Record(key) => (&[OF_RECORD], key),
-            Ending::Memory(row) => (&[], row),
+        let (tag, rest): (&[u8], _) = match &self.target {
+            ExpiryTarget::Record(key) => (&[OF_RECORD], key),
+            ExpiryTarget::IdempotencyRecord(row) => (&[], row),
         };
         let mut row = BytesMut::with_capacity(9 + tag.len() + rest.len());
-        row.put_u8(DUE);
+        row.put_u8(EXPIRY);
         row.put_u64(self.at_ms);
         row.put_slice(tag);
         row.put_slice(rest);
@@ -84,14 +84,14 @@ impl Due {
     /// Decodes a row key. Returns `None` if the row is not part of the expiry index.
     #[must_use]
     pub fn parse(row: &Bytes) -> Option<Self> {
-        let (&DUE, rest) = row.split_first()? else { return None };
+        let (&EXPIRY, rest) = row.split_first()? else { return None };
         let (at_ms, rest) = rest.split_first_chunk::<8>()?;
-        let what = match *rest.first()? {
-            OF_RECORD => Ending::Record(row.slice(10..)),
-            MEMORY => Ending::Memory(row.slice(9..)),
+        let target = match *rest.first()? {
+            OF_RECORD => ExpiryTarget::Record(row.slice(10..)),
+            IDEMPOTENCY => ExpiryTarget::IdempotencyRecord(row.slice(9..)),
             _ => return None,
         };
-        Some(Self { at_ms: u64::from_be_bytes(*at_ms), what })
+        Some(Self { at_ms: u64::from_be_bytes(*at_ms), target })
     }
 
     /// Returns the half-open range of row keys for all expiry times from `from_ms` to `through_ms`, inclusive.
@@ -99,7 +99,7 @@ impl Due {
     pub fn range(from_ms: u64, through_ms: u64) -> (Bytes, Bytes) {
         let end = |at_ms: u64| {
             let mut row = BytesMut::with_capacity(9);
-            row.put_u8(DUE);
+            row.put_u8(EXPIRY);
             row.put_u64(at_ms);
             row.freeze()
         };
@@ -112,13 +112,13 @@ impl Due {
 /// # Panics
 /// Panics if the idempotency key is longer than 255 bytes. Its length is checked when the request is parsed.
 #[must_use]
-pub fn memory_row(key: &[u8], once: &Once) -> Bytes {
-    let name = once.spelled().as_bytes();
-    let mut row = BytesMut::with_capacity(6 + name.len() + key.len());
-    row.put_u8(MEMORY);
-    row.put_u8(u8::try_from(name.len()).expect("limited when the request was parsed"));
-    row.put_slice(name);
-    row.put_u32(once.place);
+pub fn idempotency_row(key: &[u8], idempotency_key: &IdempotencyKey) -> Bytes {
+    let text = idempotency_key.as_sent().as_bytes();
+    let mut row = BytesMut::with_capacity(6 + text.len() + key.len());
+    row.put_u8(IDEMPOTENCY);
+    row.put_u8(u8::try_from(text.len()).expect("limited when the request was parsed"));
+    row.put_slice(text);
+    row.put_u32(idempotency_key.position);
     row.put_slice(key);
     row.freeze()
 }

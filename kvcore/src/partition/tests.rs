@@ -1,5 +1,5 @@
 mod events;
-mod garbled;
+mod malformed;
 mod read_only;
 mod reads;
 mod restored;
@@ -58,7 +58,7 @@ fn conditions_are_decided_in_log_order() {
 }
 
 #[test]
-fn a_version_never_repeats_after_a_delete_and_a_new_creation() {
+fn a_version_never_repeats_after_a_key_is_deleted_and_recreated() {
     let outcomes = run(vec![
         put("k", Condition::Always),
         delete("k", Condition::Always),
@@ -127,14 +127,14 @@ fn golden_payload_bytes() {
 #[test]
 fn a_partitions_clock_never_goes_back() {
     let mut state = PartitionState::default();
-    for (carried, shown) in [(5, 5), (3, 5), (0, 5), (9, 9)] {
+    for (carried, expected) in [(5, 5), (3, 5), (0, 5), (9, 9)] {
         state.advance_clock(carried);
-        assert_eq!(state.clock_ms, shown);
+        assert_eq!(state.clock_ms, expected);
     }
 }
 
 #[test]
-fn trailing_bytes_and_huge_lengths_are_refused() {
+fn trailing_bytes_and_huge_lengths_are_rejected() {
     let mut bytes = EntryPayload::default().encode();
     bytes.push(0);
     assert!(EntryPayload::decode(&bytes).is_err());
@@ -146,7 +146,7 @@ fn trailing_bytes_and_huge_lengths_are_refused() {
 
 proptest! {
     #[test]
-    fn records_survive_their_encoding(
+    fn records_round_trip_through_their_encoding(
         version: u64,
         expires_at_ms: Option<u64>,
         content_type in proptest::option::of("[a-z/]{0,40}"),
@@ -187,7 +187,7 @@ fn key_in_partition(number: usize) -> (String, u64) {
 }
 
 #[test]
-fn a_difference_is_named_by_the_range_of_hashes_that_it_is_in() {
+fn a_difference_is_located_by_its_hash_range() {
     let state = PartitionState { version: Version(3), clock_ms: 5, ..PartitionState::default() };
     let keys: Vec<(String, u64)> = (0..40).map(key_in_partition).collect();
     let mut records: Vec<(&str, &str)> = keys.iter().map(|(key, _)| (key.as_str(), "v")).collect();
@@ -215,7 +215,7 @@ fn a_difference_is_named_by_the_range_of_hashes_that_it_is_in() {
 }
 
 #[test]
-fn a_corrupted_digest_differs_in_the_sub_range_asked_for() {
+fn a_corrupted_digest_differs_in_the_requested_sub_range() {
     let whole = digest_of(&[], PartitionState::default());
     let other = whole.clone().with_a_difference_in(63);
     let difference = whole.first_difference(&other).expect("it was corrupted");
@@ -226,7 +226,7 @@ fn a_corrupted_digest_differs_in_the_sub_range_asked_for() {
 }
 
 #[test]
-fn a_digest_travels_whole_or_not_at_all() {
+fn a_digest_round_trips_and_needs_all_sub_ranges() {
     let digest = digest_of(&[("k", "v")], PartitionState::default());
     let bytes = crate::codec::encode(&digest);
     let decoded: PartitionDigest = crate::codec::decode(&bytes).expect("it was encoded");

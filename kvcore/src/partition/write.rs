@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::command::{Condition, Room};
+use super::command::{Condition, SpaceNeed};
 use crate::codec;
 use crate::ids::Version;
 
@@ -15,8 +15,8 @@ pub struct Write {
     pub key: Bytes,
     pub action: Action,
     pub condition: Condition,
-    /// Identifies retries of this write. If `None`, every attempt is executed.
-    pub once: Option<Once>,
+    /// Identifies retries of this write. If `BatchAborted`, every attempt is executed.
+    pub idempotency_key: Option<IdempotencyKey>,
 }
 
 /// The operation that a write performs on its key.
@@ -82,14 +82,14 @@ pub enum Lifetime {
 
 /// Identifies a write across retries, so that it takes effect at most once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Once {
+pub struct IdempotencyKey {
     /// The key that the client chose.
     #[serde(deserialize_with = "short_name")]
-    pub name: String,
+    pub text: String,
     /// The write's position in its batch, or [`IdempotencyKey::WHOLE_BATCH`] for an atomic batch.
-    pub place: u32,
+    pub position: u32,
     /// When a node first received the write, in Unix milliseconds.
-    pub taken_ms: u64,
+    pub received_ms: u64,
     /// How long the write's idempotency record is kept.
     pub window_ms: u64,
 }
@@ -102,13 +102,13 @@ pub enum WriteResult {
     /// The key is absent. The version is that of the deletion.
     Deleted(Version),
     /// The counter's new value and version.
-    Counted { version: Version, number: i64 },
+    Incremented { version: Version, number: i64 },
     /// The expiry time of the value with this version was changed.
     Touched(Version),
-    /// The encoded record, or `None` if the key is absent.
+    /// The encoded record, or `BatchAborted` if the key is absent.
     Read(Option<Bytes>),
     /// The value was not returned, because the batch's reads exceeded their byte limit.
-    Unread,
+    ReadSkipped,
     /// The condition failed. Holds the key's version at that point in the log, if the key was present.
     ConditionFailed(Option<Version>),
     /// The key to touch is absent.
@@ -134,10 +134,10 @@ impl WriteResult {
         match self {
             Self::Put(_)
             | Self::Deleted(_)
-            | Self::Counted { .. }
+            | Self::Incremented { .. }
             | Self::Touched(_)
             | Self::Read(_)
-            | Self::Unread
+            | Self::ReadSkipped
             | Self::Checked => true,
             Self::ConditionFailed(_)
             | Self::Absent
@@ -150,14 +150,14 @@ impl WriteResult {
 
 /// The result of a single write or an atomic batch, as an idempotency record stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Settled {
-    One(WriteResult),
+pub enum StoredResult {
+    Single(WriteResult),
     /// All writes of the batch took effect.
-    All(Vec<WriteResult>),
+    Batch(Vec<WriteResult>),
     /// No write of the batch took effect.
-    None {
+    BatchAborted {
         /// The position of the write that failed.
-        place: u32,
+        position: u32,
         /// The result of the write that failed.
         result: WriteResult,
     },
@@ -165,20 +165,20 @@ pub enum Settled {
 
 /// Why a write with an idempotency key was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum OnceRefusal {
+pub enum IdempotencyError {
     /// The idempotency key was already used for a different write.
-    OtherWrite,
+    KeyReused,
     /// The retry window has passed, so it is unknown whether the write already took effect.
-    TooLate,
+    WindowExpired,
     /// The partition has reached its limit of idempotency records.
     Full,
 }
 
-impl Once {
+impl IdempotencyKey {
     /// The position of the first write of an atomic batch. Since feature level 4.
     pub const WHOLE_BATCH: u32 = u32::MAX;
     /// The maximum length of an idempotency key.
-    pub const NAME_BYTES_MAX: usize = 64;
+    pub const BYTES_MAX: usize = 64;
     /// The maximum retry window: one day.
     pub const WINDOW_MS_MAX: u64 = 24 * 3600 * 1000;
 
@@ -188,30 +188,30 @@ impl Once {
     /// Makes the key match an idempotency record with or without surrounding quotes. A new record is still stored under the client's spelling, where nodes below feature level 12 look for it.
     #[must_use]
     pub fn in_any_spelling(mut self) -> Self {
-        self.name.push(Self::ANY_SPELLING);
+        self.text.push(Self::ANY_SPELLING);
         self
     }
 
     /// Returns the key as the client sent it.
     #[must_use]
-    pub fn spelled(&self) -> &str {
-        self.name.strip_suffix(Self::ANY_SPELLING).unwrap_or(&self.name)
+    pub fn as_sent(&self) -> &str {
+        self.text.strip_suffix(Self::ANY_SPELLING).unwrap_or(&self.text)
     }
 
     /// Returns the key with its quotes added or removed, if it matches both spellings.
     #[must_use]
-    pub fn respelled(&self) -> Option<Self> {
-        let name = self.name.strip_suffix(Self::ANY_SPELLING)?;
+    pub fn other_spelling(&self) -> Option<Self> {
+        let name = self.text.strip_suffix(Self::ANY_SPELLING)?;
         let unquoted = name.strip_prefix('"').and_then(|name| name.strip_suffix('"'));
-        Some(Self { name: unquoted.map_or_else(|| format!("\"{name}\""), str::to_owned), ..*self })
+        Some(Self { text: unquoted.map_or_else(|| format!("\"{name}\""), str::to_owned), ..*self })
     }
 
     /// Returns whether the key and its window are within the limits.
     #[must_use]
-    pub fn is_legal(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         let is_visible = |byte: u8| byte.is_ascii_graphic();
-        (1..=Self::NAME_BYTES_MAX).contains(&self.spelled().len())
-            && self.spelled().bytes().all(is_visible)
+        (1..=Self::BYTES_MAX).contains(&self.as_sent().len())
+            && self.as_sent().bytes().all(is_visible)
             && (1..=Self::WINDOW_MS_MAX).contains(&self.window_ms)
     }
 }
@@ -227,7 +227,7 @@ impl Write {
 
     /// Returns whether the write sets an absolute expiry time.
     #[must_use]
-    pub fn ends_at_a_time(&self) -> bool {
+    pub fn has_absolute_expiry(&self) -> bool {
         match self.action {
             Action::Put { lifetime, .. }
             | Action::Increment { lifetime, .. }
@@ -242,22 +242,22 @@ impl Write {
 
     /// Returns whether the write uses the action or the condition with which transactions validate their reads.
     #[must_use]
-    pub fn validates(&self) -> bool {
+    pub fn validates_reads(&self) -> bool {
         self.action == Action::Check || matches!(self.condition, Condition::Unchanged(_))
     }
 
     /// Returns why the write needs disk space.
     #[must_use]
-    pub fn room(&self) -> Room {
+    pub fn space_need(&self) -> SpaceNeed {
         match self.action {
             Action::Put { .. } | Action::Increment { .. } | Action::Append { .. } => {
-                Room::ForValues
+                SpaceNeed::ForValues
             }
             Action::Delete
             | Action::DeleteIfPresent
             | Action::Touch { .. }
             | Action::Read
-            | Action::Check => Room::ToMakeRoom,
+            | Action::Check => SpaceNeed::ToFreeSpace,
         }
     }
 
@@ -277,7 +277,10 @@ impl Write {
             | Action::Read
             | Action::Check => 0,
         };
-        OVERHEAD + self.key.len() + action + self.once.as_ref().map_or(0, |once| once.name.len())
+        OVERHEAD
+            + self.key.len()
+            + action
+            + self.idempotency_key.as_ref().map_or(0, |idempotency_key| idempotency_key.text.len())
     }
 }
 

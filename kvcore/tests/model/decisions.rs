@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use kvcore::cluster::{
-    ClusterCommand, ClusterState, advances, are_copies_close, end_of_repair, is_comparison_wanted,
-    leads_nowhere, stuck_moves,
+    ClusterCommand, ClusterState, abort_obsolete_repair, advances, are_replicas_caught_up,
+    has_only_evicted_nodes, is_comparison_wanted, stuck_moves,
 };
 use kvcore::configuration::{Configuration, Member};
 use migration::{
@@ -13,14 +13,14 @@ use migration::{
 };
 use placement::NodeId;
 
-use super::known::Known;
+use super::interned::InternedState;
 use super::state::{PARTITION, partition_group};
-use super::{Moves, Rule};
+use super::{MoveModel, Rule};
 
 /// A time after the end of any grace period.
 const LATER_MS: u64 = 1 << 50;
 
-impl Moves {
+impl MoveModel {
     /// Returns the commands that group 0's leader proposes, given its state and the partition leader's last report.
     #[must_use]
     pub fn commands(
@@ -29,40 +29,41 @@ impl Moves {
         observed: Option<&Observed>,
     ) -> Vec<ClusterCommand> {
         let now_ms = if self.lacks(Rule::GraceIsKept) { LATER_MS } else { 0 };
-        let mut down = cluster.down_or_lost();
-        let flattering = observed.and_then(|it| self.flattering(cluster, it, &mut down));
-        let reports = |_| flattering.as_ref().or(observed);
+        let mut down = cluster.down_or_evicted();
+        let optimistic_report =
+            observed.and_then(|it| self.optimistic_report(cluster, it, &mut down));
+        let reports = |_| optimistic_report.as_ref().or(observed);
         let stuck = cluster.without_majority();
         let (mut moves, mut publications) = (Vec::new(), Vec::new());
         for plan in cluster.plans.iter().filter(|plan| !plan.is_over()) {
-            if let Some(given_up) = end_of_repair(cluster, plan) {
-                moves.insert(0, given_up);
+            if let Some(abort) = abort_obsolete_repair(cluster, plan) {
+                moves.insert(0, abort);
                 continue;
             }
             let admitted = admit(plan, Budget { moves_per_node: 1 }, |_| Vec::new()).into_iter();
             moves.extend(admitted.map(|(id, admit)| (id, Some(Step::Pending), Advance::to(admit))));
             for (id, moved, advance) in advances(cluster, plan, &down, now_ms, reports) {
-                let advance = self.careless_advance(plan, moved, advance);
-                if !advance.is_nothing() {
+                let advance = self.unchecked_advance(plan, moved, advance);
+                if !advance.is_empty() {
                     moves.push((id, moved.stage.step(), advance));
                 }
             }
             moves.extend(stuck_moves(cluster, plan, &stuck, reports));
-            let is_ready = may_publish(plan).is_ok() && !leads_nowhere(cluster, plan);
-            let is_careless = self.lacks(Rule::CopiesComeFirst);
-            if is_ready && (is_careless || are_copies_close(cluster, plan, &down, reports)) {
+            let is_ready = may_publish(plan).is_ok() && !has_only_evicted_nodes(cluster, plan);
+            let is_unchecked = self.lacks(Rule::CopiesComeFirst);
+            if is_ready && (is_unchecked || are_replicas_caught_up(cluster, plan, &down, reports)) {
                 let base_epoch = plan.base_epoch;
                 publications.push(ClusterCommand::Publish { plan: plan.id, base_epoch, at_ms: 0 });
             }
         }
         let epoch = cluster.epoch();
         let advances = ClusterCommand::Advance { epoch, moves, at_ms: 0 };
-        let is_news = |command: &ClusterCommand| !matches!(command, ClusterCommand::Advance { moves, .. } if moves.is_empty());
-        [advances].into_iter().filter(is_news).chain(publications).collect()
+        let is_nonempty = |command: &ClusterCommand| !matches!(command, ClusterCommand::Advance { moves, .. } if moves.is_empty());
+        [advances].into_iter().filter(is_nonempty).chain(publications).collect()
     }
 
     /// Returns a falsified report that passes the check of the disabled rule, or `None` if that rule does not check reports.
-    fn flattering(
+    fn optimistic_report(
         &self,
         cluster: &ClusterState,
         observed: &Observed,
@@ -91,33 +92,33 @@ impl Moves {
     }
 
     /// Returns the update that is logged for a move without the disabled rule.
-    fn careless_advance(&self, plan: &Plan, moved: &Move, advance: Advance) -> Advance {
+    fn unchecked_advance(&self, plan: &Plan, moved: &Move, advance: Advance) -> Advance {
         if self.lacks(Rule::MismatchAborts)
             && matches!(advance.transition, Some(Transition::Abort(_)))
         {
             return Advance::default();
         }
         let step = moved.stage.step();
-        let careless = match self.without {
+        let forced = match self.without {
             Some(Rule::CopiesComeFirst) => match step {
                 Some(Step::Copying) => Some(Transition::Installed),
                 Some(Step::CatchingUp) => Some(Transition::Verified),
                 _ => None,
             },
             Some(Rule::OwnersAreComparedAgain) => {
-                let may_go = moved.lose.is_some() && plan.is_grace_over(u64::MAX, 0);
-                (step == Some(Step::Serving) && may_go).then_some(Transition::Retire)
+                let can_retire = moved.lose.is_some() && plan.is_grace_over(u64::MAX, 0);
+                (step == Some(Step::Serving) && can_retire).then_some(Transition::Retire)
             }
             _ => None,
         };
-        Advance { transition: careless.or(advance.transition), ..advance }
+        Advance { transition: forced.or(advance.transition), ..advance }
     }
 
     /// Returns the step that a partition's leader takes under a view, if any.
     #[must_use]
     pub fn group_step(
         &self,
-        view: &Known,
+        view: &InternedState,
         configuration: &Configuration,
         observed: &Observed,
     ) -> Option<GroupStep> {
@@ -127,8 +128,8 @@ impl Moves {
         if observed.is_joint() && self.lacks(Rule::LeadersHandOver) {
             return Some(GroupStep::LeaveJoint);
         }
-        let mut desired = view.desired(partition_group()).beside(&configuration.members);
-        let goes = |learner: &Member| {
+        let mut desired = view.desired(partition_group()).without_conflicts(&configuration.members);
+        let is_dropped = |learner: &Member| {
             view.plans.iter().any(|plan| {
                 let is_over = self.lacks(Rule::OldOwnersFollow) || plan.is_grace_over(u64::MAX, 0);
                 let loses = |moved: &Move| moved.lose == Some(*learner);
@@ -136,7 +137,7 @@ impl Moves {
             })
         };
         if self.lacks(Rule::OldOwnersFollow) || self.lacks(Rule::Group0GoesFirst) {
-            desired.learners.retain(|learner| !goes(learner));
+            desired.learners.retain(|learner| !is_dropped(learner));
         }
         if self.lacks(Rule::CancelDropsLearners) {
             desired.learners.extend(view.open_moves().filter_map(|moved| moved.residue));
@@ -144,7 +145,7 @@ impl Moves {
         match reconcile(&desired, observed) {
             Next::Step(step) => Some(step),
             Next::Wait(_) if self.lacks(Rule::NewVotersAreCaughtUp) => {
-                careless_swap(&desired, observed)
+                unchecked_swap(&desired, observed)
             }
             Next::Wait(_) | Next::Steady => None,
         }
@@ -152,24 +153,24 @@ impl Moves {
 
     /// Returns whether a leader may request the destruction of a replica.
     #[must_use]
-    pub fn may_order(
+    pub fn may_request_destroy(
         &self,
-        view: &Known,
+        view: &InternedState,
         configuration: &Configuration,
         replica: ReplicaId,
     ) -> bool {
-        let condemned = || view.open_moves().filter_map(Move::condemned);
-        let is_condemned = || condemned().any(|member| member.replica == replica);
+        let to_destroy = || view.open_moves().filter_map(Move::replica_to_destroy);
+        let is_due = || to_destroy().any(|member| member.replica == replica);
         // `has_removed` checks this too, but against the fixed revision that all interned states share.
         let is_current = view.revision >= configuration.revision;
         (is_current && view.has_removed(partition_group(), configuration, replica))
-            || (self.lacks(Rule::RemovalIsProven) && is_condemned())
+            || (self.lacks(Rule::RemovalIsProven) && is_due())
     }
 }
 
 /// Returns whether the partition's leader starts a digest comparison.
 #[must_use]
-pub fn compares(view: &ClusterState, observed: &Observed) -> bool {
+pub fn wants_comparison(view: &ClusterState, observed: &Observed) -> bool {
     let lost: Vec<(&Plan, Vec<NodeId>)> =
         view.plans.iter().map(|plan| (plan, plan.lost().collect())).collect();
     let open = lost.iter().flat_map(|(plan, lost)| {
@@ -180,7 +181,7 @@ pub fn compares(view: &ClusterState, observed: &Observed) -> bool {
 }
 
 /// Returns the swap, without checking that the new voters are caught up.
-fn careless_swap(desired: &Desired, observed: &Observed) -> Option<GroupStep> {
+fn unchecked_swap(desired: &Desired, observed: &Observed) -> Option<GroupStep> {
     let promote = desired.voters.iter().map(|it| it.replica);
     let promote = promote.filter(|it| observed.learners.contains(it)).collect();
     let stays = |id: &ReplicaId| desired.voters.iter().any(|it| it.replica == *id);

@@ -8,10 +8,11 @@ use std::hash::{Hash, Hasher};
 use kvcore::Revision;
 use kvcore::configuration::{Configuration, Member};
 use migration::{
-    Copy, Follower, GroupStep, Installation, LogIndex, Observed, ReplicaId, Verification,
+    Follower, GroupStep, Installation, LogIndex, Observed, ObservedTransfer, ReplicaId,
+    Verification,
 };
 
-use super::known::{NODES, place_of};
+use super::interned::{NODES, slot_of};
 
 /// The number of log entries per modeled write. A replica that lacks one write counts as caught up, and a replica that lacks two does not.
 pub const WRITE_ENTRIES: u64 = migration::LAG_MAX * 3 / 4;
@@ -21,9 +22,9 @@ pub const WRITE_ENTRIES: u64 = migration::LAG_MAX * 3 / 4;
 pub struct Replica {
     pub id: ReplicaId,
     /// The replica's last log index.
-    pub has: LogIndex,
+    pub matched: LogIndex,
     /// Whether the replica's data differs from its source.
-    pub is_wrong: bool,
+    pub is_corrupt: bool,
     /// Whether the replica is or was a voter.
     pub has_voted: bool,
     /// How often the replica's data was replaced.
@@ -37,7 +38,7 @@ pub struct Leader {
     /// The result of the last digest comparison.
     pub verification: Option<Verification>,
     /// Replicas whose nodes have confirmed that their data is destroyed.
-    pub gone: BTreeSet<ReplicaId>,
+    pub destroyed: BTreeSet<ReplicaId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,9 +60,10 @@ impl Group {
     pub fn new(owners: &[Member]) -> Self {
         let mut replicas = [const { None }; NODES];
         for owner in owners {
-            let (id, has) = (owner.replica, LogIndex(1));
-            let replica = Replica { id, has, is_wrong: false, has_voted: true, generation: 0 };
-            replicas[place_of(owner.node)] = Some(replica);
+            let (id, matched) = (owner.replica, LogIndex(1));
+            let replica =
+                Replica { id, matched, is_corrupt: false, has_voted: true, generation: 0 };
+            replicas[slot_of(owner.node)] = Some(replica);
         }
         let configuration =
             Configuration { changed_at: LogIndex(1), ..Configuration::of_voters(owners) };
@@ -70,22 +72,22 @@ impl Group {
 
     /// Returns the replica in a slot, if it is in the configuration.
     #[must_use]
-    pub fn member_at(&self, place: usize) -> Option<&Replica> {
-        let here = self.replicas[place].as_ref();
-        here.filter(|replica| self.configuration.contains(replica.id))
+    pub fn member_at(&self, slot: usize) -> Option<&Replica> {
+        let local = self.replicas[slot].as_ref();
+        local.filter(|replica| self.configuration.contains(replica.id))
     }
 
     #[must_use]
-    pub fn leader_place(&self) -> Option<usize> {
+    pub fn leader_slot(&self) -> Option<usize> {
         let leader = self.leader.as_ref()?;
-        self.configuration.node_of(leader.replica).map(place_of)
+        self.configuration.node_of(leader.replica).map(slot_of)
     }
 
     /// Returns whether the replicas that satisfy the predicate form a quorum. A joint configuration needs a majority of both halves.
-    pub fn is_majority(&self, has: impl Fn(usize, &Replica) -> bool) -> bool {
+    pub fn is_majority(&self, matched: impl Fn(usize, &Replica) -> bool) -> bool {
         self.configuration.has_majority(|node| {
-            let place = place_of(node);
-            self.member_at(place).is_some_and(|replica| has(place, replica))
+            let slot = slot_of(node);
+            self.member_at(slot).is_some_and(|replica| matched(slot, replica))
         })
     }
 
@@ -96,30 +98,30 @@ impl Group {
     }
 
     /// Commits a write that is replicated to these slots.
-    pub fn write(&mut self, places: &[usize]) {
+    pub fn write(&mut self, slots: &[usize]) {
         self.last = LogIndex((self.last.get() / WRITE_ENTRIES + 1) * WRITE_ENTRIES);
         self.acknowledged = self.last;
-        for place in places {
-            self.catch_up(*place);
+        for slot in slots {
+            self.catch_up(*slot);
         }
     }
 
     /// Brings the replica in a slot to the end of the log.
-    pub fn catch_up(&mut self, place: usize) {
-        if let Some(replica) = &mut self.replicas[place] {
-            replica.has = self.last;
+    pub fn catch_up(&mut self, slot: usize) {
+        if let Some(replica) = &mut self.replicas[slot] {
+            replica.matched = self.last;
         }
     }
 
     /// Elects the replica in a slot. Log entries that it lacks are lost.
-    pub fn elect(&mut self, place: usize) {
-        let Some(replica) = self.member_at(place) else { return };
-        let (id, has) = (replica.id, replica.has);
-        self.last = has;
+    pub fn elect(&mut self, slot: usize) {
+        let Some(replica) = self.member_at(slot) else { return };
+        let (id, matched) = (replica.id, replica.matched);
+        self.last = matched;
         for other in self.replicas.iter_mut().flatten() {
-            other.has = other.has.min(has);
+            other.matched = other.matched.min(matched);
         }
-        self.leader = Some(Leader { replica: id, verification: None, gone: BTreeSet::new() });
+        self.leader = Some(Leader { replica: id, verification: None, destroyed: BTreeSet::new() });
     }
 
     /// Commits a configuration change made under a view of this revision, and returns whether it had a quorum. Every live replica that is up to date receives the change.
@@ -128,115 +130,121 @@ impl Group {
         &mut self,
         step: &GroupStep,
         revision: Revision,
-        lives: impl Fn(usize) -> bool,
+        is_live: impl Fn(usize) -> bool,
     ) -> bool {
-        if let GroupStep::HandOver(to) = step {
-            let Some(place) = self.configuration.node_of(*to).map(place_of) else { return false };
-            let is_heard = self.is_majority(|place, _| lives(place));
-            if is_heard {
+        if let GroupStep::TransferLeader(to) = step {
+            let Some(slot) = self.configuration.node_of(*to).map(slot_of) else { return false };
+            let has_quorum = self.is_majority(|slot, _| is_live(slot));
+            if has_quorum {
                 // The transferee campaigns once it has the whole log.
-                self.catch_up(place);
-                self.elect(place);
+                self.catch_up(slot);
+                self.elect(slot);
             }
-            return is_heard;
+            return has_quorum;
         }
         let last = self.last;
-        let follows = |place: usize, replica: &Replica| lives(place) && replica.has == last;
+        let follows = |slot: usize, replica: &Replica| is_live(slot) && replica.matched == last;
         if !self.is_majority(follows) {
             return false;
         }
-        let here: Vec<usize> = (0..NODES)
+        let local: Vec<usize> = (0..NODES)
             .filter(|it| self.member_at(*it).is_some_and(|replica| follows(*it, replica)))
             .collect();
         self.last = last.next();
-        here.into_iter().for_each(|place| self.catch_up(place));
-        let now = &mut self.configuration;
+        local.into_iter().for_each(|slot| self.catch_up(slot));
+        let config = &mut self.configuration;
         match step {
             GroupStep::AddLearner(member) => {
-                now.learners.push(member.replica);
-                now.members.push(*member);
+                config.learners.push(member.replica);
+                config.members.push(*member);
             }
             GroupStep::Swap { promote, demote } => {
-                now.voters_outgoing.clone_from(&now.voters);
-                now.voters.retain(|voter| !demote.contains(voter));
-                now.voters.extend(promote);
-                now.learners.retain(|learner| !promote.contains(learner));
-                now.learners_next.clone_from(demote);
+                config.voters_outgoing.clone_from(&config.voters);
+                config.voters.retain(|voter| !demote.contains(voter));
+                config.voters.extend(promote);
+                config.learners.retain(|learner| !promote.contains(learner));
+                config.learners_next.clone_from(demote);
             }
             GroupStep::LeaveJoint => {
-                now.voters_outgoing.clear();
-                let demoted = std::mem::take(&mut now.learners_next);
-                now.learners.extend(demoted);
+                config.voters_outgoing.clear();
+                let demoted = std::mem::take(&mut config.learners_next);
+                config.learners.extend(demoted);
             }
-            GroupStep::Remove(replica) => now.learners.retain(|learner| learner != replica),
-            GroupStep::HandOver(_) => {}
+            GroupStep::Remove(replica) => config.learners.retain(|learner| learner != replica),
+            GroupStep::TransferLeader(_) => {}
         }
-        let members = std::mem::take(&mut now.members);
-        now.members = members.into_iter().filter(|it| now.contains(it.replica)).collect();
-        for ids in [&mut now.voters, &mut now.learners, &mut now.learners_next] {
+        let members = std::mem::take(&mut config.members);
+        config.members = members.into_iter().filter(|it| config.contains(it.replica)).collect();
+        for ids in [&mut config.voters, &mut config.learners, &mut config.learners_next] {
             ids.sort_unstable();
         }
-        now.members.sort_unstable();
-        now.changed_at = self.last;
-        now.revision = now.revision.max(revision);
+        config.members.sort_unstable();
+        config.changed_at = self.last;
+        config.revision = config.revision.max(revision);
         for replica in self.replicas.iter_mut().flatten() {
-            replica.has_voted |= now.is_voter(replica.id);
+            replica.has_voted |= config.is_voter(replica.id);
         }
         true
     }
 
     /// Returns the leader's report on the group.
     #[must_use]
-    pub fn observed(&self, lives: impl Fn(usize) -> bool) -> Option<Observed> {
+    pub fn observed(&self, is_live: impl Fn(usize) -> bool) -> Option<Observed> {
         let leader = self.leader.as_ref()?;
-        let now = &self.configuration;
-        let others = now.members.iter().filter(|member| member.replica != leader.replica);
+        let config = &self.configuration;
+        let others = config.members.iter().filter(|member| member.replica != leader.replica);
         let follower = |member: &Member| {
-            let place = place_of(member.node);
-            let replica = self.replicas[place].as_ref().filter(|it| it.id == member.replica);
+            let slot = slot_of(member.node);
+            let replica = self.replicas[slot].as_ref().filter(|it| it.id == member.replica);
             Follower {
                 member: *member,
-                matched: replica.map_or(LogIndex(0), |replica| replica.has),
-                active: replica.is_some() && lives(place),
-                copying: false,
-                copy: Copy::default(),
+                matched: replica.map_or(LogIndex(0), |replica| replica.matched),
+                active: replica.is_some() && is_live(slot),
+                needs_snapshot: false,
+                transfer: ObservedTransfer::default(),
             }
         };
-        let learners = (0..NODES).filter(|place| lives(*place)).filter_map(|it| self.member_at(it));
+        let learners = (0..NODES).filter(|slot| is_live(*slot)).filter_map(|it| self.member_at(it));
         let installation = |it: &Replica| Installation {
             replica: it.id,
             generation: it.generation,
-            applied: it.has,
+            applied: it.matched,
         };
         let installations =
-            learners.filter(|it| it.has_voted && !now.is_voter(it.id)).map(installation);
+            learners.filter(|it| it.has_voted && !config.is_voter(it.id)).map(installation);
         Some(Observed {
             installations: installations.collect(),
             is_mismatch_known: false,
             leader: leader.replica,
             last: self.last,
             committed: self.last,
-            voters: now.voters.clone(),
-            outgoing: now.voters_outgoing.clone(),
-            learners: now.learners.iter().chain(&now.learners_next).copied().collect(),
-            changed_at: now.changed_at,
+            voters: config.voters.clone(),
+            outgoing: config.voters_outgoing.clone(),
+            learners: config.learners.iter().chain(&config.learners_next).copied().collect(),
+            changed_at: config.changed_at,
             followers: others.map(follower).collect(),
             verification: leader.verification.clone(),
-            gone: leader.gone.iter().copied().filter(|id| !now.contains(*id)).collect(),
+            destroyed: leader
+                .destroyed
+                .iter()
+                .copied()
+                .filter(|id| !config.contains(*id))
+                .collect(),
         })
     }
 
     /// Compares the replicas in these slots with the leader's, at the end of the log.
-    pub fn compare(&mut self, places: &[usize], finds_differences: bool) {
-        places.iter().for_each(|place| self.catch_up(*place));
-        let compared = places.iter().filter_map(|place| self.replicas[*place].as_ref());
-        let wrong = compared.clone().find(|it| it.is_wrong && finds_differences).map(|it| it.id);
-        let wrong = wrong.and_then(|id| {
+    pub fn compare(&mut self, slots: &[usize], finds_differences: bool) {
+        slots.iter().for_each(|slot| self.catch_up(*slot));
+        let compared = slots.iter().filter_map(|slot| self.replicas[*slot].as_ref());
+        let corrupt =
+            compared.clone().find(|it| it.is_corrupt && finds_differences).map(|it| it.id);
+        let corrupt = corrupt.and_then(|id| {
             let node = self.configuration.node_of(id)?;
             Some(Member { replica: id, node })
         });
         let index = self.last;
-        let verification = match wrong {
+        let verification = match corrupt {
             Some(member) => Verification::Differs { index, member, range: String::new() },
             None => {
                 let replicas = compared.clone().map(|replica| replica.id).collect();
@@ -251,20 +259,20 @@ impl Group {
     }
 
     /// Restarts the group from one surviving replica, under the replica's new ID.
-    pub fn go_on_alone(&mut self, member: Member, revision: Revision) {
-        let place = place_of(member.node);
-        let Some(replica) = &mut self.replicas[place] else { return };
+    pub fn restart_from_survivor(&mut self, member: Member, revision: Revision) {
+        let slot = slot_of(member.node);
+        let Some(replica) = &mut self.replicas[slot] else { return };
         replica.id = member.replica;
-        self.last = replica.has;
+        self.last = replica.matched;
         // The operator has been warned that writes may be lost.
         self.acknowledged =
-            self.acknowledged.min(LogIndex(replica.has.get() / WRITE_ENTRIES * WRITE_ENTRIES));
+            self.acknowledged.min(LogIndex(replica.matched.get() / WRITE_ENTRIES * WRITE_ENTRIES));
         self.configuration = Configuration {
-            changed_at: replica.has,
+            changed_at: replica.matched,
             revision,
             ..Configuration::of_voters(&[member])
         };
-        self.elect(place);
+        self.elect(slot);
     }
 }
 
@@ -275,7 +283,7 @@ impl Hash for Group {
         (voters, voters_outgoing, learners, learners_next, changed_at).hash(hasher);
         (self.last, self.acknowledged, &self.replicas).hash(hasher);
         let Some(leader) = &self.leader else { return };
-        (leader.replica, &leader.gone).hash(hasher);
+        (leader.replica, &leader.destroyed).hash(hasher);
         match &leader.verification {
             Some(Verification::Agreed { index, generations, .. }) => {
                 (index, generations).hash(hasher)

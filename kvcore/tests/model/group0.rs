@@ -4,27 +4,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvcore::cluster::{ClusterCommand, ClusterState, Health, PlanProposal, rollback_order};
+use kvcore::cluster::{ClusterCommand, ClusterState, Health, PlanProposal, rollback_proposal};
 use kvcore::decisions::eviction::overdue;
 use migration::{AbortReason, Advance, Move, Phase, PlanKind, Signals, Stage, Step, Transition};
 use placement::{Change, NodeId, plan};
 
+use super::interned::{Applied, InternedState, NODES, node_at, registration, slot_of, spec};
 use super::invariants::{audit_plans, audit_proposal, retires};
-use super::known::{Applied, Known, NODES, node_at, place_of, registration, spec};
-use super::state::{Life, PARTITION, Successor};
-use super::{Moves, Rule};
+use super::state::{NodeStatus, PARTITION, Successor};
+use super::{MoveModel, Rule};
 
 /// A downtime that is long enough for eviction.
-const LONG: Duration = Duration::from_secs(24 * 3600);
+const LONG_DOWNTIME: Duration = Duration::from_secs(24 * 3600);
 
-impl Moves {
+impl MoveModel {
     /// Applies commands in group 0. Returns whether the state changed and no command was rejected.
     pub(super) fn commit(&self, state: &mut Successor<'_>, commands: Vec<ClusterCommand>) -> bool {
         if commands.is_empty() {
             return false;
         }
         let commands = match self.lacks(Rule::StepsAreExpected) {
-            true => commands.into_iter().map(|it| expect_nothing(&state.cluster, it)).collect(),
+            true => {
+                commands.into_iter().map(|it| without_preconditions(&state.cluster, it)).collect()
+            }
             false => commands,
         };
         if self.lacks(Rule::PublicationIsConditional) {
@@ -38,21 +40,21 @@ impl Moves {
     }
 
     fn adopt(&self, state: &mut Successor<'_>, applied: Applied) -> bool {
-        let Applied { mut after, is_refused } = applied;
+        let Applied { mut after, is_rejected } = applied;
         if after != state.cluster && self.lacks(Rule::TheLostAreNotWaitedFor) {
-            after = after.tampered(wait_for_the_lost);
+            after = after.tampered(wait_for_lost_nodes);
         }
         if after == state.cluster {
             return false;
         }
-        state.broken = audit_plans(state, &after);
+        state.violation = audit_plans(state, &after);
         state.cluster = after;
-        for place in (0..NODES).filter(|place| after.is_barred(node_at(*place))) {
-            if !state.nodes[place].is_over() {
-                state.halt(place, Life::GivenUp);
+        for slot in (0..NODES).filter(|slot| after.is_evicted(node_at(*slot))) {
+            if !state.nodes[slot].is_permanently_down() {
+                state.halt(slot, NodeStatus::Evicted);
             }
         }
-        !is_refused
+        !is_rejected
     }
 
     pub(super) fn propose(
@@ -80,10 +82,10 @@ impl Moves {
             deposed.observed = None;
         }
         // A deposed leader's report may be undetectably stale, so it is not audited.
-        if !by_deposed && let Some(broken) = audit_proposal(state, &commands) {
-            state.broken = Some(broken);
+        if !by_deposed && let Some(violation) = audit_proposal(state, &commands) {
+            state.violation = Some(violation);
         } else if is_late {
-            state.left.delays -= 1;
+            state.remaining.delays -= 1;
             state.proposed = Some(Arc::new(commands));
         } else {
             // Some commands may be rejected, because earlier commands changed the state.
@@ -92,12 +94,12 @@ impl Moves {
         true
     }
 
-    pub(super) fn judge(&self, state: &mut Successor<'_>, place: usize) -> bool {
-        let node = node_at(place);
+    pub(super) fn update_health(&self, state: &mut Successor<'_>, slot: usize) -> bool {
+        let node = node_at(slot);
         let Some(record) = state.cluster.nodes.get(&node) else { return false };
-        let health = if state.nodes[place] == Life::Up { Health::Up } else { Health::Down };
-        let is_news = record.health != health;
-        is_news && self.commit(state, vec![ClusterCommand::SetHealth(vec![(node, health)])])
+        let health = if state.nodes[slot] == NodeStatus::Up { Health::Up } else { Health::Down };
+        let has_changed = record.health != health;
+        has_changed && self.commit(state, vec![ClusterCommand::SetHealth(vec![(node, health)])])
     }
 
     /// Finishes a published plan whose moves are over and whose owners are healthy.
@@ -108,24 +110,24 @@ impl Moves {
             .plans
             .iter()
             .find(|plan| is_published(&plan.phase) && plan.moves.iter().all(Move::is_over));
-        let Some(plan) = ended.filter(|_| state.behind.is_none()) else { return false };
+        let Some(plan) = ended.filter(|_| state.stale_node.is_none()) else { return false };
         let Some(observed) = state.observed() else { return false };
         let is_healthy = state.cluster.replicas_of(PARTITION).iter().all(|owner| {
             observed.voters.contains(&owner.replica)
-                && observed.is_close(owner.replica, migration::LAG_MAX)
+                && observed.is_caught_up(owner.replica, migration::LAG_MAX)
         });
         let (plan, signals) = (plan.id, Signals::default());
         is_healthy
-            && self.commit(state, vec![ClusterCommand::NoteSignals { plan, signals, at_ms: 0 }])
+            && self.commit(state, vec![ClusterCommand::RecordSignals { plan, signals, at_ms: 0 }])
     }
 
     pub(super) fn replace(&self, state: &mut Successor<'_>, old: usize, new: usize) -> bool {
         let cluster = &state.cluster;
-        let is_member = |place| cluster.ring.topology().get(node_at(place)).is_some();
-        if !is_member(old) || is_member(new) || !state.lives(new) {
+        let is_member = |slot| cluster.ring.topology().get(node_at(slot)).is_some();
+        if !is_member(old) || is_member(new) || !state.is_live(new) {
             return false;
         }
-        let applied = cluster.after_those_of(("replace", old, new), || {
+        let applied = cluster.after_cached(("replace", old, new), || {
             let change = Change::Replace { old: node_at(old), new: spec(new) };
             commands_of_plan(cluster, vec![change], PlanKind::Changes)
         });
@@ -133,9 +135,9 @@ impl Moves {
     }
 
     fn begin_plan(&self, state: &mut Successor<'_>, applied: Applied) -> bool {
-        let begins = !applied.is_refused && self.adopt(state, applied);
+        let begins = !applied.is_rejected && self.adopt(state, applied);
         if begins {
-            state.left.plans = state.left.plans.saturating_sub(1);
+            state.remaining.plans = state.remaining.plans.saturating_sub(1);
         }
         begins
     }
@@ -143,7 +145,7 @@ impl Moves {
     pub(super) fn cancel(&self, state: &mut Successor<'_>) -> bool {
         if self.lacks(Rule::CancelComesBeforePublication) {
             let after = state.cluster.tampered(cancel_regardless);
-            return self.adopt(state, Applied { after, is_refused: false });
+            return self.adopt(state, Applied { after, is_rejected: false });
         }
         let moving = state.cluster.plans.iter().find(|plan| plan.is_moving());
         let cancel = moving.map(|it| ClusterCommand::Cancel { plan: it.id, at_ms: 0 });
@@ -152,44 +154,44 @@ impl Moves {
 
     pub(super) fn roll_back(&self, state: &mut Successor<'_>) -> bool {
         let cluster = &state.cluster;
-        let applied = cluster.after_those_of("rollback", || {
-            let order =
-                cluster.current_plan().and_then(|it| rollback_order(cluster, it.id, 0).ok());
-            order.map(Box::new).map(ClusterCommand::Apply).into_iter().collect()
+        let applied = cluster.after_cached("rollback", || {
+            let proposal =
+                cluster.current_plan().and_then(|it| rollback_proposal(cluster, it.id, 0).ok());
+            proposal.map(Box::new).map(ClusterCommand::Apply).into_iter().collect()
         });
         self.begin_plan(state, applied)
     }
 
     /// Evicts a node: automatically if a spare can replace it, or else by an operator who accepts fewer replicas.
-    pub(super) fn repair(&self, state: &mut Successor<'_>, place: usize) -> bool {
-        let (cluster, node) = (&state.cluster, node_at(place));
+    pub(super) fn repair(&self, state: &mut Successor<'_>, slot: usize) -> bool {
+        let (cluster, node) = (&state.cluster, node_at(slot));
         if !cluster.is_down(node) {
             return false;
         }
         if !cluster.is_needed(node) {
-            return self.commit(state, vec![ClusterCommand::GiveUp(node)]);
+            return self.commit(state, vec![ClusterCommand::Evict(node)]);
         }
         if self.lacks(Rule::RepairsGoFirst)
             && cluster.plans.iter().any(|it| it.base.is_some() && !it.is_serving())
         {
             return false;
         }
-        let lives: [bool; NODES] = std::array::from_fn(|place| state.lives(place));
-        let commands = || commands_of_repair(cluster, node, lives);
-        let applied = cluster.after_those_of(("repair", place, lives), commands);
+        let is_live: [bool; NODES] = std::array::from_fn(|slot| state.is_live(slot));
+        let commands = || commands_of_repair(cluster, node, is_live);
+        let applied = cluster.after_cached(("repair", slot, is_live), commands);
         self.begin_plan(state, applied)
     }
 
     /// Removes all members that are down in one operator plan. An automatic repair evicts one node at a time and waits for all other owners, so it cannot handle two down owners.
     pub(super) fn remove_all_down(&self, state: &mut Successor<'_>) -> bool {
         let cluster = &state.cluster;
-        let applied = cluster.after_those_of("remove", || {
+        let applied = cluster.after_cached("remove", || {
             let members = cluster.ring.nodes().iter().map(|node| node.id);
             let changes: Vec<_> =
                 members.filter(|it| cluster.is_down(*it)).map(Change::Remove).collect();
-            let is_under_way =
+            let is_in_progress =
                 cluster.plans.iter().any(|it| it.is_moving() && it.lost().count() == changes.len());
-            if changes.len() < 2 || is_under_way {
+            if changes.len() < 2 || is_in_progress {
                 return Vec::new();
             }
             commands_of_plan(cluster, changes, PlanKind::Changes)
@@ -201,10 +203,10 @@ impl Moves {
     ///
     /// Like `kvctl recover`, this uses the group's own configuration, which may differ from group 0's records. A recovery can lose writes, so it is allowed only after a disk has been lost.
     pub(super) fn recover(&self, state: &mut Successor<'_>) -> bool {
-        let (cluster, now) = (&state.cluster, &state.group.configuration);
-        let is_over = |node: NodeId| state.nodes[place_of(node)].is_over();
-        if !state.nodes.contains(&Life::Lost)
-            || now.has_majority(|node| !is_over(node))
+        let (cluster, config) = (&state.cluster, &state.group.configuration);
+        let is_permanently_down = |node: NodeId| state.nodes[slot_of(node)].is_permanently_down();
+        if !state.nodes.contains(&NodeStatus::Lost)
+            || config.has_majority(|node| !is_permanently_down(node))
             || state.awaits_survivor()
         {
             return false;
@@ -213,41 +215,50 @@ impl Moves {
         if state.proposed.as_ref().is_some_and(|commands| commands.iter().any(retires)) {
             return false;
         }
-        let voters = now.members.iter().filter(|member| now.is_voter(member.replica));
-        let gone = voters.map(|voter| voter.node).filter(|node| is_over(*node)).collect();
-        let copies = cluster.copies(PARTITION).into_iter().filter_map(|member| {
-            let replica = state.group.replicas[place_of(member.node)].as_ref()?;
-            let is_there = replica.id == member.replica && state.lives(place_of(member.node));
+        let voters = config.members.iter().filter(|member| config.is_voter(member.replica));
+        let lost_nodes =
+            voters.map(|voter| voter.node).filter(|node| is_permanently_down(*node)).collect();
+        let candidates = cluster.known_replicas(PARTITION).into_iter().filter_map(|member| {
+            let replica = state.group.replicas[slot_of(member.node)].as_ref()?;
+            let is_available = replica.id == member.replica && state.is_live(slot_of(member.node));
             let votes = state.group.configuration.is_voter(replica.id);
-            is_there.then_some((replica.has, votes, replica.id))
+            is_available.then_some((replica.matched, votes, replica.id))
         });
-        let Some((_, _, newest)) = copies.max() else { return false };
+        let Some((_, _, newest)) = candidates.max() else { return false };
         let survivors = vec![(PARTITION, newest)];
-        self.commit(state, vec![ClusterCommand::Recover { gone, survivors, at_ms: 0 }])
+        self.commit(state, vec![ClusterCommand::Recover { lost_nodes, survivors, at_ms: 0 }])
     }
 }
 
 /// Returns the commands that apply a plan for these changes, or none if no plan is possible. Nodes that have left register again.
-fn commands_of_plan(cluster: &Known, changes: Vec<Change>, kind: PlanKind) -> Vec<ClusterCommand> {
+fn commands_of_plan(
+    cluster: &InternedState,
+    changes: Vec<Change>,
+    kind: PlanKind,
+) -> Vec<ClusterCommand> {
     let rules = cluster.settings.rules();
     let Ok(plan) = plan(&cluster.ring, &changes, &rules) else { return Vec::new() };
-    let order = PlanProposal { kind, ..PlanProposal::of(&plan, 0) };
-    let new = (0..NODES).filter(|place| order.topology.get(node_at(*place)).is_some());
+    let proposal = PlanProposal { kind, ..PlanProposal::of(&plan, 0) };
+    let new = (0..NODES).filter(|slot| proposal.topology.get(node_at(*slot)).is_some());
     let mut commands: Vec<_> =
-        new.map(|place| ClusterCommand::Register(registration(place))).collect();
+        new.map(|slot| ClusterCommand::Register(registration(slot))).collect();
     if kind == PlanKind::Changes {
         commands.extend([ClusterCommand::ClearDraft, ClusterCommand::StageAll(changes)]);
     }
-    commands.push(ClusterCommand::Apply(Box::new(order)));
+    commands.push(ClusterCommand::Apply(Box::new(proposal)));
     commands
 }
 
-fn commands_of_repair(cluster: &Known, node: NodeId, lives: [bool; NODES]) -> Vec<ClusterCommand> {
-    let down_for = BTreeMap::from([(node, LONG)]);
-    let Some((gone, Ok(()))) = overdue(cluster, &down_for) else { return Vec::new() };
-    let is_member = |place: &usize| cluster.ring.topology().get(node_at(*place)).is_some();
-    let mut spares = (0..NODES).filter(|place| !is_member(place) && lives[*place]);
-    let changes: Vec<Change> = gone
+fn commands_of_repair(
+    cluster: &InternedState,
+    node: NodeId,
+    is_live: [bool; NODES],
+) -> Vec<ClusterCommand> {
+    let down_for = BTreeMap::from([(node, LONG_DOWNTIME)]);
+    let Some((lost_nodes, Ok(()))) = overdue(cluster, &down_for) else { return Vec::new() };
+    let is_member = |slot: &usize| cluster.ring.topology().get(node_at(*slot)).is_some();
+    let mut spares = (0..NODES).filter(|slot| !is_member(slot) && is_live[*slot]);
+    let changes: Vec<Change> = lost_nodes
         .into_iter()
         .map(|old| match spares.next() {
             Some(new) => Change::ReplaceLost { old, new: spec(new) },
@@ -260,7 +271,7 @@ fn commands_of_repair(cluster: &Known, node: NodeId, lives: [bool; NODES]) -> Ve
 }
 
 /// Rewrites a command to expect the current epoch and steps, which disables those checks.
-fn expect_nothing(cluster: &Known, command: ClusterCommand) -> ClusterCommand {
+fn without_preconditions(cluster: &InternedState, command: ClusterCommand) -> ClusterCommand {
     let ClusterCommand::Advance { moves, at_ms, .. } = command else { return command };
     let step = |id: migration::MoveId| {
         cluster.plan(id.plan).and_then(|plan| plan.moves.get(id.number as usize)?.stage.step())
@@ -289,7 +300,7 @@ fn retire_regardless(state: &mut ClusterState, commands: &[ClusterCommand]) {
 }
 
 /// Makes moves wait for confirmation from lost nodes.
-fn wait_for_the_lost(state: &mut ClusterState) {
+fn wait_for_lost_nodes(state: &mut ClusterState) {
     for moved in state.plans.iter_mut().flat_map(|plan| &mut plan.moves) {
         moved.lose_is_dead = false;
     }

@@ -4,43 +4,43 @@
 
 use kvcore::configuration::Member;
 
-use super::Moves;
+use super::MoveModel;
 use super::bounds::Bounds;
-use super::invariants::first_broken;
-use super::known::{NODES, fingerprint, place_of};
+use super::interned::{NODES, fingerprint, slot_of};
+use super::invariants::first_violation;
 use super::state::{Action, PARTITION, State};
-use super::steps::addressees;
+use super::steps::destroy_targets;
 
 /// Longer than any run that has no cycle.
 const STEPS_MAX: usize = 500;
 /// Enough steps to show why a run does not end.
 const STEPS_SHOWN: usize = 60;
 
-impl Moves {
+impl MoveModel {
     /// Returns whether all plans end and the partition serves, starting from `state`.
     ///
     /// # Panics
     /// Panics if another thread panicked while it held the cache's lock.
     #[must_use]
-    pub fn ends_well(&self, state: &State) -> bool {
-        let mut way = Vec::new();
-        let mut now = State { left: Bounds::default(), ..state.clone() };
+    pub fn converges(&self, state: &State) -> bool {
+        let mut path = Vec::new();
+        let mut current = State { remaining: Bounds::default(), ..state.clone() };
         for _ in 0..STEPS_MAX {
-            let key = fingerprint(&now);
-            let mut known = self.ends_well.lock().expect("the lock is not poisoned");
+            let key = fingerprint(&current);
+            let mut known = self.converges.lock().expect("the lock is not poisoned");
             if known.contains(&key) {
-                known.extend(way);
+                known.extend(path);
                 return true;
             }
             drop(known);
-            way.push(key);
-            if self.has_gone_wrong(&now) {
+            path.push(key);
+            if self.has_violation(&current) {
                 return false;
             }
-            match self.heal(&now) {
-                Some((_, next)) => now = next,
-                None if is_settled(&now) => {
-                    self.ends_well.lock().expect("the lock is not poisoned").extend(way);
+            match self.heal(&current) {
+                Some((_, next)) => current = next,
+                None if is_converged(&current) => {
+                    self.converges.lock().expect("the lock is not poisoned").extend(path);
                     return true;
                 }
                 None => return false,
@@ -50,78 +50,82 @@ impl Moves {
     }
 
     /// Checks the safety invariants during healing. Healing may use more plans than the bounds allow, so the checker does not visit all of these states. If a rule is disabled, this is left to the checker, which reports the invariant by name.
-    fn has_gone_wrong(&self, state: &State) -> bool {
-        self.without.is_none() && first_broken(self, state).is_some()
+    fn has_violation(&self, state: &State) -> bool {
+        self.without.is_none() && first_violation(self, state).is_some()
     }
 
     /// Returns the fault-free steps from `state`, up to `STEPS_SHOWN`, and the state that they reach.
     #[must_use]
     pub fn healing(&self, state: &State) -> (Vec<Action>, State) {
-        let (mut way, mut now) = (Vec::new(), state.clone());
-        while let Some((action, next)) =
-            self.heal(&now).filter(|_| way.len() < STEPS_SHOWN && !self.has_gone_wrong(&now))
+        let (mut path, mut current) = (Vec::new(), state.clone());
+        while let Some((action, next)) = self
+            .heal(&current)
+            .filter(|_| path.len() < STEPS_SHOWN && !self.has_violation(&current))
         {
-            way.push(action);
-            now = next;
+            path.push(action);
+            current = next;
         }
-        (way, now)
+        (path, current)
     }
 
     /// Returns the next fault-free step and its result, or `None` if nothing is left to do.
     #[must_use]
     pub fn heal(&self, state: &State) -> Option<(Action, State)> {
-        let places = || 0..NODES;
-        let newest = places().max_by_key(|place| {
-            let replica = state.group.replicas[*place].as_ref().filter(|_| state.lives(*place));
-            replica.map(|replica| replica.has)
+        let slots = || 0..NODES;
+        let newest = slots().max_by_key(|slot| {
+            let replica = state.group.replicas[*slot].as_ref().filter(|_| state.is_live(*slot));
+            replica.map(|replica| replica.matched)
         });
-        let first = [Action::StepDown, Action::Resign, Action::Forget, Action::HearOfGroup0];
+        let first = [Action::StepDown, Action::Resign, Action::DropProposal, Action::RefreshView];
         let last = [
             Action::Compare,
             Action::Reconcile,
             Action::Propose { by_deposed: false, is_late: false },
         ];
         let operator = [Action::Finish, Action::EndGrace];
-        let nodes = places().flat_map(|it| [Action::Start(it), Action::Judge(it)]);
-        let copy = |place| Action::Copy { place, is_wrong: false };
+        let nodes = slots().flat_map(|it| [Action::Start(it), Action::UpdateHealth(it)]);
+        let transfer = |slot| Action::Transfer { slot, is_corrupt: false };
         // `ApplyRemoval` is omitted, because a replica may never learn of its removal from the log.
-        let replicas = places().flat_map(|it| [Action::Follow(it), copy(it), Action::Scrub(it)]);
-        let order = |replica| Action::Order { replica, by_deposed: false, is_late: false };
+        let replicas =
+            slots().flat_map(|it| [Action::CatchUp(it), transfer(it), Action::Scrub(it)]);
+        let request_destroy =
+            |replica| Action::RequestDestroy { replica, by_deposed: false, is_late: false };
         let mut actions = (first.into_iter())
             .chain(nodes)
-            .chain([Action::GoOnAlone])
+            .chain([Action::RestartFromSurvivor])
             .chain(newest.map(Action::Elect))
-            .chain(places().map(Action::Elect))
+            .chain(slots().map(Action::Elect))
             .chain(replicas)
-            .chain(state.orders.iter().copied().map(Action::Destroy))
+            .chain(state.destroy_requests.iter().copied().map(Action::Destroy))
             .chain(last)
-            .chain(addressees(state).map(order))
+            .chain(destroy_targets(state).map(request_destroy))
             .chain(operator)
-            .chain(places().map(Action::Repair))
+            .chain(slots().map(Action::Repair))
             .chain([Action::Recover, Action::RemoveAllDown])
-            .chain(is_hopeless(state).then_some(Action::Cancel));
+            .chain(has_lost_target(state).then_some(Action::Cancel));
         actions.find_map(|action| self.next(state, &action).map(|next| (action, next)))
     }
 }
 
 /// Returns whether an unpublished plan's ring contains a node that is permanently down.
-fn is_hopeless(state: &State) -> bool {
-    let is_lost = |place: usize| state.nodes[place].is_over();
+fn has_lost_target(state: &State) -> bool {
+    let is_lost = |slot: usize| state.nodes[slot].is_permanently_down();
     let mut moving = state.cluster.plans.iter().filter(|plan| plan.is_moving());
-    moving.any(|plan| plan.topology.nodes().iter().any(|node| is_lost(place_of(node.id))))
+    moving.any(|plan| plan.topology.nodes().iter().any(|node| is_lost(slot_of(node.id))))
 }
 
 /// Returns whether all plans are over, and exactly the owners serve the partition.
-fn is_settled(state: &State) -> bool {
-    let (now, owners) = (&state.group.configuration, state.cluster.replicas_of(PARTITION));
-    let is_well = |owner: &Member| {
-        let here = state.group.replicas[place_of(owner.node)].as_ref();
-        now.voters.contains(&owner.replica) && here.is_some_and(|it| it.has == state.group.last)
+fn is_converged(state: &State) -> bool {
+    let (current, owners) = (&state.group.configuration, state.cluster.replicas_of(PARTITION));
+    let is_healthy = |owner: &Member| {
+        let local = state.group.replicas[slot_of(owner.node)].as_ref();
+        current.voters.contains(&owner.replica)
+            && local.is_some_and(|it| it.matched == state.group.last)
     };
     state.cluster.plans.iter().all(migration::Plan::is_over)
         && state.group.is_served()
-        && now.members.len() == owners.len()
-        && owners.iter().all(is_well)
-        && (0..NODES).filter(|it| state.lives(*it) && state.group.replicas[*it].is_some()).count()
+        && current.members.len() == owners.len()
+        && owners.iter().all(is_healthy)
+        && (0..NODES).filter(|it| state.is_live(*it) && state.group.replicas[*it].is_some()).count()
             == owners.len()
 }

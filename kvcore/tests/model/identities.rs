@@ -4,10 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvcore::cluster::{RecoveryId, RecoveryName};
+use kvcore::cluster::{RecoveryId, RecoveryInfo};
 use kvcore::codec;
 use kvcore::identity::{
-    Decisions, Fence, Incarnation, Introduction, Lineage, Meeting, Party, Verdict, judge,
+    Fence, HandshakeOutcome, HandshakeSide, Incarnation, Introduction, Lineage, OperatorDecisions,
+    Verdict, classify_peer,
 };
 use placement::NodeId;
 use serde::Serialize;
@@ -17,8 +18,8 @@ struct Disk {
     node: u8,
     lineage: Lineage,
     admitted: BTreeMap<u8, Incarnation>,
-    recovery: Option<RecoveryName>,
-    decisions: Decisions,
+    recovery: Option<RecoveryInfo>,
+    decisions: OperatorDecisions,
     fence: Option<Fence>,
 }
 
@@ -41,20 +42,20 @@ struct Budget {
 struct State {
     machines: Vec<Machine>,
     snapshot: Option<Disk>,
-    left: Budget,
+    remaining: Budget,
 }
 
 impl State {
-    fn first(left: Budget) -> Self {
+    fn first(remaining: Budget) -> Self {
         let machine = |node| {
             let mut disk = Disk { node, ..Disk::default() };
             Machine { process: Some(disk.lineage.start(100 + u64::from(node))), disk }
         };
-        Self { machines: vec![machine(0), machine(1)], snapshot: None, left }
+        Self { machines: vec![machine(0), machine(1)], snapshot: None, remaining }
     }
 
     /// Returns the states that one action on a machine can lead to.
-    fn moves(&self, at: usize) -> Vec<Self> {
+    fn successors(&self, at: usize) -> Vec<Self> {
         let (machine, mut next) = (&self.machines[at], Vec::new());
         let mut add = |is_possible: bool, change: &dyn Fn(&mut Machine, &mut Self)| {
             if is_possible {
@@ -66,13 +67,13 @@ impl State {
         };
         let (runs, is_fenced) = (machine.process.is_some(), machine.disk.fence.is_some());
         add(runs, &|machine, _| machine.process = None);
-        add(!runs && !is_fenced && self.left.starts > 0, &|machine, state| {
-            machine.process = Some(machine.disk.lineage.start(state.left.starts.into()));
-            state.left.starts -= 1;
+        add(!runs && !is_fenced && self.remaining.starts > 0, &|machine, state| {
+            machine.process = Some(machine.disk.lineage.start(state.remaining.starts.into()));
+            state.remaining.starts -= 1;
         });
-        add(self.left.snapshots > 0, &|machine, state| {
+        add(self.remaining.snapshots > 0, &|machine, state| {
             state.snapshot = Some(machine.disk.clone());
-            state.left.snapshots -= 1;
+            state.remaining.snapshots -= 1;
         });
         let is_own = self.snapshot.as_ref().is_some_and(|disk| disk.node == machine.disk.node);
         add(is_own && !runs, &|machine, state| {
@@ -83,94 +84,96 @@ impl State {
             state.machines.push(Machine { disk, process: None });
         });
         add(
-            runs && machine.disk.recovery.is_none() && self.left.recoveries > 0,
+            runs && machine.disk.recovery.is_none() && self.remaining.recoveries > 0,
             &|machine, state| {
                 let (id, survivor) = (
-                    RecoveryId(state.left.recoveries.into()),
+                    RecoveryId(state.remaining.recoveries.into()),
                     NodeId::from_u128(machine.disk.node.into()),
                 );
                 machine.disk.recovery =
-                    Some(RecoveryName { id, at_ms: 0, survivor: Some(survivor) });
-                state.left.recoveries -= 1;
+                    Some(RecoveryInfo { id, at_ms: 0, survivor: Some(survivor) });
+                state.remaining.recoveries -= 1;
             },
         );
-        add(is_fenced && self.left.decisions > 0, &|machine, state| {
+        add(is_fenced && self.remaining.decisions > 0, &|machine, state| {
             let Disk { fence, decisions, lineage, .. } = &mut machine.disk;
             assert!(fence.take().is_some_and(|fence| decisions.keep(&fence, lineage, 1)));
-            state.left.decisions -= 1;
+            state.remaining.decisions -= 1;
         });
         next
     }
 
     /// Returns the state after one process has dialed another, and the outcome for each side.
-    fn meet(
+    fn handshake(
         &self,
         pair: [usize; 2],
         majorities: [bool; 2],
         probes: bool,
-    ) -> Option<(Self, [Meeting; 2])> {
+    ) -> Option<(Self, [HandshakeOutcome; 2])> {
         let [one, other] = pair.map(|at| &self.machines[at]);
         if one.disk.node == other.disk.node {
             return None;
         }
-        let introduce = |here: &Machine, peer: &Machine, has_majority| {
-            let admitted = here.disk.admitted.get(&peer.disk.node).copied();
+        let introduce = |local: &Machine, peer: &Machine, has_majority| {
+            let admitted = local.disk.admitted.get(&peer.disk.node).copied();
             let introduction = Introduction {
-                incarnation: here.process?,
+                incarnation: local.process?,
                 admitted,
                 has_majority,
-                recoveries: here.disk.recovery.iter().cloned().collect(),
-                decisions: here.disk.decisions.clone(),
+                recoveries: local.disk.recovery.iter().cloned().collect(),
+                decisions: local.disk.decisions.clone(),
             };
             let includes = admitted.is_some_and(|it| peer.disk.lineage.includes(it));
-            let answers = probes
+            let responds = probes
                 && admitted.is_some()
                 && self.machines.iter().any(|it| it.process == admitted);
-            let verdict = judge(admitted, peer.process?, includes);
+            let verdict = classify_peer(admitted, peer.process?, includes);
             Some((
                 introduction,
-                if verdict == Verdict::New && answers { Verdict::Twin } else { verdict },
+                if verdict == Verdict::New && responds { Verdict::Duplicate } else { verdict },
             ))
         };
         let sides = [introduce(one, other, majorities[0])?, introduce(other, one, majorities[1])?];
         let [dialler, acceptor] = sides
             .each_ref()
-            .map(|(introduction, verdict)| Party { introduction, verdict: *verdict });
-        let meetings =
-            [Meeting::of(dialler, acceptor, true), Meeting::of(acceptor, dialler, false)];
+            .map(|(introduction, verdict)| HandshakeSide { introduction, verdict: *verdict });
+        let handshakes = [
+            HandshakeOutcome::of(dialler, acceptor, true),
+            HandshakeOutcome::of(acceptor, dialler, false),
+        ];
         let mut next = self.clone();
-        for ((at, peer), meeting) in pair.into_iter().zip([other, one]).zip(&meetings) {
+        for ((at, peer), outcome) in pair.into_iter().zip([other, one]).zip(&handshakes) {
             let machine = &mut next.machines[at];
-            match meeting {
-                Meeting::Admit => {
+            match outcome {
+                HandshakeOutcome::Admit => {
                     machine.disk.admitted.extend(peer.process.map(|it| (peer.disk.node, it)))
                 }
-                Meeting::Reject(_) => {}
-                Meeting::Stop(fence) => {
+                HandshakeOutcome::Reject(_) => {}
+                HandshakeOutcome::Stop(fence) => {
                     (machine.disk.fence, machine.process) = (Some(fence.clone()), None)
                 }
             }
         }
-        Some((next, meetings))
+        Some((next, handshakes))
     }
 
     /// Returns and checks the states that one handshake can lead to.
-    fn meetings(&self, pair: [usize; 2]) -> Vec<Self> {
+    fn handshakes(&self, pair: [usize; 2]) -> Vec<Self> {
         let mut states = Vec::new();
         for bits in 0..8 {
-            let Some((next, meetings)) =
-                self.meet(pair, [bits & 1 > 0, bits & 2 > 0], bits & 4 > 0)
+            let Some((next, handshakes)) =
+                self.handshake(pair, [bits & 1 > 0, bits & 2 > 0], bits & 4 > 0)
             else {
                 break;
             };
-            let is_admitted = meetings == [Meeting::Admit, Meeting::Admit];
-            let one_stops = meetings.iter().any(|it| matches!(it, Meeting::Stop(_)));
+            let is_admitted = handshakes == [HandshakeOutcome::Admit, HandshakeOutcome::Admit];
+            let one_stops = handshakes.iter().any(|it| matches!(it, HandshakeOutcome::Stop(_)));
             assert!(
                 is_admitted != one_stops,
-                "both admit, or one stops: {meetings:?} in {self:#?}"
+                "both admit, or one stops: {handshakes:?} in {self:#?}"
             );
             assert!(
-                is_admitted || !meetings.contains(&Meeting::Admit),
+                is_admitted || !handshakes.contains(&HandshakeOutcome::Admit),
                 "one side admits alone in {self:#?}"
             );
             let [one, other] = pair.map(|at| self.machines[at].disk.recovery.as_ref());
@@ -184,7 +187,7 @@ impl State {
     }
 
     /// Asserts that two duplicates do not both keep running after each has connected to a common peer twice, in either order.
-    fn twins_are_resolved(&self) {
+    fn assert_duplicates_are_resolved(&self) {
         let [first, second, clone] = &self.machines[..] else { return };
         let (original, peer) = if clone.disk.node == first.disk.node { (0, 1) } else { (1, 0) };
         if [first, second, clone].iter().any(|it| it.process.is_none()) {
@@ -192,8 +195,9 @@ impl State {
         }
         for [one, other] in [[original, 2], [2, original]] {
             let mut states = vec![self.clone()];
-            for twin in [one, other, one, other] {
-                states = states.iter().flat_map(|state| state.meetings([twin, peer])).collect();
+            for duplicate in [one, other, one, other] {
+                states =
+                    states.iter().flat_map(|state| state.handshakes([duplicate, peer])).collect();
                 states.retain(|state| state.machines.iter().all(|it| it.process.is_some()));
                 states.dedup_by_key(|state| codec::encode(state));
             }
@@ -210,25 +214,25 @@ fn explore(budget: Budget) -> (usize, usize) {
             continue;
         }
         fenced += usize::from(state.machines.iter().any(|it| it.disk.fence.is_some()));
-        state.twins_are_resolved();
+        state.assert_duplicates_are_resolved();
         let count = state.machines.len();
         for at in 0..count {
-            open.extend(state.moves(at));
-            open.extend((0..count).flat_map(|other| state.meetings([at, other])));
+            open.extend(state.successors(at));
+            open.extend((0..count).flat_map(|other| state.handshakes([at, other])));
         }
     }
     (seen.len(), fenced)
 }
 
 #[test]
-fn without_copies_and_recoveries_no_node_is_rejected() {
+fn without_cloned_disks_and_recoveries_no_node_is_rejected() {
     let (states, fenced) = explore(Budget { starts: 6, snapshots: 0, recoveries: 0, decisions: 0 });
     assert!(states > 1000, "{states}");
     assert_eq!(fenced, 0);
 }
 
 #[test]
-fn twins_and_rivals_never_both_continue() {
+fn duplicates_and_rivals_never_both_continue() {
     let (states, fenced) = explore(Budget { starts: 3, snapshots: 1, recoveries: 2, decisions: 1 });
     println!("{states} states, {fenced} with a fenced disk");
     assert!(fenced > 1000, "{fenced}");

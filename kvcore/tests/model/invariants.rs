@@ -6,8 +6,8 @@ use kvcore::cluster::ClusterCommand;
 use migration::{LAG_MAX, Member, Move, Phase, Plan, Step, Transition};
 use stateright::Property;
 
-use super::Moves;
-use super::known::{Known, place_of};
+use super::MoveModel;
+use super::interned::{InternedState, slot_of};
 use super::state::{PARTITION, State};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -53,49 +53,49 @@ impl Invariant {
     }
 }
 
-type Condition = fn(&Moves, &State) -> bool;
+type Condition = fn(&MoveModel, &State) -> bool;
 
 /// The invariants that can be checked on a single state: all except I12.
 const SAFETY: [(Invariant, Condition); 9] = [
     (Invariant::I1, |_, state| leader_has_every_write(state)),
-    (Invariant::I6, |_, state| state.broken != Some(Invariant::I6)),
+    (Invariant::I6, |_, state| state.violation != Some(Invariant::I6)),
     (Invariant::I7, |_, state| voters_are_owners_or_sources(state)),
-    (Invariant::I8, |_, state| state.broken != Some(Invariant::I8) && voters_have_data(state)),
-    (Invariant::I9, |_, state| state.broken != Some(Invariant::I9)),
-    (Invariant::I10, |_, state| state.broken != Some(Invariant::I10)),
+    (Invariant::I8, |_, state| state.violation != Some(Invariant::I8) && voters_have_data(state)),
+    (Invariant::I9, |_, state| state.violation != Some(Invariant::I9)),
+    (Invariant::I10, |_, state| state.violation != Some(Invariant::I10)),
     (Invariant::I11, |_, state| {
-        state.broken != Some(Invariant::I11) && are_distinct(&state.group.configuration.members)
+        state.violation != Some(Invariant::I11) && are_distinct(&state.group.configuration.members)
     }),
-    (Invariant::Grace, |_, state| state.broken != Some(Invariant::Grace)),
-    (Invariant::Gate, |_, state| state.broken != Some(Invariant::Gate)),
+    (Invariant::Grace, |_, state| state.violation != Some(Invariant::Grace)),
+    (Invariant::Gate, |_, state| state.violation != Some(Invariant::Gate)),
 ];
 
 /// Returns all invariants as properties for the model checker.
-pub fn properties() -> Vec<Property<Moves>> {
+pub fn properties() -> Vec<Property<MoveModel>> {
     let ends: Condition =
-        |model, state| model.ends_well(state) || first_broken(model, state).is_some();
+        |model, state| model.converges(state) || first_violation(model, state).is_some();
     let all = SAFETY.into_iter().chain([(Invariant::I12, ends)]);
     all.map(|(invariant, holds)| Property::always(invariant.name(), holds)).collect()
 }
 
 /// Returns the first violated invariant other than I12.
 #[must_use]
-pub fn first_broken(model: &Moves, state: &State) -> Option<Invariant> {
+pub fn first_violation(model: &MoveModel, state: &State) -> Option<Invariant> {
     SAFETY.into_iter().find(|(_, holds)| !holds(model, state)).map(|(invariant, _)| invariant)
 }
 
 fn leader_has_every_write(state: &State) -> bool {
-    let leader = state.group.leader_place().and_then(|it| state.group.replicas[it].as_ref());
-    leader.is_none_or(|it| it.has >= state.group.acknowledged && !it.is_wrong)
+    let leader = state.group.leader_slot().and_then(|it| state.group.replicas[it].as_ref());
+    leader.is_none_or(|it| it.matched >= state.group.acknowledged && !it.is_corrupt)
 }
 
 fn voters_are_owners_or_sources(state: &State) -> bool {
-    let (cluster, now) = (&state.cluster, &state.group.configuration);
+    let (cluster, config) = (&state.cluster, &state.group.configuration);
     let survivor = cluster.survivor(PARTITION).map(|(survivor, _)| survivor.member);
     if state.awaits_survivor() {
         return true;
     }
-    now.voters.iter().chain(&now.voters_outgoing).all(|voter| {
+    config.voters.iter().chain(&config.voters_outgoing).all(|voter| {
         let open = cluster.open_moves().filter(|moved| !moved.stage.is_ended());
         let sources = open.filter_map(|moved| moved.lose);
         let owners = cluster.replicas_of(PARTITION).iter().copied();
@@ -105,15 +105,15 @@ fn voters_are_owners_or_sources(state: &State) -> bool {
 
 /// Returns whether every voter has its data, unless its node is permanently down.
 fn voters_have_data(state: &State) -> bool {
-    let now = &state.group.configuration;
-    let mut voters = now.members.iter().filter(|member| now.is_voter(member.replica));
+    let config = &state.group.configuration;
+    let mut voters = config.members.iter().filter(|member| config.is_voter(member.replica));
     voters.all(|voter| has_data(state, voter))
 }
 
 fn has_data(state: &State, member: &Member) -> bool {
-    let place = place_of(member.node);
-    let here = state.group.replicas[place].as_ref();
-    state.nodes[place].is_over() || here.is_some_and(|here| here.id == member.replica)
+    let slot = slot_of(member.node);
+    let local = state.group.replicas[slot].as_ref();
+    state.nodes[slot].is_permanently_down() || local.is_some_and(|local| local.id == member.replica)
 }
 
 fn are_distinct(members: &[Member]) -> bool {
@@ -124,10 +124,10 @@ fn are_distinct(members: &[Member]) -> bool {
 #[must_use]
 pub fn audit_proposal(state: &State, commands: &[ClusterCommand]) -> Option<Invariant> {
     let is_healthy = |member: &Member| {
-        let place = place_of(member.node);
-        let here = state.group.replicas[place].as_ref().filter(|it| it.id == member.replica);
-        state.lives(place)
-            && here.is_some_and(|it| it.has.get() + LAG_MAX >= state.group.last.get())
+        let slot = slot_of(member.node);
+        let local = state.group.replicas[slot].as_ref().filter(|it| it.id == member.replica);
+        state.is_live(slot)
+            && local.is_some_and(|it| it.matched.get() + LAG_MAX >= state.group.last.get())
     };
     let owners = state.cluster.replicas_of(PARTITION);
     commands.iter().find_map(|command| {
@@ -154,13 +154,13 @@ pub fn retires(command: &ClusterCommand) -> bool {
 
 /// Returns the invariant that a change of the cluster state violates, if any.
 #[must_use]
-pub fn audit_plans(state: &State, after: &Known) -> Option<Invariant> {
+pub fn audit_plans(state: &State, after: &InternedState) -> Option<Invariant> {
     let before = &state.cluster;
-    let gone_up = after.epoch().get() - before.epoch().get();
+    let epoch_delta = after.epoch().get() - before.epoch().get();
     let added = after.history.len() - before.history.len();
     let is_one_more = after.history.starts_with(&before.history)
-        && added as u64 == gone_up
-        && gone_up <= 1
+        && added as u64 == epoch_delta
+        && epoch_delta <= 1
         && after.is_consistent();
     if !is_one_more {
         return Some(Invariant::I6);
@@ -170,14 +170,14 @@ pub fn audit_plans(state: &State, after: &Known) -> Option<Invariant> {
         .plans
         .iter()
         .find(|plan| is_published(plan) && before.plan(plan.id).is_some_and(Plan::is_moving));
-    if let Some(broken) = published.and_then(|plan| audit_publication(state, after, plan)) {
-        return Some(broken);
+    if let Some(violation) = published.and_then(|plan| audit_publication(state, after, plan)) {
+        return Some(violation);
     }
-    let condemns =
+    let is_retiring =
         |moved: &Move| moved.stage.step() == Some(Step::Retiring) && moved.lose.is_some();
-    for (plan, was) in after.plans.iter().filter_map(|it| Some((it, before.plan(it.id)?))) {
-        for (moved, was) in plan.moves.iter().zip(&was.moves) {
-            if !condemns(moved) || condemns(was) {
+    for (plan, previous) in after.plans.iter().filter_map(|it| Some((it, before.plan(it.id)?))) {
+        for (moved, previous) in plan.moves.iter().zip(&previous.moves) {
+            if !is_retiring(moved) || is_retiring(previous) {
                 continue;
             }
             if !are_owners_verified(state, moved) {
@@ -195,13 +195,13 @@ fn was_kept_for_a_rollback(plan: &Plan, moved: &Move) -> bool {
     plan.has_grace() && !moved.lose_is_dead
 }
 
-fn audit_publication(state: &State, after: &Known, plan: &Plan) -> Option<Invariant> {
-    let is_whole = |gain: &Member| {
-        let here = state.group.replicas[place_of(gain.node)].as_ref();
-        has_data(state, gain) && here.is_none_or(|here| !here.is_wrong)
+fn audit_publication(state: &State, after: &InternedState, plan: &Plan) -> Option<Invariant> {
+    let is_intact = |gain: &Member| {
+        let local = state.group.replicas[slot_of(gain.node)].as_ref();
+        has_data(state, gain) && local.is_none_or(|local| !local.is_corrupt)
     };
     let is_verified = |moved: &Move| {
-        moved.gate.is_some() && moved.gain.is_none_or(|gain| is_whole(&gain))
+        moved.gate.is_some() && moved.gain.is_none_or(|gain| is_intact(&gain))
             || moved.gain.is_none()
             || moved.stage.lacks_majority()
     };
@@ -209,11 +209,11 @@ fn audit_publication(state: &State, after: &Known, plan: &Plan) -> Option<Invari
         return Some(Invariant::I8);
     }
     let owners = after.replicas_of(PARTITION);
-    let was_there = |owner: &Member| {
+    let is_expected = |owner: &Member| {
         let gained = plan.moves.iter().any(|moved| moved.gain == Some(*owner));
         gained || state.cluster.replicas_of(PARTITION).contains(owner)
     };
-    if !owners.iter().all(was_there) {
+    if !owners.iter().all(is_expected) {
         return Some(Invariant::I10);
     }
     (!are_distinct(owners)).then_some(Invariant::I11)
@@ -221,10 +221,10 @@ fn audit_publication(state: &State, after: &Known, plan: &Plan) -> Option<Invari
 
 /// Returns whether exactly the owners vote, and they have their data and were verified after the swap.
 fn are_owners_verified(state: &State, moved: &Move) -> bool {
-    let (now, owners) = (&state.group.configuration, state.cluster.replicas_of(PARTITION));
-    let votes = |owner: &Member| now.voters.contains(&owner.replica) && has_data(state, owner);
-    !now.is_joint()
-        && now.voters.len() == owners.len()
+    let (config, owners) = (&state.group.configuration, state.cluster.replicas_of(PARTITION));
+    let votes = |owner: &Member| config.voters.contains(&owner.replica) && has_data(state, owner);
+    !config.is_joint()
+        && config.voters.len() == owners.len()
         && owners.iter().all(votes)
         && moved.after_swap.is_some()
 }

@@ -25,8 +25,8 @@ pub mod explore;
 pub mod group;
 pub mod group0;
 pub mod healing;
+pub mod interned;
 pub mod invariants;
-pub mod known;
 pub mod moves;
 pub mod reductions;
 pub mod state;
@@ -35,7 +35,7 @@ pub mod steps;
 #[cfg(test)]
 mod identities;
 #[cfg(test)]
-mod stories;
+mod scenarios;
 
 pub use bounds::{Bounds, Rule};
-pub use moves::Moves;
+pub use moves::MoveModel;

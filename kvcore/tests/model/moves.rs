@@ -6,36 +6,42 @@ use std::sync::Mutex;
 use stateright::{Model, Property};
 
 use super::bounds::{Bounds, Rule};
-use super::explore::Taken;
+use super::explore::Coverage;
 use super::invariants::Invariant;
 use super::state::{Action, State};
 use super::{invariants, steps};
 
 /// The model of replica moves.
 #[derive(Debug)]
-pub struct Moves {
+pub struct MoveModel {
     /// The initial state, which includes the bounds.
-    first: State,
+    initial: State,
     /// The only invariant to check, or `None` to check all.
     only: Option<Invariant>,
     /// The disabled rule.
     pub(super) without: Option<Rule>,
     /// The fingerprints of states from which all plans are known to end.
-    pub(super) ends_well: Mutex<HashSet<u64>>,
-    pub(super) taken: Mutex<Taken>,
+    pub(super) converges: Mutex<HashSet<u64>>,
+    pub(super) coverage: Mutex<Coverage>,
 }
 
-impl Moves {
+impl MoveModel {
     /// Creates a model with these bounds, optionally with one rule disabled.
     #[must_use]
     pub fn new(bounds: Bounds, without: Option<Rule>) -> Self {
-        let first = State::founded(&bounds);
-        Self { first, only: None, without, ends_well: Mutex::default(), taken: Mutex::default() }
+        let initial = State::bootstrapped(&bounds);
+        Self {
+            initial,
+            only: None,
+            without,
+            converges: Mutex::default(),
+            coverage: Mutex::default(),
+        }
     }
 
     /// Restricts the model to checking one invariant.
     #[must_use]
-    pub fn looking_at(self, invariant: Invariant) -> Self {
+    pub fn checking_only(self, invariant: Invariant) -> Self {
         Self { only: Some(invariant), ..self }
     }
 
@@ -44,9 +50,9 @@ impl Moves {
     /// # Panics
     /// Panics if a step is not possible.
     #[must_use]
-    pub fn after(mut self, way: &[Action]) -> Self {
-        for action in way {
-            self.first = self.next(&self.first, action).expect("the step is possible");
+    pub fn after(mut self, path: &[Action]) -> Self {
+        for action in path {
+            self.initial = self.next(&self.initial, action).expect("the step is possible");
         }
         self
     }
@@ -56,24 +62,24 @@ impl Moves {
     }
 }
 
-impl Model for Moves {
+impl Model for MoveModel {
     type State = State;
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        vec![self.first.clone()]
+        vec![self.initial.clone()]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         // States after a violation are not explored.
-        if state.broken.is_none() {
+        if state.violation.is_none() {
             steps::possible(state, actions);
         }
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let next = self.next(state, &action)?;
-        self.taken.lock().expect("the lock is not poisoned").note(state, &next);
+        self.coverage.lock().expect("the lock is not poisoned").record(state, &next);
         Some(next)
     }
 

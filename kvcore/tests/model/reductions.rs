@@ -39,13 +39,13 @@ pub fn simplify_cluster(state: &mut ClusterState) {
 
 /// Clears the parts of the group's state that can no longer affect a decision.
 pub fn simplify(state: &mut State) {
-    let State { cluster, group, ended, .. } = state;
+    let State { cluster, group, tombstones, .. } = state;
     if let Some(leader) = &mut group.leader {
         // Every rule ignores a comparison that is older than the configuration.
         leader.verification.take_if(|it| *index_of(it) < group.configuration.changed_at);
     }
     // Stale views, reports and commands may refer to other replicas and indexes.
-    if state.behind.is_some() || state.deposed.is_some() || state.proposed.is_some() {
+    if state.stale_node.is_some() || state.deposed.is_some() || state.proposed.is_some() {
         return;
     }
     // Only replicas in group 0's records are created or waited for, and group 0 never reuses an ID that it has dropped.
@@ -53,9 +53,9 @@ pub fn simplify(state: &mut State) {
         let moved = cluster.open_moves().flat_map(|it| [it.gain, it.lose, it.residue]).flatten();
         moved.chain(cluster.replicas_of(PARTITION).iter().copied()).any(|it| it.replica == *id)
     };
-    ended.retain(is_named);
+    tombstones.retain(is_named);
     if let Some(leader) = &mut group.leader {
-        leader.gone.retain(is_named);
+        leader.destroyed.retain(is_named);
     }
     if cluster.open_moves().all(|moved| moved.watermark.is_none()) {
         renumber(group);
@@ -67,7 +67,7 @@ pub fn simplify(state: &mut State) {
 /// Rules depend only on the order of two indexes, and on whether they are more than `LAG_MAX` apart, which depends only on the writes between them. Renumbering preserves both.
 fn renumber(group: &mut Group) {
     let compared = group.leader.as_mut().and_then(|it| it.verification.as_mut()).map(index_of);
-    let held = group.replicas.iter_mut().flatten().map(|replica| &mut replica.has);
+    let held = group.replicas.iter_mut().flatten().map(|replica| &mut replica.matched);
     let mut indexes = Vec::with_capacity(8);
     indexes.extend([&mut group.last, &mut group.configuration.changed_at]);
     indexes.extend(held.chain(compared));

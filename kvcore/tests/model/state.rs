@@ -14,8 +14,8 @@ use placement::PartitionId;
 
 use super::bounds::Bounds;
 use super::group::Group;
+use super::interned::{InternedState, NODES};
 use super::invariants::Invariant;
-use super::known::{Known, NODES};
 
 /// The model's only partition.
 pub const PARTITION: PartitionId = PartitionId::new(0);
@@ -27,27 +27,27 @@ pub fn partition_group() -> GroupId {
 
 /// A node's true status, which group 0's record may lag behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Life {
+pub enum NodeStatus {
     Up,
     /// The node is stopped, and its disk is intact.
     Down,
     /// The node and its disk are permanently lost.
     Lost,
     /// The node's disk is intact, but the node is evicted, so it does not matter whether it runs.
-    GivenUp,
+    Evicted,
 }
 
-impl Life {
+impl NodeStatus {
     #[must_use]
-    pub fn is_over(self) -> bool {
-        matches!(self, Self::Lost | Self::GivenUp)
+    pub fn is_permanently_down(self) -> bool {
+        matches!(self, Self::Lost | Self::Evicted)
     }
 }
 
 /// A leader that has not yet learned that another leader was elected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deposed {
-    pub place: usize,
+    pub slot: usize,
     /// The last configuration that the deposed leader saw.
     pub configuration: Configuration,
     /// The deposed leader's stale report. Cleared once group 0's leader acts on a report from a later term, after which it ignores this leader's reports.
@@ -58,77 +58,77 @@ pub struct Deposed {
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
     /// The cluster state that group 0 has committed.
-    pub cluster: Known,
+    pub cluster: InternedState,
     /// Commands that group 0's leader has proposed, but that are not applied yet.
     pub proposed: Option<Arc<Vec<ClusterCommand>>>,
     /// The slot of a node that is cut off from group 0, and its stale view. All other nodes have the current view.
-    pub behind: Option<(usize, Known)>,
-    pub nodes: [Life; NODES],
+    pub stale_node: Option<(usize, InternedState)>,
+    pub nodes: [NodeStatus; NODES],
     pub group: Group,
     /// A former leader of the partition that still acts as leader.
     pub deposed: Option<Deposed>,
     /// Destroy requests in flight.
-    pub orders: BTreeSet<Member>,
+    pub destroy_requests: BTreeSet<Member>,
     /// Replicas for which a destroy request was sent. Used only if `Rule::OrdersAreRepeated` is disabled.
-    pub ordered: BTreeSet<ReplicaId>,
+    pub destroy_requested: BTreeSet<ReplicaId>,
     /// Replicas that were destroyed, and are never created again.
-    pub ended: BTreeSet<ReplicaId>,
-    pub left: Bounds,
+    pub tombstones: BTreeSet<ReplicaId>,
+    pub remaining: Bounds,
     /// The invariant that the last step violated.
-    pub broken: Option<Invariant>,
+    pub violation: Option<Invariant>,
 }
 
 impl State {
     /// Returns a newly bootstrapped cluster. The partition has no leader yet.
     #[must_use]
-    pub fn founded(bounds: &Bounds) -> Self {
-        let cluster = Known::founded();
+    pub fn bootstrapped(bounds: &Bounds) -> Self {
+        let cluster = InternedState::bootstrapped();
         let group = Group::new(cluster.replicas_of(PARTITION));
         Self {
             cluster,
             proposed: None,
-            behind: None,
-            nodes: [Life::Up; NODES],
+            stale_node: None,
+            nodes: [NodeStatus::Up; NODES],
             group,
             deposed: None,
-            orders: BTreeSet::new(),
-            ordered: BTreeSet::new(),
-            ended: BTreeSet::new(),
-            left: *bounds,
-            broken: None,
+            destroy_requests: BTreeSet::new(),
+            destroy_requested: BTreeSet::new(),
+            tombstones: BTreeSet::new(),
+            remaining: *bounds,
+            violation: None,
         }
     }
 
     /// Returns whether a node is running and is not an isolated, deposed leader.
     #[must_use]
-    pub fn lives(&self, place: usize) -> bool {
-        self.nodes[place] == Life::Up && self.deposed.as_ref().is_none_or(|it| it.place != place)
+    pub fn is_live(&self, slot: usize) -> bool {
+        self.nodes[slot] == NodeStatus::Up && self.deposed.as_ref().is_none_or(|it| it.slot != slot)
     }
 
     /// Stops a node, and gives it the new status.
-    pub fn halt(&mut self, place: usize, life: Life) {
-        self.nodes[place] = life;
-        self.deposed.take_if(|it| it.place == place);
-        self.behind.take_if(|(it, _)| *it == place);
-        if self.group.leader_place() == Some(place) {
+    pub fn halt(&mut self, slot: usize, status: NodeStatus) {
+        self.nodes[slot] = status;
+        self.deposed.take_if(|it| it.slot == slot);
+        self.stale_node.take_if(|(it, _)| *it == slot);
+        if self.group.leader_slot() == Some(slot) {
             self.group.leader = None;
         }
-        if life.is_over() {
-            self.group.replicas[place] = None;
+        if status.is_permanently_down() {
+            self.group.replicas[slot] = None;
         }
     }
 
     /// Returns whether the live replicas form a majority.
     #[must_use]
     pub fn has_majority(&self) -> bool {
-        self.group.is_majority(|place, _| self.lives(place))
+        self.group.is_majority(|slot, _| self.is_live(slot))
     }
 
     /// Returns a node's view of the cluster state.
     #[must_use]
-    pub fn view(&self, place: usize) -> &Known {
-        match &self.behind {
-            Some((behind, view)) if *behind == place => view,
+    pub fn view(&self, slot: usize) -> &InternedState {
+        match &self.stale_node {
+            Some((stale_node, view)) if *stale_node == slot => view,
             Some(_) | None => &self.cluster,
         }
     }
@@ -144,15 +144,16 @@ impl State {
     /// Returns the leader's report on the group.
     #[must_use]
     pub fn observed(&self) -> Option<Observed> {
-        self.group.observed(|place| self.lives(place)).filter(|_| self.group.is_served())
+        self.group.observed(|slot| self.is_live(slot)).filter(|_| self.group.is_served())
     }
 }
 
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        (&self.cluster, &self.nodes, &self.group, &self.orders, &self.ended).hash(hasher);
-        (&self.left, &self.broken, &self.behind, &self.ordered).hash(hasher);
-        if let Some((_, view)) = &self.behind {
+        (&self.cluster, &self.nodes, &self.group, &self.destroy_requests, &self.tombstones)
+            .hash(hasher);
+        (&self.remaining, &self.violation, &self.stale_node, &self.destroy_requested).hash(hasher);
+        if let Some((_, view)) = &self.stale_node {
             // Only the order of revisions matters.
             let deposed = self.deposed.as_ref().map(|it| it.configuration.revision);
             let others = [self.cluster.revision, self.group.configuration.revision];
@@ -161,9 +162,9 @@ impl Hash for State {
         if let Some(commands) = &self.proposed {
             kvcore::codec::encode(commands.as_ref()).hash(hasher);
         }
-        if let Some(Deposed { place, configuration, observed }) = &self.deposed {
+        if let Some(Deposed { slot, configuration, observed }) = &self.deposed {
             let Configuration { voters, voters_outgoing, learners, changed_at, .. } = configuration;
-            (place, voters, voters_outgoing, learners, changed_at).hash(hasher);
+            (slot, voters, voters_outgoing, learners, changed_at).hash(hasher);
             kvcore::codec::encode(observed).hash(hasher);
         }
     }
@@ -192,9 +193,9 @@ pub enum Action {
     /// A client's write is committed by the replicas in these slots, and acknowledged.
     Write(Vec<usize>),
     /// A follower receives the rest of the log.
-    Follow(usize),
+    CatchUp(usize),
     /// A new replica is created from a snapshot, which may be corrupt.
-    Copy { place: usize, is_wrong: bool },
+    Transfer { slot: usize, is_corrupt: bool },
     /// An old replica installs a corrupt snapshot during the grace period.
     Reinstall(usize),
     /// An operator repairs an old replica that was found to differ.
@@ -214,17 +215,17 @@ pub enum Action {
     /// A node and its disk are permanently lost.
     Lose(usize),
     /// Group 0's leader records a node's health.
-    Judge(usize),
+    UpdateHealth(usize),
     /// A node stops receiving view updates.
-    FallBehind(usize),
+    FreezeView(usize),
     /// The stale node receives the current view.
-    HearOfGroup0,
+    RefreshView,
     /// The leader compares the replicas' digests, if a move is waiting for that.
     Compare,
     /// The leader takes one step toward the desired configuration in its view.
     Reconcile,
     /// The leader, or the deposed leader, requests the destruction of a replica.
-    Order {
+    RequestDestroy {
         replica: Member,
         by_deposed: bool,
         /// Whether other steps can run before the request arrives.
@@ -233,7 +234,7 @@ pub enum Action {
     /// A delayed destroy request arrives.
     Destroy(Member),
     /// A replica applies its own removal.
-    End(usize),
+    ApplyRemoval(usize),
     /// Group 0's leader receives a report, and proposes the resulting commands.
     Propose {
         /// Whether the report is from the deposed leader.
@@ -244,7 +245,7 @@ pub enum Action {
     /// The delayed proposal is committed.
     Commit,
     /// The delayed proposal is lost, because group 0's leader failed.
-    Forget,
+    DropProposal,
     /// A plan whose moves have ended is finished.
     Finish,
     /// An operator replaces an owner with a spare node.
@@ -267,5 +268,5 @@ pub enum Action {
     /// An operator recovers the partition from one replica.
     Recover,
     /// The survivor of a recovery restarts the group.
-    GoOnAlone,
+    RestartFromSurvivor,
 }

@@ -6,112 +6,116 @@ use kvcore::cluster::ClusterCommand;
 use kvcore::configuration::Member;
 use migration::{GroupStep, Move, Plan, ReplicaId, Step, Verification};
 
-use super::decisions::compares;
+use super::decisions::wants_comparison;
 use super::group::Replica;
+use super::interned::{NODES, node_at, slot_of};
 use super::invariants::Invariant;
-use super::known::{NODES, node_at, place_of};
-use super::state::{Action, Deposed, Life, PARTITION, State, Successor, partition_group};
-use super::{Moves, Rule, reductions};
+use super::state::{Action, Deposed, NodeStatus, PARTITION, State, Successor, partition_group};
+use super::{MoveModel, Rule, reductions};
 
 /// Appends all candidate actions. Some of them turn out to be impossible or to change nothing.
 pub fn possible(state: &State, actions: &mut Vec<Action>) {
-    let left = &state.left;
+    let remaining = &state.remaining;
     actions.extend([Action::Compare, Action::Reconcile]);
-    actions.extend([Action::Finish, Action::EndGrace, Action::Cancel, Action::GoOnAlone]);
+    actions.extend([Action::Finish, Action::EndGrace, Action::Cancel, Action::RestartFromSurvivor]);
     actions.extend([Action::Resign, Action::Recover]);
     if state.proposed.is_some() {
-        actions.extend([Action::Commit, Action::Forget]);
+        actions.extend([Action::Commit, Action::DropProposal]);
     }
-    if state.behind.is_some() {
-        actions.push(Action::HearOfGroup0);
+    if state.stale_node.is_some() {
+        actions.push(Action::RefreshView);
     }
     if state.deposed.is_some() {
         actions.push(Action::StepDown);
     }
-    if left.writes > 0 {
-        actions.extend((0_u8..1 << NODES).map(|set| {
-            Action::Write((0..NODES).filter(|place| set & (1 << place) != 0).collect())
-        }));
+    if remaining.writes > 0 {
+        actions.extend(
+            (0_u8..1 << NODES).map(|set| {
+                Action::Write((0..NODES).filter(|slot| set & (1 << slot) != 0).collect())
+            }),
+        );
     }
-    if left.plans > 0 {
+    if remaining.plans > 0 {
         actions.extend([Action::RollBack, Action::RemoveAllDown]);
         let pairs = (0..NODES).flat_map(|old| (0..NODES).map(move |new| (old, new)));
         actions.extend(pairs.map(|(old, new)| Action::Replace { old, new }));
         actions.extend((0..NODES).map(Action::Repair));
     }
 
-    for place in 0..NODES {
-        actions.extend([Action::Follow, Action::Elect, Action::End].map(|act| act(place)));
-        actions.extend([Action::Start, Action::Judge, Action::Scrub].map(|act| act(place)));
-        actions.push(Action::Copy { place, is_wrong: false });
-        let rarely = [
-            (left.wrong_copies, Action::Copy { place, is_wrong: true }),
-            (left.wrong_copies, Action::Reinstall(place)),
-            (left.stops, Action::Stop(place)),
-            (left.losses, Action::Lose(place)),
-            (left.old_views, Action::FallBehind(place)),
-            (left.depositions, Action::Depose(place)),
+    for slot in 0..NODES {
+        actions.extend([Action::CatchUp, Action::Elect, Action::ApplyRemoval].map(|act| act(slot)));
+        actions.extend([Action::Start, Action::UpdateHealth, Action::Scrub].map(|act| act(slot)));
+        actions.push(Action::Transfer { slot, is_corrupt: false });
+        let bounded = [
+            (remaining.wrong_copies, Action::Transfer { slot, is_corrupt: true }),
+            (remaining.wrong_copies, Action::Reinstall(slot)),
+            (remaining.stops, Action::Stop(slot)),
+            (remaining.losses, Action::Lose(slot)),
+            (remaining.old_views, Action::FreezeView(slot)),
+            (remaining.depositions, Action::Depose(slot)),
         ];
-        actions.extend(rarely.into_iter().filter(|(left, _)| *left > 0).map(|(_, action)| action));
+        actions.extend(
+            bounded.into_iter().filter(|(remaining, _)| *remaining > 0).map(|(_, action)| action),
+        );
     }
-    let either = |may: bool| [false, true].into_iter().filter(move |it| may || !it);
+    let either = |is_allowed: bool| [false, true].into_iter().filter(move |it| is_allowed || !it);
     for by_deposed in either(state.deposed.is_some()) {
-        for is_late in either(left.delays > 0) {
+        for is_late in either(remaining.delays > 0) {
             actions.push(Action::Propose { by_deposed, is_late });
-            actions.extend(addressees(state).map(|replica| Action::Order {
+            actions.extend(destroy_targets(state).map(|replica| Action::RequestDestroy {
                 replica,
                 by_deposed,
                 is_late,
             }));
         }
     }
-    actions.extend(state.orders.iter().copied().map(Action::Destroy));
+    actions.extend(state.destroy_requests.iter().copied().map(Action::Destroy));
 }
 
 /// Returns the replicas that a destroy request may name: all existing replicas, and those whose destruction is not confirmed yet.
-pub fn addressees(state: &State) -> impl Iterator<Item = Member> {
-    let at = |place: usize| {
-        let replica = state.group.replicas[place].as_ref()?.id;
-        Some(Member { replica, node: node_at(place) })
+pub fn destroy_targets(state: &State) -> impl Iterator<Item = Member> {
+    let at = |slot: usize| {
+        let replica = state.group.replicas[slot].as_ref()?.id;
+        Some(Member { replica, node: node_at(slot) })
     };
-    let condemned = state.cluster.open_moves().filter_map(Move::condemned);
-    (0..NODES).filter_map(at).chain(condemned.filter(move |it| at(place_of(it.node)) != Some(*it)))
+    let to_destroy = state.cluster.open_moves().filter_map(Move::replica_to_destroy);
+    (0..NODES).filter_map(at).chain(to_destroy.filter(move |it| at(slot_of(it.node)) != Some(*it)))
 }
 
-impl Moves {
+impl MoveModel {
     /// Returns the state after an action, or `None` if the action is impossible or changes nothing.
     #[must_use]
     pub fn next(&self, state: &State, action: &Action) -> Option<State> {
         let mut next = Successor(Cow::Borrowed(state));
         let is_possible = match action {
-            Action::Write(places) => write(&mut next, places),
-            Action::Follow(place) => follow(&mut next, *place),
-            Action::Copy { place, is_wrong } => copy(&mut next, *place, *is_wrong),
-            Action::Reinstall(place) => reinstall(&mut next, *place),
-            Action::Scrub(place) => scrub(&mut next, *place),
-            Action::Elect(place) => state.group.leader.is_none() && elect(&mut next, *place),
-            Action::Depose(place) => depose(&mut next, *place),
+            Action::Write(slots) => write(&mut next, slots),
+            Action::CatchUp(slot) => catch_up(&mut next, *slot),
+            Action::Transfer { slot, is_corrupt } => transfer(&mut next, *slot, *is_corrupt),
+            Action::Reinstall(slot) => reinstall(&mut next, *slot),
+            Action::Scrub(slot) => scrub(&mut next, *slot),
+            Action::Elect(slot) => state.group.leader.is_none() && elect(&mut next, *slot),
+            Action::Depose(slot) => depose(&mut next, *slot),
             Action::StepDown => state.deposed.is_some() && next.deposed.take().is_some(),
             Action::Resign => {
                 !state.has_majority()
                     && state.group.leader.is_some()
                     && next.group.leader.take().is_some()
             }
-            Action::Stop(place) => stop(&mut next, *place, Life::Down),
-            Action::Lose(place) => stop(&mut next, *place, Life::Lost),
-            Action::Start(place) => start(&mut next, *place),
-            Action::Judge(place) => self.judge(&mut next, *place),
-            Action::FallBehind(place) => fall_behind(&mut next, *place),
-            Action::HearOfGroup0 => state.behind.is_some() && next.behind.take().is_some(),
+            Action::Stop(slot) => stop(&mut next, *slot, NodeStatus::Down),
+            Action::Lose(slot) => stop(&mut next, *slot, NodeStatus::Lost),
+            Action::Start(slot) => start(&mut next, *slot),
+            Action::UpdateHealth(slot) => self.update_health(&mut next, *slot),
+            Action::FreezeView(slot) => freeze_view(&mut next, *slot),
+            Action::RefreshView => state.stale_node.is_some() && next.stale_node.take().is_some(),
             Action::Compare => self.compare(&mut next),
             Action::Reconcile => self.reconcile(&mut next),
-            Action::Order { replica, by_deposed, is_late } => {
-                self.order(&mut next, *replica, *by_deposed, *is_late)
+            Action::RequestDestroy { replica, by_deposed, is_late } => {
+                self.request_destroy(&mut next, *replica, *by_deposed, *is_late)
             }
             Action::Destroy(replica) => {
-                self.destroy(&mut next, *replica) && next.orders.remove(replica)
+                self.destroy(&mut next, *replica) && next.destroy_requests.remove(replica)
             }
-            Action::End(place) => end(&mut next, *place),
+            Action::ApplyRemoval(slot) => apply_removal(&mut next, *slot),
             Action::Propose { by_deposed, is_late } => {
                 self.propose(&mut next, *by_deposed, *is_late)
             }
@@ -123,7 +127,7 @@ impl Moves {
                 }
                 None => false,
             },
-            Action::Forget => state.proposed.is_some() && next.proposed.take().is_some(),
+            Action::DropProposal => state.proposed.is_some() && next.proposed.take().is_some(),
             Action::Finish => self.finish(&mut next),
             Action::Replace { old, new } => self.replace(&mut next, *old, *new),
             Action::RollBack => self.roll_back(&mut next),
@@ -133,10 +137,10 @@ impl Moves {
                 let ends = ends.map(|plan| ClusterCommand::EndGrace { plan: plan.id }).collect();
                 self.commit(&mut next, ends)
             }
-            Action::Repair(place) => self.repair(&mut next, *place),
+            Action::Repair(slot) => self.repair(&mut next, *slot),
             Action::RemoveAllDown => self.remove_all_down(&mut next),
             Action::Recover => !self.lacks(Rule::MajoritiesAreRecovered) && self.recover(&mut next),
-            Action::GoOnAlone => go_on_alone(&mut next),
+            Action::RestartFromSurvivor => restart_from_survivor(&mut next),
         };
         if !is_possible {
             return None;
@@ -146,265 +150,274 @@ impl Moves {
     }
 
     fn compare(&self, state: &mut Successor<'_>) -> bool {
-        let (Some(leader), Some(observed)) = (state.group.leader_place(), state.observed()) else {
+        let (Some(leader), Some(observed)) = (state.group.leader_slot(), state.observed()) else {
             return false;
         };
-        if !compares(state.view(leader), &observed) || !state.has_majority() {
+        if !wants_comparison(state.view(leader), &observed) || !state.has_majority() {
             return false;
         }
-        let is_close = |member: &&Member| observed.is_close(member.replica, migration::LAG_MAX);
-        let members = state.group.configuration.members.iter().filter(is_close);
-        let places: Vec<usize> = members.map(|member| place_of(member.node)).collect();
-        state.group.compare(&places, !self.lacks(Rule::CopiesAreCompared));
+        let is_caught_up =
+            |member: &&Member| observed.is_caught_up(member.replica, migration::LAG_MAX);
+        let members = state.group.configuration.members.iter().filter(is_caught_up);
+        let slots: Vec<usize> = members.map(|member| slot_of(member.node)).collect();
+        state.group.compare(&slots, !self.lacks(Rule::CopiesAreCompared));
         true
     }
 
     fn reconcile(&self, state: &mut Successor<'_>) -> bool {
-        let (Some(leader), Some(observed)) = (state.group.leader_place(), state.observed()) else {
+        let (Some(leader), Some(observed)) = (state.group.leader_slot(), state.observed()) else {
             return false;
         };
         let view = *state.view(leader);
         let Some(step) = self.group_step(&view, &state.group.configuration, &observed) else {
             return false;
         };
-        let lives: [bool; NODES] = std::array::from_fn(|place| state.lives(place));
-        let is_changed = state.group.change(&step, view.revision, |place| lives[place]);
-        let now = &mut state.group.configuration;
+        let is_live: [bool; NODES] = std::array::from_fn(|slot| state.is_live(slot));
+        let is_changed = state.group.change(&step, view.revision, |slot| is_live[slot]);
+        let config = &mut state.group.configuration;
         if self.lacks(Rule::TargetsAreLearners) && matches!(step, GroupStep::AddLearner(_)) {
-            now.voters.append(&mut now.learners);
+            config.voters.append(&mut config.learners);
         }
-        if self.lacks(Rule::SwapsAreJoint) && now.voters.contains(&observed.leader) {
-            now.voters_outgoing.clear();
-            now.learners.append(&mut now.learners_next);
+        if self.lacks(Rule::SwapsAreJoint) && config.voters.contains(&observed.leader) {
+            config.voters_outgoing.clear();
+            config.learners.append(&mut config.learners_next);
         }
         if let GroupStep::Swap { promote, .. } = step {
-            let here = state.group.replicas.iter().flatten().map(|replica| replica.id);
-            let here: Vec<ReplicaId> = here.collect();
-            let has_data = |id: &ReplicaId| here.contains(id);
+            let local = state.group.replicas.iter().flatten().map(|replica| replica.id);
+            let local: Vec<ReplicaId> = local.collect();
+            let has_data = |id: &ReplicaId| local.contains(id);
             if is_changed && !promote.iter().all(has_data) {
-                state.broken = Some(Invariant::I8);
+                state.violation = Some(Invariant::I8);
             }
         }
         is_changed
     }
 
-    fn order(
+    fn request_destroy(
         &self,
         state: &mut Successor<'_>,
         replica: Member,
         by_deposed: bool,
         is_late: bool,
     ) -> bool {
-        let (place, configuration) = match (&state.deposed, by_deposed) {
-            (Some(deposed), true) => (Some(deposed.place), &deposed.configuration),
+        let (slot, configuration) = match (&state.deposed, by_deposed) {
+            (Some(deposed), true) => (Some(deposed.slot), &deposed.configuration),
             (None, true) => return false,
-            (_, false) => (state.group.leader_place(), &state.group.configuration),
+            (_, false) => (state.group.leader_slot(), &state.group.configuration),
         };
-        let Some(place) = place else { return false };
-        let knows = |leader: &super::group::Leader| leader.gone.contains(&replica.replica);
-        if !by_deposed && state.group.leader.as_ref().is_some_and(knows) {
+        let Some(slot) = slot else { return false };
+        let is_aware = |leader: &super::group::Leader| leader.destroyed.contains(&replica.replica);
+        if !by_deposed && state.group.leader.as_ref().is_some_and(is_aware) {
             return false;
         }
-        if !self.may_order(state.view(place), configuration, replica.replica) {
+        if !self.may_request_destroy(state.view(slot), configuration, replica.replica) {
             return false;
         }
-        if self.lacks(Rule::OrdersAreRepeated) && !state.ordered.insert(replica.replica) {
+        if self.lacks(Rule::OrdersAreRepeated) && !state.destroy_requested.insert(replica.replica) {
             return false;
         }
         if !is_late {
             return self.destroy(state, replica);
         }
-        state.left.delays -= 1;
-        state.orders.insert(replica)
+        state.remaining.delays -= 1;
+        state.destroy_requests.insert(replica)
     }
 
     fn destroy(&self, state: &mut Successor<'_>, replica: Member) -> bool {
-        let place = place_of(replica.node);
-        let has_place = state.view(place).has_place(partition_group(), replica.replica);
-        if !state.lives(place) || has_place {
+        let slot = slot_of(replica.node);
+        let may_be_member = state.view(slot).may_be_member(partition_group(), replica.replica);
+        if !state.is_live(slot) || may_be_member {
             // The request is lost.
             return self.lacks(Rule::OrdersAreRepeated);
         }
-        let here = state.group.replicas[place].as_ref();
-        if here.is_some_and(|here| {
-            here.id == replica.replica || self.lacks(Rule::OrdersNameTheReplica)
+        let local = state.group.replicas[slot].as_ref();
+        if local.is_some_and(|local| {
+            local.id == replica.replica || self.lacks(Rule::OrdersNameTheReplica)
         }) {
-            end_replica(state, place);
+            destroy_replica(state, slot);
         }
-        state.ended.insert(replica.replica);
+        state.tombstones.insert(replica.replica);
         if let Some(leader) = &mut state.group.leader {
-            leader.gone.insert(replica.replica);
+            leader.destroyed.insert(replica.replica);
         }
         true
     }
 }
 
-fn write(state: &mut Successor<'_>, places: &[usize]) -> bool {
+fn write(state: &mut Successor<'_>, slots: &[usize]) -> bool {
     let group = &state.group;
-    let Some(leader) = group.leader_place().filter(|_| group.is_served()) else { return false };
-    let takes_part = |place: &usize| state.lives(*place) && group.member_at(*place).is_some();
+    let Some(leader) = group.leader_slot().filter(|_| group.is_served()) else { return false };
+    let takes_part = |slot: &usize| state.is_live(*slot) && group.member_at(*slot).is_some();
     let is_enough = |without: Option<usize>| {
-        group.is_majority(|place, _| places.contains(&place) && Some(place) != without)
+        group.is_majority(|slot, _| slots.contains(&slot) && Some(slot) != without)
     };
     // Only minimal quorums are explored. Other replicas get the write through `Action::CatchUp`.
-    let is_least = places.iter().all(|place| *place == leader || !is_enough(Some(*place)));
-    let may = places.contains(&leader) && places.iter().all(takes_part) && is_enough(None);
-    if !may || !is_least {
+    let is_minimal = slots.iter().all(|slot| *slot == leader || !is_enough(Some(*slot)));
+    let is_allowed = slots.contains(&leader) && slots.iter().all(takes_part) && is_enough(None);
+    if !is_allowed || !is_minimal {
         return false;
     }
-    state.left.writes -= 1;
-    state.group.write(places);
+    state.remaining.writes -= 1;
+    state.group.write(slots);
     true
 }
 
-fn follow(state: &mut Successor<'_>, place: usize) -> bool {
-    let lags = state.group.member_at(place).is_some_and(|it| it.has != state.group.last);
-    let follows = lags && state.lives(place);
+fn catch_up(state: &mut Successor<'_>, slot: usize) -> bool {
+    let lags = state.group.member_at(slot).is_some_and(|it| it.matched != state.group.last);
+    let follows = lags && state.is_live(slot);
     if !follows || state.group.leader.is_none() {
         return false;
     }
-    state.group.catch_up(place);
+    state.group.catch_up(slot);
     true
 }
 
-fn copy(state: &mut Successor<'_>, place: usize, is_wrong: bool) -> bool {
-    if state.group.replicas[place].is_some() {
+fn transfer(state: &mut Successor<'_>, slot: usize, is_corrupt: bool) -> bool {
+    if state.group.replicas[slot].is_some() {
         return false;
     }
-    let node = node_at(place);
+    let node = node_at(slot);
     let members = &state.group.configuration.members;
     let Some(member) = members.iter().find(|member| member.node == node).copied() else {
         return false;
     };
-    let source = state.group.leader_place().and_then(|it| state.group.replicas[it].as_ref());
+    let source = state.group.leader_slot().and_then(|it| state.group.replicas[it].as_ref());
     let Some(source) = source else { return false };
-    let is_wanted = state.view(place).participants(partition_group()).contains(&member);
-    let may = state.lives(place) && is_wanted && !state.ended.contains(&member.replica);
-    if may {
-        let is_wrong = is_wrong || source.is_wrong;
-        state.left.wrong_copies -= u8::from(is_wrong && !source.is_wrong);
-        let has = state.group.last;
-        state.group.replicas[place] =
-            Some(Replica { id: member.replica, has, is_wrong, has_voted: false, generation: 0 });
+    let is_wanted = state.view(slot).participants(partition_group()).contains(&member);
+    let is_allowed =
+        state.is_live(slot) && is_wanted && !state.tombstones.contains(&member.replica);
+    if is_allowed {
+        let is_corrupt = is_corrupt || source.is_corrupt;
+        state.remaining.wrong_copies -= u8::from(is_corrupt && !source.is_corrupt);
+        let matched = state.group.last;
+        state.group.replicas[slot] = Some(Replica {
+            id: member.replica,
+            matched,
+            is_corrupt,
+            has_voted: false,
+            generation: 0,
+        });
     }
-    may
+    is_allowed
 }
 
 /// Installs a corrupt snapshot on an old replica. In every kind of plan, a replica that is replaced after passing a gate is detected only after the swap. So this step is allowed only while no plan is moving, and never on an owner.
-fn reinstall(state: &mut Successor<'_>, place: usize) -> bool {
-    let may = is_old_learner(state, place)
+fn reinstall(state: &mut Successor<'_>, slot: usize) -> bool {
+    let is_allowed = is_old_learner(state, slot)
         && state.group.leader.is_some()
         && !state.cluster.plans.iter().any(Plan::is_moving)
-        && state.cluster.replicas_of(PARTITION).iter().all(|it| it.node != node_at(place));
-    if may {
-        state.left.wrong_copies -= 1;
-        install(state, place, true);
+        && state.cluster.replicas_of(PARTITION).iter().all(|it| it.node != node_at(slot));
+    if is_allowed {
+        state.remaining.wrong_copies -= 1;
+        install(state, slot, true);
     }
-    may
+    is_allowed
 }
 
-fn scrub(state: &mut Successor<'_>, place: usize) -> bool {
+fn scrub(state: &mut Successor<'_>, slot: usize) -> bool {
     let found = state.group.leader.as_ref().and_then(|it| it.verification.as_ref());
-    let differs = matches!(found, Some(Verification::Differs { member, .. }) if member.node == node_at(place));
-    let may = differs && is_old_learner(state, place);
-    if may {
-        install(state, place, false);
+    let differs =
+        matches!(found, Some(Verification::Differs { member, .. }) if member.node == node_at(slot));
+    let is_allowed = differs && is_old_learner(state, slot);
+    if is_allowed {
+        install(state, slot, false);
     }
-    may
+    is_allowed
 }
 
-fn is_old_learner(state: &State, place: usize) -> bool {
+fn is_old_learner(state: &State, slot: usize) -> bool {
     let is_old = |it: &Replica| it.has_voted && !state.group.configuration.is_voter(it.id);
-    state.lives(place) && state.group.member_at(place).is_some_and(is_old)
+    state.is_live(slot) && state.group.member_at(slot).is_some_and(is_old)
 }
 
-fn install(state: &mut Successor<'_>, place: usize, is_wrong: bool) {
-    state.group.catch_up(place);
-    let Some(replica) = &mut state.group.replicas[place] else { return };
-    (replica.is_wrong, replica.generation) = (is_wrong, replica.generation + 1);
+fn install(state: &mut Successor<'_>, slot: usize, is_corrupt: bool) {
+    state.group.catch_up(slot);
+    let Some(replica) = &mut state.group.replicas[slot] else { return };
+    (replica.is_corrupt, replica.generation) = (is_corrupt, replica.generation + 1);
     let id = replica.id;
     if let Some(leader) = &mut state.group.leader {
-        leader.verification.take_if(|it| it.is_about(id));
+        leader.verification.take_if(|it| it.depends_on(id));
     }
 }
 
 /// Elects a replica if it is at least as up to date as a majority.
-fn elect(state: &mut Successor<'_>, place: usize) -> bool {
-    let Some(candidate) = state.group.member_at(place).cloned() else { return false };
-    let votes =
-        |voter: usize, replica: &Replica| state.lives(voter) && replica.has <= candidate.has;
-    let may = state.lives(place)
+fn elect(state: &mut Successor<'_>, slot: usize) -> bool {
+    let Some(candidate) = state.group.member_at(slot).cloned() else { return false };
+    let votes = |voter: usize, replica: &Replica| {
+        state.is_live(voter) && replica.matched <= candidate.matched
+    };
+    let is_allowed = state.is_live(slot)
         && state.group.configuration.is_voter(candidate.id)
         && state.group.is_majority(votes);
-    if may {
-        state.group.elect(place);
+    if is_allowed {
+        state.group.elect(slot);
     }
-    may
+    is_allowed
 }
 
-fn depose(state: &mut Successor<'_>, place: usize) -> bool {
-    let (Some(leader), Some(observed)) = (state.group.leader_place(), state.observed()) else {
+fn depose(state: &mut Successor<'_>, slot: usize) -> bool {
+    let (Some(leader), Some(observed)) = (state.group.leader_slot(), state.observed()) else {
         return false;
     };
-    if leader == place || state.deposed.is_some() {
+    if leader == slot || state.deposed.is_some() {
         return false;
     }
     let configuration = state.group.configuration.clone();
-    state.deposed = Some(Deposed { place: leader, configuration, observed: Some(observed) });
-    state.left.depositions -= 1;
-    elect(state, place)
+    state.deposed = Some(Deposed { slot: leader, configuration, observed: Some(observed) });
+    state.remaining.depositions -= 1;
+    elect(state, slot)
 }
 
-fn stop(state: &mut Successor<'_>, place: usize, life: Life) -> bool {
-    if state.nodes[place] != Life::Up {
+fn stop(state: &mut Successor<'_>, slot: usize, status: NodeStatus) -> bool {
+    if state.nodes[slot] != NodeStatus::Up {
         return false;
     }
-    state.halt(place, life);
-    match life {
-        Life::Lost => state.left.losses -= 1,
-        Life::Down | Life::Up | Life::GivenUp => state.left.stops -= 1,
+    state.halt(slot, status);
+    match status {
+        NodeStatus::Lost => state.remaining.losses -= 1,
+        NodeStatus::Down | NodeStatus::Up | NodeStatus::Evicted => state.remaining.stops -= 1,
     }
     true
 }
 
-fn start(state: &mut Successor<'_>, place: usize) -> bool {
-    let may = state.nodes[place] == Life::Down;
-    if may {
-        state.nodes[place] = Life::Up;
+fn start(state: &mut Successor<'_>, slot: usize) -> bool {
+    let is_allowed = state.nodes[slot] == NodeStatus::Down;
+    if is_allowed {
+        state.nodes[slot] = NodeStatus::Up;
     }
-    may
+    is_allowed
 }
 
-fn fall_behind(state: &mut Successor<'_>, place: usize) -> bool {
-    let may = state.behind.is_none() && state.nodes[place] == Life::Up;
-    if may {
-        state.left.old_views -= 1;
-        state.behind = Some((place, state.cluster));
+fn freeze_view(state: &mut Successor<'_>, slot: usize) -> bool {
+    let is_allowed = state.stale_node.is_none() && state.nodes[slot] == NodeStatus::Up;
+    if is_allowed {
+        state.remaining.old_views -= 1;
+        state.stale_node = Some((slot, state.cluster));
     }
-    may
+    is_allowed
 }
 
 /// Destroys a replica that learns of its removal from the log. This may never happen.
-fn end(state: &mut Successor<'_>, place: usize) -> bool {
-    let Some(here) = &state.group.replicas[place] else { return false };
-    let id = here.id;
+fn apply_removal(state: &mut Successor<'_>, slot: usize) -> bool {
+    let Some(local) = &state.group.replicas[slot] else { return false };
+    let id = local.id;
     let survives =
-        state.cluster.survivor(PARTITION).is_some_and(|(survivor, _)| survivor.was == id);
-    let may = state.lives(place) && !state.group.configuration.contains(id) && !survives;
-    if may {
-        end_replica(state, place);
+        state.cluster.survivor(PARTITION).is_some_and(|(survivor, _)| survivor.old_id == id);
+    let is_allowed = state.is_live(slot) && !state.group.configuration.contains(id) && !survives;
+    if is_allowed {
+        destroy_replica(state, slot);
     }
-    may
+    is_allowed
 }
 
-fn end_replica(state: &mut Successor<'_>, place: usize) {
-    let Some(replica) = state.group.replicas[place].take() else { return };
+fn destroy_replica(state: &mut Successor<'_>, slot: usize) {
+    let Some(replica) = state.group.replicas[slot].take() else { return };
     if is_needed(state, &replica) {
-        state.broken = Some(Invariant::I9);
+        state.violation = Some(Invariant::I9);
     }
 
-    state.ended.insert(replica.id);
-    if state.group.leader_place() == Some(place) {
+    state.tombstones.insert(replica.id);
+    if state.group.leader_slot() == Some(slot) {
         state.group.leader = None;
     }
 }
@@ -423,15 +436,16 @@ fn is_needed(state: &State, replica: &Replica) -> bool {
     is_owner || is_member || state.cluster.open_moves().any(needs)
 }
 
-fn go_on_alone(state: &mut Successor<'_>) -> bool {
+fn restart_from_survivor(state: &mut Successor<'_>) -> bool {
     let Some((survivor, _)) = state.cluster.survivor(PARTITION) else { return false };
-    let place = place_of(survivor.member.node);
-    let here = state.group.replicas[place].as_ref();
-    let knows = state.behind.as_ref().is_none_or(|(behind, _)| *behind != place);
-    let may = state.lives(place) && knows && here.is_some_and(|it| it.id == survivor.was);
-    if may {
+    let slot = slot_of(survivor.member.node);
+    let local = state.group.replicas[slot].as_ref();
+    let is_aware = state.stale_node.as_ref().is_none_or(|(stale_node, _)| *stale_node != slot);
+    let is_allowed =
+        state.is_live(slot) && is_aware && local.is_some_and(|it| it.id == survivor.old_id);
+    if is_allowed {
         let revision = state.cluster.revision;
-        state.group.go_on_alone(survivor.member, revision);
+        state.group.restart_from_survivor(survivor.member, revision);
     }
-    may
+    is_allowed
 }

@@ -55,7 +55,7 @@ struct CreateArgs {
     #[arg(long)]
     full: bool,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadArgs,
     /// Read partitions that have no leader from a surviving replica; recent writes may be missing.
     #[arg(long)]
     stale: bool,
@@ -66,7 +66,7 @@ struct CreateArgs {
 
 /// Options for reading from a cluster.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub struct Reading {
+pub struct ReadArgs {
     /// Maximum bytes per second to read from each partition, at least 1MiB; four partitions are read
     /// at a time [default: 64MiB].
     #[arg(
@@ -84,7 +84,7 @@ pub struct Reading {
         value_parser = parse_duration,
         default_value = "2m"
     )]
-    patience: Duration,
+    read_timeout: Duration,
 }
 
 #[derive(Debug, clap::Args)]
@@ -108,31 +108,32 @@ struct PruneArgs {
     yes: bool,
 }
 
-impl Reading {
+impl ReadArgs {
     /// Returns a source that reads from the cluster at `--endpoints`.
     pub fn source(self, globals: &Globals, stale: bool) -> Source {
-        let options = ReadOptions { timeout: self.patience, bytes_per_second: self.rate, stale };
+        let options =
+            ReadOptions { timeout: self.read_timeout, bytes_per_second: self.rate, stale };
         Source::new(globals.client(), options)
     }
 }
 
 pub async fn run(globals: &Globals, Args { action }: Args) -> Result<(), Failure> {
     match action {
-        Action::Create(args) => make(globals, args).await,
+        Action::Create(args) => create(globals, args).await,
         Action::Ls { target } => list(globals, &Target::open(&target)?).await,
         Action::Verify { target, name } => {
             let target = Target::open(&target)?;
-            let left =
+            let on_interrupt =
                 || Failure::interrupted("verification is incomplete, and nothing was changed");
-            unless_interrupted(check(globals, &target, name), left).await
+            unless_interrupted(verify(globals, &target, name), on_interrupt).await
         }
-        Action::Prune(args) => delete_old(globals, args).await,
+        Action::Prune(args) => prune(globals, args).await,
     }
 }
 
 /// A backup as shown in the output.
 #[derive(Debug, Serialize)]
-struct Told {
+struct BackupSummary {
     name: String,
     cluster: String,
     began_ms: u64,
@@ -150,7 +151,7 @@ struct Told {
     missing_partitions: Vec<u32>,
 }
 
-impl Told {
+impl BackupSummary {
     fn new(name: String, manifest: &Manifest, written: Option<u64>) -> Self {
         let old = manifest.partitions.iter().filter(|it| it.may_be_old);
         Self {
@@ -166,7 +167,7 @@ impl Told {
     }
 }
 
-async fn make(globals: &Globals, args: CreateArgs) -> Result<(), Failure> {
+async fn create(globals: &Globals, args: CreateArgs) -> Result<(), Failure> {
     let target = Target::open_or_create(&args.target)?;
     let source = args.reading.source(globals, args.stale || args.partial);
     let options = CreateOptions { is_full: args.full, is_partial: args.partial };
@@ -176,25 +177,25 @@ async fn make(globals: &Globals, args: CreateArgs) -> Result<(), Failure> {
     });
     let observer: Arc<dyn Observer> = Arc::new(Stderr);
     let created = archive::create(source, &target, options, &observer, cancelled).await?;
-    let told = Told::new(created.name, &created.manifest, Some(created.written));
-    warn_of_missing(&told.missing_partitions);
-    if !told.stale_partitions.is_empty() {
-        let partitions = count(told.stale_partitions.len() as u64, "partition");
+    let summary = BackupSummary::new(created.name, &created.manifest, Some(created.written));
+    warn_of_missing(&summary.missing_partitions);
+    if !summary.stale_partitions.is_empty() {
+        let partitions = count(summary.stale_partitions.len() as u64, "partition");
         output::note(&format!(
             "warning: {partitions} had no leader, so recent writes may be missing"
         ));
     }
     match globals.output {
-        Format::Json => output::json(&told),
+        Format::Json => output::json(&summary),
         Format::Table => output::text(
             &[
-                entry("backup", &told.name),
+                entry("backup", &summary.name),
                 entry(
                     "records",
-                    &format!("{}, {}", told.content.records, bytes(told.content.bytes)),
+                    &format!("{}, {}", summary.content.records, bytes(summary.content.bytes)),
                 ),
                 entry("written", &bytes(created.written)),
-                entry("read", &format!("{} to {}", utc(told.began_ms), utc(told.ended_ms))),
+                entry("read", &format!("{} to {}", utc(summary.began_ms), utc(summary.ended_ms))),
             ]
             .concat(),
         ),
@@ -203,7 +204,7 @@ async fn make(globals: &Globals, args: CreateArgs) -> Result<(), Failure> {
 
 #[derive(Debug, Serialize)]
 struct Listed {
-    backups: Vec<Told>,
+    backups: Vec<BackupSummary>,
     damaged: Vec<Damaged>,
     unfinished: Vec<LockInfo>,
 }
@@ -228,7 +229,7 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
             Ok(Manifest { content, .. }) => (content.records.to_string(), bytes(content.bytes)),
             Err(_) => Default::default(),
         };
-        let in_words = match (&state, &loaded) {
+        let description = match (&state, &loaded) {
             (None, Ok(manifest)) if !manifest.missing_partitions.is_empty() => {
                 output::alarming("partial")
             }
@@ -237,9 +238,9 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
             // The reason is too long for the table; `verify` prints it.
             (Some(_), Err(_)) => output::alarming("unreadable"),
         };
-        rows.push(vec![Cell::new(&name), in_words, Cell::new(records), Cell::new(size)]);
+        rows.push(vec![Cell::new(&name), description, Cell::new(records), Cell::new(size)]);
         if let Ok(manifest) = &loaded {
-            listed.backups.push(Told::new(name.clone(), manifest, None));
+            listed.backups.push(BackupSummary::new(name.clone(), manifest, None));
         }
         listed.damaged.extend(state.map(|reason| Damaged { name, reason }));
     }
@@ -251,22 +252,22 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
         true => output::note(&format!("no backups found in {target}")),
         false => output::text(&globals.table(&["backup", "state", "records", "bytes"], rows))?,
     }
-    listed.unfinished.iter().for_each(tell_unfinished);
+    listed.unfinished.iter().for_each(report_unfinished);
     Ok(())
 }
 
 /// Reports a lock whose holder is still running or was killed. Unfinished work cannot be restored.
-fn tell_unfinished(lock: &LockInfo) {
+fn report_unfinished(lock: &LockInfo) {
     let (what, began, seen) = (lock.work.describe(), utc(lock.began_ms), utc(lock.seen_ms));
     output::note(&format!("unfinished: {what} since {began}, last active at {seen}"));
 }
 
-async fn check(globals: &Globals, target: &Target, name: Option<String>) -> Result<(), Failure> {
+async fn verify(globals: &Globals, target: &Target, name: Option<String>) -> Result<(), Failure> {
     let names = match name {
         Some(name) => vec![name],
         None => archive::names(target).await?,
     };
-    archive::unfinished(target).await?.iter().for_each(tell_unfinished);
+    archive::unfinished(target).await?.iter().for_each(report_unfinished);
     if names.is_empty() {
         let message = format!("no backups found in {target}");
         let hint = format!("kvctl backup create {target}");
@@ -303,7 +304,7 @@ async fn check(globals: &Globals, target: &Target, name: Option<String>) -> Resu
     ))
 }
 
-async fn delete_old(globals: &Globals, args: PruneArgs) -> Result<(), Failure> {
+async fn prune(globals: &Globals, args: PruneArgs) -> Result<(), Failure> {
     let target = Target::open(&args.target)?;
     let PruneArgs { keep_last: last, keep_daily: daily, keep_weekly: weekly, .. } = args;
     let retention = Retention { last, daily, weekly };
@@ -326,11 +327,11 @@ async fn delete_old(globals: &Globals, args: PruneArgs) -> Result<(), Failure> {
     }
     match globals.output {
         Format::Json => output::json(&pruned),
-        Format::Table => output::text(&in_words(&pruned)),
+        Format::Table => output::text(&description(&pruned)),
     }
 }
 
-fn in_words(pruned: &Pruned) -> String {
+fn description(pruned: &Pruned) -> String {
     let list = |names: &[String]| match names.is_empty() {
         true => "none".to_owned(),
         false => names.join(" "),

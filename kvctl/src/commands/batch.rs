@@ -28,7 +28,7 @@ pub struct Args {
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let mut operations = Operations::check(&args.file, args.atomic)?;
     let client = globals.client();
-    let mut counts = Counts { of: operations.count, ..Counts::default() };
+    let mut counts = Counts { total: operations.count, ..Counts::default() };
     let mut printer = Printer::new(globals.output);
     let sent = loop {
         let ops = match operations.next_batch() {
@@ -38,11 +38,11 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         let reads: Vec<bool> = ops.iter().map(|op| op.op == OpKind::Get).collect();
         let results = match client.batch(&BatchRequest { ops, atomic: operations.is_atomic }).await
         {
-            Ok(answer) => answer.results,
-            Err(error) => break Err(after(counts.answered, error.into())),
+            Ok(response) => response.results,
+            Err(error) => break Err(with_progress(counts.completed, error.into())),
         };
         printer.print(&results);
-        counts.note(&results, &reads);
+        counts.record(&results, &reads);
         if may_be_overtaken(&results, &reads) {
             break Ok(());
         }
@@ -86,23 +86,24 @@ impl Printer {
 
 /// Returns whether a write failed with a 5xx status: it may still take effect, or was skipped after a write that may. Later operations must not overtake it.
 fn may_be_overtaken(results: &[OpResult], reads: &[bool]) -> bool {
-    let is_open = |result: &OpResult| result.problem.as_ref().is_some_and(|it| it.status >= 500);
-    results.iter().zip(reads).any(|(result, is_read)| !is_read && is_open(result))
+    let is_in_doubt =
+        |result: &OpResult| result.problem.as_ref().is_some_and(|it| it.status >= 500);
+    results.iter().zip(reads).any(|(result, is_read)| !is_read && is_in_doubt(result))
 }
 
 /// Counts of operations by outcome.
 #[derive(Debug, Default)]
 struct Counts {
-    of: usize,
-    answered: usize,
+    total: usize,
+    completed: usize,
     failed: usize,
     unknown: usize,
 }
 
 impl Counts {
     /// Counts a batch of results. Reading an absent key is not a failure.
-    fn note(&mut self, results: &[OpResult], reads: &[bool]) {
-        self.answered += results.len();
+    fn record(&mut self, results: &[OpResult], reads: &[bool]) {
+        self.completed += results.len();
         for (result, is_read) in results.iter().zip(reads) {
             match result.problem.as_ref().map(|problem| problem.code) {
                 None => {}
@@ -115,8 +116,8 @@ impl Counts {
 
     /// Fails unless all operations took effect.
     fn verdict(&self) -> Result<(), Failure> {
-        let of = self.of;
-        let rest = match of.saturating_sub(self.answered) {
+        let of = self.total;
+        let rest = match of.saturating_sub(self.completed) {
             0 => String::new(),
             rest => format!("; the last {rest} were not sent"),
         };
@@ -138,17 +139,17 @@ impl Counts {
 
 /// Formats a result as its status, followed by the value read or the error.
 fn line(result: &OpResult) -> String {
-    let (mark, said) = match (&result.problem, &result.value, &result.value_b64) {
+    let (mark, detail) = match (&result.problem, &result.value, &result.value_b64) {
         (Some(problem), _, _) => ("", &problem.detail),
         (None, Some(value), _) => ("", value),
         (None, None, Some(value)) => (" (base64)", value),
         (None, None, None) => return format!("{}\n", result.status),
     };
-    format!("{}{mark} {}\n", result.status, said.replace('\n', "\\n"))
+    format!("{}{mark} {}\n", result.status, detail.replace('\n', "\\n"))
 }
 
 /// Adds the number of executed operations to a failure.
-fn after(done: usize, failure: Failure) -> Failure {
+fn with_progress(done: usize, failure: Failure) -> Failure {
     match done {
         0 => failure,
         done => {
@@ -165,13 +166,13 @@ mod tests {
     use super::*;
 
     fn verdict(results: &[OpResult], reads: &[bool]) -> Result<(), Failure> {
-        let mut counts = Counts { of: reads.len(), ..Counts::default() };
-        counts.note(results, reads);
+        let mut counts = Counts { total: reads.len(), ..Counts::default() };
+        counts.record(results, reads);
         counts.verdict()
     }
 
     #[test]
-    fn an_absent_key_is_an_answer_to_a_read_and_a_failure_of_a_write() {
+    fn an_absent_key_fails_a_write_but_not_a_read() {
         let problem = Some(Problem::new(ProblemCode::NotFound, "absent"));
         let results = [OpResult { problem, ..OpResult::default() }];
         assert!(verdict(&results, &[true]).is_ok());

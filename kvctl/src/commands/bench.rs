@@ -7,7 +7,7 @@ use std::time::Duration;
 use comfy_table::Cell;
 use kvapi::{Consistency, VALUE_BYTES_MAX_CAP};
 use loadgen::{
-    Distribution, Intensity, Plan, PlanOptions, Report, RingkvClient, Route, Routing, Schedule,
+    Distribution, Plan, PlanOptions, Report, RingkvClient, Route, Routing, RunOptions, Schedule,
     Target,
 };
 use serde_json::json;
@@ -89,7 +89,7 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if args.key_prefix.len() > 1024 {
         return Err(Failure::usage("--prefix is too long: the maximum is 1024 bytes"));
     }
-    let is_ended = end_on_interrupt()?;
+    let is_ended = stop_on_interrupt()?;
     let routing = match args.route {
         RouteArg::Ring => Routing::by_ring(globals.client(), note)?,
         RouteArg::Any => Routing::by_endpoint(&globals.client()),
@@ -97,12 +97,12 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let target = Arc::new(target_of(globals, &args, routing.route.clone()));
     let plan = Arc::new(plan_of(&args));
     let client = |number| RingkvClient::new(Arc::clone(&target), Arc::clone(&plan), number);
-    let intensity = intensity_of(&args, Arc::clone(&is_ended));
+    let options = run_options(&args, Arc::clone(&is_ended));
     let preloaded = match args.preload {
         false => None,
         true => {
             note(&format!("writing {} keys", args.keys));
-            let report = loadgen::run_ringkv(&plan, Schedule::Preload, &intensity, &client)?;
+            let report = loadgen::run_ringkv(&plan, Schedule::Preload, &options, &client)?;
             if is_ended.load(Ordering::Relaxed) {
                 return Err(Failure::interrupted("the preload is incomplete"));
             }
@@ -119,7 +119,7 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Some(rate) => Schedule::Open(rate, args.duration),
     };
     let progress = Progress::lasting(args.duration, "s measured");
-    let report = loadgen::run_ringkv(&plan, schedule, &intensity, &client);
+    let report = loadgen::run_ringkv(&plan, schedule, &options, &client);
     progress.end();
     let report = report?;
     drop(routing);
@@ -132,7 +132,7 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
 }
 
 /// Returns a flag that the first interrupt sets. A second interrupt exits the process.
-fn end_on_interrupt() -> Result<Arc<AtomicBool>, Failure> {
+fn stop_on_interrupt() -> Result<Arc<AtomicBool>, Failure> {
     let failed = |error| Failure::new(Exit::CheckFailed, format!("cannot start: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed)?;
@@ -177,13 +177,13 @@ fn target_of(globals: &Globals, args: &Args, route: Route) -> Target {
     }
 }
 
-fn intensity_of(args: &Args, is_ended: Arc<AtomicBool>) -> Intensity {
+fn run_options(args: &Args, should_stop: Arc<AtomicBool>) -> RunOptions {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    Intensity {
+    RunOptions {
         connections: usize::from(args.connections),
         threads: args.threads.map_or(cores.min(2), usize::from),
-        slot: None,
-        is_ended,
+        slot_width: None,
+        should_stop,
     }
 }
 

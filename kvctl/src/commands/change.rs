@@ -11,7 +11,7 @@ use kvapi::{Client, ClientError, NodeStatus};
 use placement::NodeName;
 use serde_json::json;
 
-use crate::commands::plan::{self, Following, MOVES_DATA, Overrides};
+use crate::commands::plan::{self, FollowMode, MOVES_DATA, Overrides};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::Interrupts;
@@ -23,7 +23,7 @@ const REGISTRATION_POLL: Duration = Duration::from_millis(250);
 
 /// Options for applying a change immediately instead of only staging it.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub struct When {
+pub struct ApplyArgs {
     /// Apply the change immediately, after confirmation, and wait until the new ring is in use.
     #[arg(long)]
     now: bool,
@@ -41,7 +41,7 @@ pub struct When {
 pub async fn stage(
     globals: &Globals,
     changes: Vec<ChangeRequest>,
-    when: When,
+    when: ApplyArgs,
 ) -> Result<(), Failure> {
     when.check()?;
     let count = changes.len();
@@ -49,7 +49,7 @@ pub async fn stage(
     proceed(globals, &draft, count, when).await
 }
 
-impl When {
+impl ApplyArgs {
     /// Fails if `--now` needs a confirmation that cannot be given. Call this before staging anything.
     pub fn check(&self) -> Result<(), Failure> {
         if self.now { output::require_confirmable(MOVES_DATA, self.yes) } else { Ok(()) }
@@ -87,7 +87,7 @@ impl When {
     }
 
     /// Returns these options with `--wait` implied by `--now`.
-    pub fn to_the_end(self) -> Self {
+    pub fn with_wait(self) -> Self {
         Self { wait: self.now, ..self }
     }
 }
@@ -96,7 +96,7 @@ impl When {
 pub async fn request(
     globals: &Globals,
     changes: Vec<ChangeRequest>,
-    when: When,
+    when: ApplyArgs,
 ) -> Result<Result<DraftAnswer, ClientError>, Failure> {
     let client = globals.client();
     if when.now {
@@ -131,7 +131,7 @@ pub async fn proceed(
     globals: &Globals,
     draft: &DraftAnswer,
     count: usize,
-    when: When,
+    when: ApplyArgs,
 ) -> Result<(), Failure> {
     if when.now {
         return apply_now(globals, draft, count, when).await;
@@ -153,7 +153,7 @@ async fn apply_now(
     globals: &Globals,
     draft: &DraftAnswer,
     count: usize,
-    when: When,
+    when: ApplyArgs,
 ) -> Result<(), Failure> {
     let mut interrupts = Interrupts::listen()?;
     // The cluster stages changes for evicted nodes automatically.
@@ -172,7 +172,7 @@ async fn apply_now(
     };
     match started {
         Ok(started) => {
-            let following = Following { follow: true, wait: when.wait };
+            let following = FollowMode { follow: true, wait: when.wait };
             plan::proceed(globals, &started, following, &mut interrupts).await
         }
         Err(failure) => Err(unstage(&globals.client(), draft, failure).await),

@@ -27,8 +27,8 @@ const DISK_FREE_PERCENT_MIN: u64 = 10;
 /// Maximum number of partitions listed in one message.
 const PARTITIONS_NAMED_MAX: usize = 8;
 /// Maximum number of status polls. Elections and epoch changes finish within a second or two.
-const LOOKS_MAX: usize = 6;
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(500);
+const POLLS_MAX: usize = 6;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -52,7 +52,7 @@ struct Line {
 pub async fn run(globals: &Globals) -> Result<(), Failure> {
     let client = globals.client();
     let status = settled_status(&client).await?;
-    let told: Migrations = client.ask(MIGRATIONS_PATH).await?;
+    let migrations: Migrations = client.ask(MIGRATIONS_PATH).await?;
     let ring: RingDocument = client.ring().await?;
     let ring = Ring::new(Arc::new(ring.snapshot));
     let lines = [
@@ -60,11 +60,11 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
         membership(&status),
         nodes(&status),
         epochs(&status),
-        replicas(&status, &ring, &told),
-        old_copies(&status, &ring, &told),
+        replicas(&status, &ring, &migrations),
+        old_replicas(&status, &ring, &migrations),
         zones(&status, &ring),
-        plans(&status, &told),
-        digests(&told),
+        plans(&status, &migrations),
+        digests(&migrations),
         disks(&status),
         timing::timeouts(&status),
         timing::clocks(&status),
@@ -100,32 +100,37 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
 
 /// Polls the cluster status until no election or epoch change is in progress, at most `POLLS_MAX` times.
 async fn settled_status(client: &Client) -> Result<ClusterStatus, Failure> {
-    let mut looks = 1;
+    let mut polls = 1;
     loop {
         let status = client.status_with_replicas().await?;
-        let is_passing = status.availability.partitions_electing > 0 || !behind(&status).is_empty();
-        if !is_passing || looks == LOOKS_MAX {
+        let is_transient =
+            status.availability.partitions_electing > 0 || !behind(&status).is_empty();
+        if !is_transient || polls == POLLS_MAX {
             return Ok(status);
         }
-        looks += 1;
-        tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+        polls += 1;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 impl Line {
     /// Builds a line with the worst verdict of `findings`, or a pass with `pass_detail` if there are no findings.
-    fn new(check: &'static str, complaints: &[(Verdict, String)], fine: impl Into<String>) -> Self {
-        let verdict = complaints.iter().map(|(verdict, _)| *verdict).max();
-        let details: Vec<&str> = complaints.iter().map(|(_, detail)| detail.as_str()).collect();
+    fn new(
+        check: &'static str,
+        findings: &[(Verdict, String)],
+        pass_detail: impl Into<String>,
+    ) -> Self {
+        let verdict = findings.iter().map(|(verdict, _)| *verdict).max();
+        let details: Vec<&str> = findings.iter().map(|(_, detail)| detail.as_str()).collect();
         match verdict {
-            None => Self { verdict: Verdict::Pass, check, detail: fine.into() },
+            None => Self { verdict: Verdict::Pass, check, detail: pass_detail.into() },
             Some(verdict) => Self { verdict, check, detail: details.join("; ") },
         }
     }
 }
 
 /// Returns the nodes that responded, with their reports.
-fn answers(status: &ClusterStatus) -> impl Iterator<Item = (&NodeStatus, &NodeInfo)> {
+fn node_reports(status: &ClusterStatus) -> impl Iterator<Item = (&NodeStatus, &NodeInfo)> {
     status.nodes.iter().filter_map(|node| Some((node, node.info.as_ref()?)))
 }
 
@@ -139,30 +144,30 @@ fn partitions(status: &ClusterStatus) -> Line {
         let more = if stuck.len() > first.len() { ", ..." } else { "" };
         text.push_str(&format!("; partitions without a majority: {}{more}", first.join(", ")));
     }
-    let mut complaints = if lost == 0 { vec![] } else { vec![(Verdict::Fail, text)] };
+    let mut findings = if lost == 0 { vec![] } else { vec![(Verdict::Fail, text)] };
     let members = status.nodes.iter().filter(|node| node.replicas > 0).count();
-    let stored = answers(status).fold(0, |sum, (_, info)| info.data_bytes.saturating_add(sum));
+    let stored = node_reports(status).fold(0, |sum, (_, info)| info.data_bytes.saturating_add(sum));
     let replicas = members.min(status.replication_factor.into()).max(1) as u64;
-    complaints
+    findings
         .extend(capacity::outgrown(all, members, stored / replicas).map(|it| (Verdict::Warn, it)));
-    Line::new("partitions", &complaints, format!("all {all} have a leader"))
+    Line::new("partitions", &findings, format!("all {all} have a leader"))
 }
 
 /// Checks that group 0 has a quorum.
 fn membership(status: &ClusterStatus) -> Line {
     let voters = &status.group0.voters;
-    let is_up = |name: &&NodeName| answers(status).any(|(node, _)| node.name == **name);
+    let is_up = |name: &&NodeName| node_reports(status).any(|(node, _)| node.name == **name);
     let (up, all) = (voters.iter().filter(is_up).count(), voters.len());
-    let complaint = format!("changes are blocked: {} of {all} voters are down", all - up);
-    let complaints = match status.availability.can_change_membership {
+    let finding = format!("changes are blocked: {} of {all} voters are down", all - up);
+    let findings = match status.availability.can_change_membership {
         true => vec![],
-        false => vec![(Verdict::Fail, complaint)],
+        false => vec![(Verdict::Fail, finding)],
     };
-    Line::new("membership", &complaints, "accepts changes")
+    Line::new("membership", &findings, "accepts changes")
 }
 
 fn nodes(status: &ClusterStatus) -> Line {
-    let mut complaints = Vec::new();
+    let mut findings = Vec::new();
     // Ignore evicted nodes, which stay listed until their plan removes them.
     let nodes = status.nodes.iter().filter(|node| node.state != NodeState::Removed);
     for node in nodes.clone() {
@@ -170,43 +175,43 @@ fn nodes(status: &ClusterStatus) -> Line {
         // A down node is only a warning if it is already leaving or holds no data.
         match (&node.info, node.health) {
             (None, _) if node.state == NodeState::Draining => {
-                complaints.push((
+                findings.push((
                     Verdict::Warn,
                     format!("{name} is down, and is being removed or replaced"),
                 ));
             }
             (None, _) if node.stage == NodeStage::Replacement => {
                 let detail = format!("the replacement for {name} is down");
-                complaints.push((Verdict::Warn, detail));
+                findings.push((Verdict::Warn, detail));
             }
             // The node has just registered and has not been contacted yet.
             (None, Health::Up) if node.stage != NodeStage::Member => {}
             (None, _) if node.stage != NodeStage::Member => {
-                complaints.push((Verdict::Warn, format!("{name} is down and has not joined yet")));
+                findings.push((Verdict::Warn, format!("{name} is down and has not joined yet")));
             }
-            (None, _) => complaints.push((Verdict::Fail, format!("{name} is down"))),
+            (None, _) => findings.push((Verdict::Fail, format!("{name} is down"))),
             (Some(_), Health::Suspect | Health::Down)
                 if status.availability.can_change_membership =>
             {
-                complaints.push((Verdict::Warn, format!("{name} is missing heartbeats")));
+                findings.push((Verdict::Warn, format!("{name} is missing heartbeats")));
             }
             (Some(_), Health::Up | Health::Suspect | Health::Down) => {}
         }
-        let is_meant = node.stage != NodeStage::Replacement;
-        if is_meant && status.maintenance.contains(&node.name) {
-            complaints.push((Verdict::Warn, format!("{name} is in maintenance")));
+        let maintenance_applies = node.stage != NodeStage::Replacement;
+        if maintenance_applies && status.maintenance.contains(&node.name) {
+            findings.push((Verdict::Warn, format!("{name} is in maintenance")));
         }
     }
-    let fine = match nodes.count() {
+    let pass_detail = match nodes.count() {
         1 => "the only node is up".to_owned(),
         count => format!("all {count} are up"),
     };
-    Line::new("nodes", &complaints, fine)
+    Line::new("nodes", &findings, pass_detail)
 }
 
 /// Describes each node that has not adopted the current epoch.
 fn behind(status: &ClusterStatus) -> Vec<String> {
-    let behind = answers(status).filter(|(_, info)| info.epoch != status.epoch);
+    let behind = node_reports(status).filter(|(_, info)| info.epoch != status.epoch);
     behind.map(|(node, info)| format!("{} is at epoch {}", node.name, info.epoch)).collect()
 }
 
@@ -217,8 +222,8 @@ fn epochs(status: &ClusterStatus) -> Line {
         true => "all nodes",
         false => "all nodes that are up",
     };
-    let fine = format!("{all} have adopted epoch {}", status.epoch);
-    Line::new("epochs", &behind.collect::<Vec<_>>(), fine)
+    let pass_detail = format!("{all} have adopted epoch {}", status.epoch);
+    Line::new("epochs", &behind.collect::<Vec<_>>(), pass_detail)
 }
 
 /// Returns the partitions that the ring assigns to a node.
@@ -228,13 +233,13 @@ fn owned(ring: &Ring, node: NodeId) -> BTreeSet<PartitionId> {
 }
 
 /// Returns the partitions of which a node holds a replica. With `voters_only`, learners are excluded.
-fn held(info: &NodeInfo, voting: bool) -> BTreeSet<PartitionId> {
+fn held(info: &NodeInfo, voters_only: bool) -> BTreeSet<PartitionId> {
     let replicas = info.replicas.iter().flatten();
-    let counts = replicas.filter(|it| !voting || it.role != ReplicaRole::Learner);
+    let counts = replicas.filter(|it| !voters_only || it.role != ReplicaRole::Learner);
     counts.map(|it| it.partition).collect()
 }
 
-fn named(partitions: &[PartitionId]) -> String {
+fn format_partitions(partitions: &[PartitionId]) -> String {
     let names = partitions.iter().take(PARTITIONS_NAMED_MAX).map(ToString::to_string);
     let more = if partitions.len() > PARTITIONS_NAMED_MAX { ", ..." } else { "" };
     format!("{}{more}", names.collect::<Vec<_>>().join(", "))
@@ -248,38 +253,39 @@ fn is_open(plan: &PlanRecord) -> bool {
 }
 
 /// Checks that every responding node is a voter in all partitions that it owns. Under-replication caused by down nodes is only a warning, because the `nodes` check fails for them.
-fn replicas(status: &ClusterStatus, ring: &Ring, told: &Migrations) -> Line {
+fn replicas(status: &ClusterStatus, ring: &Ring, migrations: &Migrations) -> Line {
     // While a plan swaps voters, owners and voters may differ.
-    let verdict = if told.plans.iter().any(is_open) { Verdict::Pass } else { Verdict::Fail };
-    let mut complaints = Vec::new();
-    for (node, info) in answers(status) {
+    let verdict = if migrations.plans.iter().any(is_open) { Verdict::Pass } else { Verdict::Fail };
+    let mut findings = Vec::new();
+    for (node, info) in node_reports(status) {
         let held = held(info, true);
         let missing: Vec<_> = owned(ring, node.id).difference(&held).copied().collect();
         if !missing.is_empty() {
             let (name, count) = (&node.name, missing.len());
             let detail = format!("{name} is not a voter in {count} of its partitions");
-            complaints.push((verdict, format!("{detail} ({})", named(&missing))));
+            findings.push((verdict, format!("{detail} ({})", format_partitions(&missing))));
         }
     }
-    let copies = ring.owners_per_partition();
+    let replica_count = ring.owners_per_partition();
     let under_replicated = status.availability.partitions_under_replicated;
-    if copies < usize::from(status.replication_factor) {
+    if replica_count < usize::from(status.replication_factor) {
         let wanted = status.replication_factor;
-        complaints.push((Verdict::Warn, format!("{copies} of {wanted} replicas: too few nodes")));
-    } else if complaints.iter().all(|(it, _)| *it == Verdict::Pass) && under_replicated > 0 {
+        findings
+            .push((Verdict::Warn, format!("{replica_count} of {wanted} replicas: too few nodes")));
+    } else if findings.iter().all(|(it, _)| *it == Verdict::Pass) && under_replicated > 0 {
         let detail = format!("{under_replicated} partitions are under-replicated");
-        complaints.push((Verdict::Warn, format!("{detail}{}", catching_up(status))));
+        findings.push((Verdict::Warn, format!("{detail}{}", catching_up(status))));
     }
     Line::new(
         "copies",
-        &complaints,
-        format!("{copies} per partition, placed according to the ring"),
+        &findings,
+        format!("{replica_count} per partition, placed according to the ring"),
     )
 }
 
 /// Returns the partitions that a plan is transferring to a node that does not own them yet.
-fn coming(told: &Migrations, node: &NodeStatus) -> BTreeSet<PartitionId> {
-    let moving = told.plans.iter().filter(|plan| plan.phase == PlanPhase::Moving);
+fn incoming(migrations: &Migrations, node: &NodeStatus) -> BTreeSet<PartitionId> {
+    let moving = migrations.plans.iter().filter(|plan| plan.phase == PlanPhase::Moving);
     // A plan distinguishes a replacement from the dead node of the same name by a suffix: `n4 (new)`.
     let is_here = |gain: &String| gain.strip_suffix(" (new)").unwrap_or(gain) == node.name.as_str();
     let moves = moving.flat_map(|plan| &plan.moves);
@@ -287,83 +293,86 @@ fn coming(told: &Migrations, node: &NodeStatus) -> BTreeSet<PartitionId> {
 }
 
 /// Checks that no node holds a replica that it does not own, unless a plan is in progress.
-fn old_copies(status: &ClusterStatus, ring: &Ring, told: &Migrations) -> Line {
-    let is_settled = !told.plans.iter().any(is_open);
-    let mut complaints = Vec::new();
+fn old_replicas(status: &ClusterStatus, ring: &Ring, migrations: &Migrations) -> Line {
+    let is_settled = !migrations.plans.iter().any(is_open);
+    let mut findings = Vec::new();
     let (mut old, mut new) = (0, 0);
-    for (node, info) in answers(status) {
+    for (node, info) in node_reports(status) {
         let owned = owned(ring, node.id);
-        let coming = coming(told, node);
+        let incoming = incoming(migrations, node);
         let extra: Vec<_> = held(info, false).difference(&owned).copied().collect();
-        let arrives = extra.iter().filter(|partition| coming.contains(partition)).count();
-        new += arrives;
-        old += extra.len() - arrives;
+        let arriving = extra.iter().filter(|partition| incoming.contains(partition)).count();
+        new += arriving;
+        old += extra.len() - arriving;
         if !extra.is_empty() && is_settled {
             let (name, count) = (&node.name, extra.len());
-            let detail = format!("{name} has {count} that no plan needs ({})", named(&extra));
-            complaints.push((Verdict::Fail, detail));
+            let detail =
+                format!("{name} has {count} that no plan needs ({})", format_partitions(&extra));
+            findings.push((Verdict::Fail, detail));
         }
     }
-    let fine = match (old, new) {
-        (0, 0) => format!("none{}", on_those_that_answer(status)),
+    let pass_detail = match (old, new) {
+        (0, 0) => format!("none{}", responded_suffix(status)),
         (0, new) => format!("none; new replicas in progress: {new}"),
         (old, _) => format!("{old}, kept until the grace period ends"),
     };
-    Line::new("old copies", &complaints, fine)
+    Line::new("old copies", &findings, pass_detail)
 }
 
 fn zones(status: &ClusterStatus, ring: &Ring) -> Line {
     let redundancy = &status.redundancy;
-    let (achieved, copies) = (redundancy.zones_achieved_min, status.replication_factor);
+    let (achieved, replica_count) = (redundancy.zones_achieved_min, status.replication_factor);
     let detail = match ring.owners_per_partition() {
         1 => "one replica per partition, in one zone".to_owned(),
-        copies => format!("{copies} replicas per partition, in {}", zones_achieved(redundancy)),
+        replica_count => {
+            format!("{replica_count} replicas per partition, in {}", zones_achieved(redundancy))
+        }
     };
-    let complaint = match achieved {
+    let finding = match achieved {
         _ if achieved < redundancy.zones_possible => Some(Verdict::Fail),
-        _ if achieved < u32::from(copies) => Some(Verdict::Warn),
+        _ if achieved < u32::from(replica_count) => Some(Verdict::Warn),
         _ => None,
     };
-    let complaints: Vec<_> = complaint.into_iter().map(|it| (it, detail.clone())).collect();
-    Line::new("zones", &complaints, detail)
+    let findings: Vec<_> = finding.into_iter().map(|it| (it, detail.clone())).collect();
+    Line::new("zones", &findings, detail)
 }
 
 /// Checks that no plan is stuck. A running plan or a grace period passes. A paused plan is a warning, or a failure while partitions are under-replicated.
-fn plans(status: &ClusterStatus, told: &Migrations) -> Line {
+fn plans(status: &ClusterStatus, migrations: &Migrations) -> Line {
     let paused = match status.availability.partitions_under_replicated {
         0 => Verdict::Warn,
         _ => Verdict::Fail,
     };
-    let mut complaints = Vec::new();
-    let mut under_way = Vec::new();
-    for plan in told.plans.iter().filter(|plan| is_open(plan)) {
+    let mut findings = Vec::new();
+    let mut in_progress = Vec::new();
+    for plan in migrations.plans.iter().filter(|plan| is_open(plan)) {
         let id = plan.id;
         let blocked = plan.moves.iter().filter(|moved| moved.stage == MoveStage::Blocked);
         let blocked: Vec<_> = blocked.map(|moved| moved.step).collect();
         // Once the new owner serves, a blocked move only delays deleting the old replica. That is harmless during the grace period.
         let in_step = |step| blocked.iter().filter(|it| **it == Some(step)).count();
-        let old_copies = in_step(MoveStage::Retiring);
+        let old_replicas = in_step(MoveStage::Retiring);
         let kept = in_step(MoveStage::Serving);
-        let blocked = blocked.len() - old_copies - kept;
-        if old_copies > 0 {
+        let blocked = blocked.len() - old_replicas - kept;
+        if old_replicas > 0 {
             let detail = format!(
-                "plan {id} cannot delete its old replicas yet ({old_copies}): `kvctl migrate why`"
+                "plan {id} cannot delete its old replicas yet ({old_replicas}): `kvctl migrate why`"
             );
-            complaints.push((Verdict::Warn, detail));
+            findings.push((Verdict::Warn, detail));
         }
         if blocked > 0 {
             let detail = format!("{blocked} moves of plan {id} are blocked: `kvctl migrate why`");
-            complaints.push((Verdict::Fail, detail));
+            findings.push((Verdict::Fail, detail));
         } else if plan.paused && plan.phase != PlanPhase::Aborted {
             let detail = format!("plan {id} is paused: `kvctl migrate resume`");
-            complaints.push((paused, detail));
+            findings.push((paused, detail));
         } else if plan.phase == PlanPhase::Moving && plan.copies_paused {
             let detail = format!(
                 "transfers of plan {id} are paused: `kvctl migrate throttle --bytes-per-second 1GiB`"
             );
-            complaints.push((paused, detail));
+            findings.push((paused, detail));
         }
-        under_way.push(match (plan.phase, plan.grace_ends_at) {
+        in_progress.push(match (plan.phase, plan.grace_ends_at) {
             (PlanPhase::Moving, _) => format!("plan {id} is transferring data"),
             (PlanPhase::Published, Some(_)) if kept > 0 => format!(
                 "plan {id} is in effect, but cannot delete its old replicas yet ({kept}): `kvctl migrate why`"
@@ -379,11 +388,11 @@ fn plans(status: &ClusterStatus, told: &Migrations) -> Line {
             }
         });
     }
-    let fine = match under_way.is_empty() {
+    let pass_detail = match in_progress.is_empty() {
         true => "none in progress".to_owned(),
-        false => under_way.join("; "),
+        false => in_progress.join("; "),
     };
-    Line::new("plans", &complaints, fine)
+    Line::new("plans", &findings, pass_detail)
 }
 
 /// Counts the moves whose replicas were compared after the voter swap, or were not, according to `is_compared`.
@@ -391,81 +400,83 @@ fn compared_after(plan: &PlanRecord, is_compared: bool) -> u64 {
     plan.moves.iter().filter(|moved| moved.after_swap.is_some() == is_compared).count() as u64
 }
 
-fn digests(told: &Migrations) -> Line {
-    let mut complaints = Vec::new();
-    let (mut compared, mut left) = (0_u64, 0_u64);
+fn digests(migrations: &Migrations) -> Line {
+    let mut findings = Vec::new();
+    let (mut compared, mut pending) = (0_u64, 0_u64);
     // Plans are listed newest first. If a later plan took a move's old replica back, the move ends without a comparison, and the later plan covers the partition.
-    let mut spoken_for = BTreeSet::new();
-    for plan in &told.plans {
+    let mut covered = BTreeSet::new();
+    for plan in &migrations.plans {
         // An aborted plan keeps the old voters, so it has nothing left to compare.
         if is_open(plan) && plan.phase != PlanPhase::Aborted {
-            left += compared_after(plan, false);
+            pending += compared_after(plan, false);
         }
         compared += compared_after(plan, true);
         for moved in plan.moves.iter().filter(|_| plan.phase == PlanPhase::Finished) {
             let swapped =
                 moved.stage == MoveStage::Done && moved.lose.is_some() && moved.gain.is_some();
-            if swapped && moved.after_swap.is_none() && !spoken_for.contains(&moved.partition) {
+            if swapped && moved.after_swap.is_none() && !covered.contains(&moved.partition) {
                 let detail = format!(
                     "the checksums of partition {} were not compared after plan {}",
                     moved.partition, plan.id
                 );
-                complaints.push((Verdict::Fail, detail));
+                findings.push((Verdict::Fail, detail));
             }
         }
-        spoken_for.extend(plan.moves.iter().map(|it| it.partition));
+        covered.extend(plan.moves.iter().map(|it| it.partition));
     }
-    let fine = match (compared, left) {
+    let pass_detail = match (compared, pending) {
         (0, 0) => "no replicas have moved yet".to_owned(),
         (compared, 0) => format!("checksums match for {}", count(compared, "moved replica")),
-        (0, left) => format!("checksums are not compared yet for {}", count(left, "moved replica")),
-        (compared, left) => format!(
-            "checksums match for {}; {left} not compared yet",
+        (0, pending) => {
+            format!("checksums are not compared yet for {}", count(pending, "moved replica"))
+        }
+        (compared, pending) => format!(
+            "checksums match for {}; {pending} not compared yet",
             count(compared, "moved replica")
         ),
     };
-    Line::new("digests", &complaints, fine)
+    Line::new("digests", &findings, pass_detail)
 }
 
 fn disks(status: &ClusterStatus) -> Line {
-    let mut complaints = Vec::new();
+    let mut findings = Vec::new();
     let mut least = None;
-    for (node, info) in answers(status) {
+    for (node, info) in node_reports(status) {
         let (name, free) = (&node.name, info.disk_available);
         let percent = free.saturating_mul(100) / info.disk_total.max(1);
         if !info.disk_ok {
-            complaints.push((
+            findings.push((
                 Verdict::Fail,
                 format!("{name} is below its disk reserve: {} free", bytes(free)),
             ));
         } else if info.disk_total > 0 {
             if percent < DISK_FREE_PERCENT_MIN {
                 let detail = format!("{name} has only {} free ({percent}%)", bytes(free));
-                complaints.push((Verdict::Warn, detail));
+                findings.push((Verdict::Warn, detail));
             }
             least = Some(least.unwrap_or(u64::MAX).min(free));
         }
     }
-    let fine = match least {
-        Some(least) => format!("at least {} free{}", bytes(least), on_those_that_answer(status)),
+    let pass_detail = match least {
+        Some(least) => format!("at least {} free{}", bytes(least), responded_suffix(status)),
         None => "unknown".to_owned(),
     };
-    Line::new("disks", &complaints, fine)
+    Line::new("disks", &findings, pass_detail)
 }
 
 /// Returns a suffix with the number of nodes that responded, or an empty string if all did.
-fn on_those_that_answer(status: &ClusterStatus) -> String {
+fn responded_suffix(status: &ClusterStatus) -> String {
     let nodes = status.nodes.iter().filter(|node| node.state != NodeState::Removed);
     match (nodes.clone().filter(|node| node.info.is_some()).count(), nodes.count()) {
-        (heard, all) if heard < all => format!(" ({heard} of {all} nodes responded)"),
+        (responded, all) if responded < all => format!(" ({responded} of {all} nodes responded)"),
         _ => String::new(),
     }
 }
 
 /// Reports the alarms that no other check covers.
 fn alarms(status: &ClusterStatus) -> Line {
-    let is_told = |code: &str| matches!(code, "node-down" | "disk-full");
-    let untold = status.alarms.iter().filter(|alarm| !is_told(&alarm.code));
+    let is_covered = |code: &str| matches!(code, "node-down" | "disk-full");
+    let uncovered = status.alarms.iter().filter(|alarm| !is_covered(&alarm.code));
     // These alarms are not urgent, or the cluster has already handled their cause.
     let can_wait = |code: &str| {
         matches!(
@@ -477,13 +488,13 @@ fn alarms(status: &ClusterStatus) -> Line {
                 | "recovery-ignored"
         )
     };
-    let complaint = |alarm: &Alarm| {
+    let finding = |alarm: &Alarm| {
         let verdict = if can_wait(&alarm.code) { Verdict::Warn } else { Verdict::Fail };
         (verdict, format!("{}: {}", alarm.code, alarm.detail))
     };
-    let complaints: Vec<_> = untold.map(complaint).collect();
-    let fine = if status.alarms.is_empty() { "none" } else { "no other alarms" };
-    Line::new("alarms", &complaints, fine)
+    let findings: Vec<_> = uncovered.map(finding).collect();
+    let pass_detail = if status.alarms.is_empty() { "none" } else { "no other alarms" };
+    Line::new("alarms", &findings, pass_detail)
 }
 
 #[cfg(test)]

@@ -44,8 +44,9 @@ pub async fn run(globals: &Globals, Args { nodes, status }: Args) -> Result<(), 
             failure.with_hint(format!("compaction continues on the nodes; {STATUS_HINT}"))
         })
     };
-    let left = || Failure::interrupted("compaction continues on the nodes").with_hint(STATUS_HINT);
-    let ended = unless_interrupted(work, left).await?;
+    let on_interrupt =
+        || Failure::interrupted("compaction continues on the nodes").with_hint(STATUS_HINT);
+    let ended = unless_interrupted(work, on_interrupt).await?;
     print(globals, &ended)?;
     check_finished(&ended)
 }
@@ -58,7 +59,7 @@ async fn follow(
 ) -> Result<CompactionStatus, Failure> {
     let mut nodes: Vec<_> = started.nodes.into_iter().map(|it| (it, Instant::now())).collect();
     let is_running = |node: &NodeCompaction| node.state == CompactionState::Running;
-    nodes.iter().filter(|(node, _)| !is_running(node)).for_each(|(node, _)| note_end(node));
+    nodes.iter().filter(|(node, _)| !is_running(node)).for_each(|(node, _)| report_end(node));
     let progress = Progress::of_bytes(None, "compacted");
     let mut pause = POLL_PAUSE_FIRST;
     while nodes.iter().any(|(node, _)| is_running(node)) {
@@ -73,14 +74,15 @@ async fn follow(
         tokio::time::sleep(pause).await;
         pause = (2 * pause).min(POLL_PAUSE_MAX);
         let status = client.compaction_status().await?;
-        for (node, heard_at) in nodes.iter_mut().filter(|(node, _)| is_running(node)) {
+        for (node, responded_at) in nodes.iter_mut().filter(|(node, _)| is_running(node)) {
             let latest = latest_of(&node.node, &status);
-            if latest.state == CompactionState::Unreachable && heard_at.elapsed() < silence_max {
+            if latest.state == CompactionState::Unreachable && responded_at.elapsed() < silence_max
+            {
                 continue;
             }
-            (*node, *heard_at) = (latest, Instant::now());
+            (*node, *responded_at) = (latest, Instant::now());
             if !is_running(node) {
-                note_end(node);
+                report_end(node);
             }
         }
     }
@@ -100,7 +102,7 @@ fn latest_of(name: &NodeName, status: &CompactionStatus) -> NodeCompaction {
     }
 }
 
-fn note_end(node: &NodeCompaction) {
+fn report_end(node: &NodeCompaction) {
     let error = node.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
     output::note(&format!("{} {}{error}", node.node, node.state));
 }

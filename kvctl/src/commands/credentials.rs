@@ -21,7 +21,7 @@ enum Command {
     /// Create a CA, an admin token and node certificates for a new cluster.
     Init {
         #[command(flatten)]
-        place: Place,
+        place: DirArg,
         /// A node, as NAME=HOST[:PORT][,HOST...]: its name, its host, its client port if not 7400, and
         /// any other names of the host. Repeat for each node.
         #[arg(long = "node", required = true, value_name = "NAME=HOST")]
@@ -30,7 +30,7 @@ enum Command {
     /// Create credentials for an additional node.
     Add {
         #[command(flatten)]
-        place: Place,
+        place: DirArg,
         /// The node, as NAME=HOST[:PORT][,HOST...].
         #[arg(value_name = "NAME=HOST")]
         node: NodeSpec,
@@ -38,7 +38,7 @@ enum Command {
     /// Renew node certificates, or rotate the CA.
     Renew {
         #[command(flatten)]
-        place: Place,
+        place: DirArg,
         /// Nodes whose certificates to renew [default: all nodes].
         #[arg(value_name = "NAME")]
         names: Vec<NodeName>,
@@ -57,13 +57,13 @@ enum Command {
 
 /// Location of the credentials.
 #[derive(Debug, clap::Args)]
-struct Place {
+struct DirArg {
     /// Credentials directory [default: the value of --credentials, or ./creds].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
 
-impl Place {
+impl DirArg {
     fn path(self, globals: &Globals) -> PathBuf {
         self.dir.or_else(|| globals.credentials.clone()).unwrap_or_else(|| "./creds".into())
     }
@@ -73,14 +73,14 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
     match command {
         Command::Init { place, nodes } => {
             let dir = place.path(globals);
-            let made = Credentials::create(&dir, &nodes)?;
+            let credentials = Credentials::create(&dir, &nodes)?;
             let dir = dir.display();
             note(&format!(
                 "Copy each node's subdirectory of {dir} to that node's server, and start the node with \
                  `--credentials PATH_OF_COPY`. Then run: kvctl --credentials {dir} init\n{dir}/ca.key and \
                  {dir}/admin.token grant full access: do not copy them to the nodes.\nThe cluster's endpoints are:"
             ));
-            print_endpoints(&made)
+            print_endpoints(&credentials)
         }
         Command::Add { place, node } => {
             let credentials = Credentials::at(&place.path(globals));
@@ -95,13 +95,13 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
             let credentials = Credentials::at(&place.path(globals));
             let copy = "copy each directory to its node, which reloads it within ten seconds";
             if new_authority {
-                credentials.add_authority()?;
+                credentials.add_ca()?;
                 note(&format!(
                     "Created a new CA, trusted alongside the old CA. Now {copy}, and give \
                      clients the new ca.crt. Then run: kvctl credentials renew"
                 ));
             } else if retire_authority {
-                credentials.retire_authorities()?;
+                credentials.retire_old_cas()?;
                 note(&format!("Retired the old CAs. To reject their certificates, {copy}."));
             } else {
                 let renewed = credentials.renew(&names)?;

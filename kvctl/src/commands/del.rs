@@ -69,12 +69,12 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
     let key = key_of(args.key.unwrap_or_default(), args.key_base64)?;
     let precondition = args.if_version.unwrap_or_default();
-    let answer = globals.client().delete(&key, precondition).await.map_err(explain)?;
+    let response = globals.client().delete(&key, precondition).await.map_err(explain)?;
     match globals.output {
         Format::Table => Ok(()),
         Format::Json => output::json(&json!({
-            "partition": answer.meta.partition.map(placement::PartitionId::get),
-            "served_by": answer.meta.served_by,
+            "partition": response.meta.partition.map(placement::PartitionId::get),
+            "served_by": response.meta.served_by,
         })),
     }
 }
@@ -89,20 +89,20 @@ async fn delete_many(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Re
     let tally = Tally::default();
     if confirm(globals, &client, &options, is_confirmed).await? {
         let work = async {
-            let progress = Progress::without_end("keys deleted");
+            let progress = Progress::without_total("keys deleted");
             let keys = client.scan(options).try_filter(|found| ready(!is_kept_marker(&found.key)));
             let batches = keys.try_chunks(BATCH_KEYS).map_err(|error| error.1.into());
-            let patience = globals.timeout.max(RETRY_TIMEOUT_MIN);
+            let timeout = globals.timeout.max(RETRY_TIMEOUT_MIN);
             let delete = async |keys| {
-                delete_batch(&client, keys, patience, &tally).await?;
+                delete_batch(&client, keys, timeout, &tally).await?;
                 progress.set(tally.deleted.get());
                 Ok(())
             };
             batches.try_for_each_concurrent(BATCHES_IN_FLIGHT, &delete).await
         };
-        let left = || Failure::interrupted("run the same command again to delete the rest");
-        let ended = unless_interrupted(work, left).await;
-        ended.map_err(|failure| after(tally.deleted.get(), failure))?;
+        let on_interrupt = || Failure::interrupted("run the same command again to delete the rest");
+        let ended = unless_interrupted(work, on_interrupt).await;
+        ended.map_err(|failure| with_progress(tally.deleted.get(), failure))?;
     }
     let (deleted, kept) = (tally.deleted.get(), tally.kept.get());
     match globals.output {
@@ -144,7 +144,7 @@ async fn confirm(
     first.retain(|found| !is_marker(&found.key));
     let more = if next.is_some() { "at least " } else { "" };
     let keys = format!("{more}{}", output::count(first.len() as u64, "key"));
-    let question = if options.prefix.is_empty() {
+    let prompt = if options.prefix.is_empty() {
         let cluster = globals.endpoints.first().map(ToString::to_string).unwrap_or_default();
         format!("This deletes ALL keys in the cluster at {cluster} ({keys}) and cannot be undone.")
     } else if first.is_empty() && next.is_none() {
@@ -152,7 +152,7 @@ async fn confirm(
     } else {
         format!("This deletes {keys} with the prefix `{}`.", printable(&options.prefix))
     };
-    output::confirm(&question, false)?;
+    output::confirm(&prompt, false)?;
     Ok(true)
 }
 
@@ -209,7 +209,7 @@ fn is_temporary(problem: &Problem) -> bool {
 }
 
 /// Adds the number of deleted keys to a failure.
-fn after(deleted: u64, failure: Failure) -> Failure {
+fn with_progress(deleted: u64, failure: Failure) -> Failure {
     let message = format!("stopped after deleting {deleted} keys: {}", failure.message);
     Failure { message, ..failure }
 }

@@ -30,7 +30,7 @@ enum Command {
         /// Name of the node.
         name: String,
         #[command(flatten)]
-        place: Place,
+        place: DirArg,
         /// Path to the kvnode binary [default: next to kvctl, then in PATH].
         #[arg(long, value_name = "PATH")]
         kvnode: Option<PathBuf>,
@@ -40,7 +40,7 @@ enum Command {
         /// Name of the node.
         name: String,
         #[command(flatten)]
-        place: Place,
+        place: DirArg,
     },
     /// Start another node, which registers as a spare.
     Add {
@@ -48,7 +48,7 @@ enum Command {
         #[arg(long)]
         zone: Option<String>,
         #[command(flatten)]
-        place: Place,
+        place: DirArg,
         /// Path to the kvnode binary [default: next to kvctl, then in PATH].
         #[arg(long, value_name = "PATH")]
         kvnode: Option<PathBuf>,
@@ -57,7 +57,7 @@ enum Command {
 
 /// Location of the local cluster.
 #[derive(Debug, clap::Args)]
-struct Place {
+struct DirArg {
     /// Directory of the local cluster.
     #[arg(long, default_value = "./ringkv-dev", value_name = "DIR")]
     dir: PathBuf,
@@ -84,7 +84,7 @@ struct Up {
     #[arg(long)]
     redis: bool,
     #[command(flatten)]
-    place: Place,
+    place: DirArg,
     /// Path to the kvnode binary [default: next to kvctl, then in PATH].
     #[arg(long, value_name = "PATH")]
     kvnode: Option<PathBuf>,
@@ -97,7 +97,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match args.command {
         Command::Up(args) => run_up(globals, args).await,
         Command::Start { name, place, kvnode } => {
-            let program = process::find_program(kvnode.as_deref())?;
+            let binary = process::find_binary(kvnode.as_deref())?;
             let layout = Layout::open(&place.dir)?;
             let manifest = layout.existing_manifest()?;
             let node = manifest.node(&name)?;
@@ -114,10 +114,10 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
                 note(&format!("{name} is already running, pid {pid}"));
                 return print_node(globals.output, &layout, node, u32::try_from(pid).unwrap_or(0));
             }
-            let child = process::start(&layout, &manifest, node, &program).await?;
+            let child = process::start(&layout, &manifest, node, &binary).await?;
             let pid = until_alive(&layout, node, child).await?;
             if !wait::until_up(&layout, node).await && process::find(&layout, &name).is_none() {
-                return Err(process::ended_early(&layout, &name, "shortly after startup"));
+                return Err(process::exited_early(&layout, &name, "shortly after startup"));
             }
             print_node(globals.output, &layout, node, pid)
         }
@@ -136,7 +136,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             }
         }
         Command::Add { zone, place, kvnode } => {
-            let program = process::find_program(kvnode.as_deref())?;
+            let binary = process::find_binary(kvnode.as_deref())?;
             let layout = Layout::open(&place.dir)?;
             let _change = layout.lock_for_change()?;
             let before = layout.existing_manifest()?;
@@ -146,7 +146,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             if let Some(credentials) = layout.credentials() {
                 credentials.set(node.spec()?)?;
             }
-            let started = match process::start(&layout, &manifest, &node, &program).await {
+            let started = match process::start(&layout, &manifest, &node, &binary).await {
                 Ok(child) => until_alive(&layout, &node, child).await,
                 Err(failure) => Err(failure),
             };
@@ -176,12 +176,12 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
 }
 
 async fn run_up(globals: &Globals, args: Up) -> Result<(), Failure> {
-    let program = process::find_program(args.kvnode.as_deref())?;
+    let binary = process::find_binary(args.kvnode.as_deref())?;
     let mut layout = Layout::create(&args.place.dir)?;
-    let _watching = layout.lock_for_up()?;
+    let _up_lock = layout.lock_for_up()?;
     let manifest = match layout.manifest()? {
         Some(mut manifest) => {
-            refuse_other_shape(&manifest, &args)?;
+            reject_other_shape(&manifest, &args)?;
             if args.secure && layout.security().is_none() {
                 let message = format!(
                     "the cluster in {} was created without --secure",
@@ -217,21 +217,21 @@ async fn run_up(globals: &Globals, args: Up) -> Result<(), Failure> {
             manifest
         }
     };
-    up::run(&layout, &manifest, &program, globals.output).await
+    up::run(&layout, &manifest, &binary, globals.output).await
 }
 
 /// Rejects flags that differ from those the cluster was created with. They cannot be changed, and probably mean that `--dir` is wrong.
-fn refuse_other_shape(manifest: &Manifest, args: &Up) -> Result<(), Failure> {
-    let founders = manifest.nodes.iter().filter(|node| node.is_founder).count();
-    let told = |flag, asked: Option<u64>, has: u64| match asked {
-        Some(asked) if asked != has => Some(format!("{flag} {has}, not {asked}")),
+fn reject_other_shape(manifest: &Manifest, args: &Up) -> Result<(), Failure> {
+    let initial_nodes = manifest.nodes.iter().filter(|node| node.is_founder).count();
+    let difference = |flag, requested: Option<u64>, actual: u64| match requested {
+        Some(requested) if requested != actual => Some(format!("{flag} {actual}, not {requested}")),
         Some(_) | None => None,
     };
     let differences = [
-        told("--nodes", args.nodes.map(|nodes| nodes as u64), founders as u64),
-        told("--zones", args.zones.map(|zones| zones as u64), manifest.zones as u64),
-        told("--port", args.port.map(u64::from), u64::from(manifest.port)),
-        told("--partitions", args.partitions.map(u64::from), u64::from(manifest.partitions)),
+        difference("--nodes", args.nodes.map(|nodes| nodes as u64), initial_nodes as u64),
+        difference("--zones", args.zones.map(|zones| zones as u64), manifest.zones as u64),
+        difference("--port", args.port.map(u64::from), u64::from(manifest.port)),
+        difference("--partitions", args.partitions.map(u64::from), u64::from(manifest.partitions)),
     ];
     let differences: Vec<String> = differences.into_iter().flatten().collect();
     if differences.is_empty() {
@@ -249,19 +249,19 @@ async fn until_alive(layout: &Layout, node: &DevNode, mut child: Child) -> Resul
     let ended = async {
         loop {
             match child.try_wait() {
-                Ok(Some(status)) => return process::describe_end(status),
+                Ok(Some(status)) => return process::describe_exit(status),
                 Ok(None) => tokio::time::sleep(std::time::Duration::from_millis(50)).await,
                 Err(error) => return error.to_string(),
             }
         }
     };
     tokio::select! {
-        how = ended => Err(process::ended_early(layout, &node.name, &how)),
+        how = ended => Err(process::exited_early(layout, &node.name, &how)),
         alive = wait::until_ok(layout, node, "/livez", deadline) => match alive {
             Ok(()) => Ok(pid),
-            Err(seen) => {
+            Err(last_error) => {
                 let message =
-                    format!("{} is running but not responding; last error: {seen}", node.name);
+                    format!("{} is running but not responding; last error: {last_error}", node.name);
                 let hint = format!("see {}", layout.log_file(&node.name).display());
                 Err(Failure::new(Exit::Unreachable, message).with_hint(hint))
             }

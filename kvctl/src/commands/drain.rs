@@ -3,7 +3,7 @@
 use kvapi::plans::ChangeRequest;
 use placement::NodeName;
 
-use crate::commands::change::{When, stage};
+use crate::commands::change::{ApplyArgs, stage};
 use crate::exit::Failure;
 use crate::globals::Globals;
 
@@ -14,7 +14,7 @@ pub struct Args {
     #[arg(required = true)]
     nodes: Vec<NodeName>,
     #[command(flatten)]
-    when: When,
+    when: ApplyArgs,
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {

@@ -140,11 +140,11 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         write,
         Some(ring.partition_bits()),
     );
-    let left = || {
+    let on_interrupt = || {
         Failure::interrupted("the export is incomplete")
             .with_hint("run the same command again to resume")
     };
-    let count = unless_interrupted(lines, left).await?.map_err(failed)?;
+    let count = unless_interrupted(lines, on_interrupt).await?.map_err(failed)?;
     file.into_inner()
         .map_err(io::IntoInnerError::into_error)
         .and_then(|file| file.sync_all().and_then(|()| fs::rename(&partial, path)))
@@ -224,16 +224,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_export_goes_on_with_that_of_other_keys_or_another_cluster() {
+    fn an_export_does_not_resume_with_another_prefix_or_cluster() {
         let partial = |ring, prefix: &str| partial_path("export".as_ref(), ring, prefix.as_bytes());
         assert_ne!(partial("a", "{t}/1"), partial("a", "{t}/"));
         assert_ne!(partial("a", ""), partial("b", ""));
     }
 
     #[test]
-    fn an_export_goes_on_after_its_last_whole_line() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("export");
+    fn an_export_resumes_after_its_last_complete_line() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("export");
         assert_eq!(last_key(&path).unwrap(), None);
         let whole = "{\"key\":\"a\",\"value\":\"1\"}\n{\"key_b64\":\"_w\",\"value\":\"2\"}\n";
         fs::write(&path, format!("{whole}{{\"key\":\"c\",\"val")).unwrap();

@@ -24,7 +24,7 @@ pub struct Args {
     #[arg(long, default_value = "linearizable", value_parser = parse_consistency)]
     consistency: Consistency,
     /// Print nothing if the key still has this version; * matches any existing version.
-    #[arg(long, value_name = "VERSION", value_parser = parse_known)]
+    #[arg(long, value_name = "VERSION", value_parser = parse_if_none_match)]
     if_none_match: Option<ReadCondition>,
 }
 
@@ -50,8 +50,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let key = key_of(args.key, args.key_base64)?;
     let condition = args.if_none_match.unwrap_or_default();
     let options = GetOptions { consistency: args.consistency, condition };
-    let answer = globals.client().get(&key, options).await?;
-    match answer {
+    let response = globals.client().get(&key, options).await?;
+    match response {
         GetAnswer::Found(value) => match globals.output {
             Format::Table => {
                 output::raw(&value.bytes)?;
@@ -92,7 +92,7 @@ pub fn parse_consistency(text: &str) -> Result<Consistency, String> {
     Consistency::parse(text).ok_or_else(|| "expected linearizable or stale".to_owned())
 }
 
-fn parse_known(text: &str) -> Result<ReadCondition, String> {
+fn parse_if_none_match(text: &str) -> Result<ReadCondition, String> {
     match (text, parse_version(text)) {
         ("*", _) => Ok(ReadCondition::NotExists),
         (_, Some(version)) => Ok(ReadCondition::NotVersion(version)),

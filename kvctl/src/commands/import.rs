@@ -105,7 +105,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     args.check(url.is_some())?;
     let (is_dry, from_line, requires_keys) = (args.dry_run, args.from_line, args.require_keys);
     let progress = match url {
-        Some(_) => Progress::without_end("keys read"),
+        Some(_) => Progress::without_total("keys read"),
         None => Progress::of_bytes(None, "read"),
     };
     let ((sender, mut chunks), (end, ended)) = (mpsc::channel(1), oneshot::channel());
@@ -119,24 +119,25 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         let _ = end.send((sink.finish(), read));
     });
     let client = globals.client();
-    let done = Done { keys: Cell::new(0), unfit: Cell::new(0), line: Cell::new(from_line) };
+    let done =
+        Written { keys: Cell::new(0), over_limits: Cell::new(0), line: Cell::new(from_line) };
     let work = async {
         while let Some(chunk) = chunks.recv().await {
             let (position, total) = chunk.progress;
             match is_dry {
-                true => done.note(&chunk.lines),
+                true => done.record(&chunk.lines),
                 false => write(&client, chunk, &done).await?,
             }
             progress.set_total(total);
             progress.set(position);
         }
         let (mut tally, read) = ended.await.expect("the reader does not panic");
-        tally.unfit += done.unfit.get();
+        tally.over_limits += done.over_limits.get();
         done.line.set(tally.invalid_line.unwrap_or(done.line.get()));
         read.map(|()| tally)
     };
-    let left = || Failure::interrupted("the import is incomplete");
-    let tally = unless_interrupted(work, left).await;
+    let on_interrupt = || Failure::interrupted("the import is incomplete");
+    let tally = unless_interrupted(work, on_interrupt).await;
     progress.end();
     let tally = tally.map_err(|failure| if is_dry { failure } else { done.explain(failure) })?;
     tally.warnings().iter().for_each(|warning| output::note(&format!("warning: {warning}")));
@@ -148,30 +149,30 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Format::Table => output::note(&format!("{} imported{tally}", count(keys, "key"))),
         Format::Json => output::json(&tally.document(keys, is_dry))?,
     }
-    match tally.unfit {
+    match tally.over_limits {
         0 if keys == 0 && requires_keys => Err(Failure::new(
             Exit::CheckFailed,
             "there were no keys to import, and --require-keys is set",
         )),
         0 => Ok(()),
-        unfit => Err(Failure::new(
+        over_limits => Err(Failure::new(
             Exit::CheckFailed,
-            format!("the import is incomplete: {} cannot be stored", count(unfit, "key")),
+            format!("the import is incomplete: {} cannot be stored", count(over_limits, "key")),
         )),
     }
 }
 
 /// Progress of the writes.
-struct Done {
+struct Written {
     keys: Cell<u64>,
     /// Keys from Redis that were too large for this cluster.
-    unfit: Cell<u64>,
+    over_limits: Cell<u64>,
     /// All records before this line are written. The line itself may have more records.
     line: Cell<u64>,
 }
 
-impl Done {
-    fn note(&self, lines: &[u64]) {
+impl Written {
+    fn record(&self, lines: &[u64]) {
         self.keys.set(self.keys.get() + lines.len() as u64);
         self.line.set(lines.last().copied().unwrap_or(self.line.get()));
     }
@@ -191,17 +192,17 @@ impl Done {
     }
 }
 
-async fn write(client: &Client, chunk: Chunk, done: &Done) -> Result<(), Failure> {
+async fn write(client: &Client, chunk: Chunk, done: &Written) -> Result<(), Failure> {
     let Chunk { ops, lines, .. } = chunk;
     match bulk::execute(client, ops.clone()).await {
-        Err(error) if is_about_a_key(&error) => {}
-        written => return Ok(written.map(|()| done.note(&lines))?),
+        Err(error) if is_key_error(&error) => {}
+        written => return Ok(written.map(|()| done.record(&lines))?),
     }
     // The error does not identify the key, so retry the keys one at a time.
     for (op, line) in ops.into_iter().zip(lines) {
         let key = quoted(&op.key_bytes().unwrap_or_default());
         let Err(error) = bulk::execute(client, vec![op]).await else {
-            done.note(&[line]);
+            done.record(&[line]);
             continue;
         };
         let is_too_large = error.problem().is_some_and(|problem| problem.status == 413);
@@ -209,21 +210,21 @@ async fn write(client: &Client, chunk: Chunk, done: &Done) -> Result<(), Failure
         // Keys from Redis have no line to correct or resume from, so skip the key.
         if is_too_large && line == 0 {
             output::note(&format!("warning: skipped the key {key}: {}", failure.message));
-            done.unfit.set(done.unfit.get() + 1);
+            done.over_limits.set(done.over_limits.get() + 1);
             continue;
         }
         done.line.set(line);
-        let place = if line > 0 { format!(" on line {line}") } else { String::new() };
+        let location = if line > 0 { format!(" on line {line}") } else { String::new() };
         let advice =
             if is_too_large { "remove it, or raise value_bytes_max on the nodes; " } else { "" };
         let failure =
-            Failure { message: format!("key {key}{place}: {}", failure.message), ..failure };
+            Failure { message: format!("key {key}{location}: {}", failure.message), ..failure };
         return Err(failure.with_hint(format!("{advice}some of the next keys may be written too")));
     }
     Ok(())
 }
 
-fn is_about_a_key(error: &ClientError) -> bool {
+fn is_key_error(error: &ClientError) -> bool {
     let problem = error.problem().filter(|problem| problem.outcome != Outcome::Unknown);
     problem.is_some_and(|problem| matches!(problem.status, 400 | 403 | 413 | 422))
 }

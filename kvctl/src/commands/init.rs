@@ -15,7 +15,7 @@ use crate::input::{parse_amount, trimmed, whole, within};
 use crate::output::{self, Format};
 
 /// Poll interval while the partitions elect their first leaders.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A smaller planned data size probably lacks its unit.
 const PLANNED_BYTES_MIN: u64 = 1 << 20;
@@ -120,16 +120,16 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         election_timeout_ms: args.election_timeout.map(throttle::millis),
         ..InitRequest::new(founders)
     };
-    let answer = match client.init(&request).await {
+    let response = match client.init(&request).await {
         Err(error) if args.if_needed && error.is_already_initialised() => {
             output::note("the nodes already belong to a cluster; nothing was changed");
             return Ok(());
         }
-        answer => answer?,
+        response => response?,
     };
     // A node that has just started waits before its first election.
-    let patience = globals.timeout + 2 * args.election_timeout.unwrap_or_default();
-    if tokio::time::timeout(patience, until_it_serves(&client)).await.is_err() {
+    let timeout = globals.timeout + 2 * args.election_timeout.unwrap_or_default();
+    if tokio::time::timeout(timeout, wait_until_available(&client)).await.is_err() {
         output::note(
             "The cluster was created, but some partitions have no leader yet. Check `kvctl \
              status`.",
@@ -137,19 +137,19 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     } else {
         output::note("The cluster was created.");
     }
-    let copies = usize::from(args.replication_factor).min(answer.nodes.len());
-    if let Some(warning) = zone_warning(&answer.redundancy, copies) {
+    let replicas = usize::from(args.replication_factor).min(response.nodes.len());
+    if let Some(warning) = zone_warning(&response.redundancy, replicas) {
         output::note(&warning);
     }
     if let Some(explanation) = explanation {
         output::note(&explanation);
     }
-    output::note(&capacity_note(partitions, answer.nodes.len()));
+    output::note(&capacity_note(partitions, response.nodes.len()));
     match globals.output {
-        Format::Json => output::json(&answer),
+        Format::Json => output::json(&response),
         Format::Table => {
-            let names: Vec<&str> = answer.nodes.iter().map(|name| name.as_str()).collect();
-            let (id, epoch) = (&answer.cluster_id, answer.epoch);
+            let names: Vec<&str> = response.nodes.iter().map(|name| name.as_str()).collect();
+            let (id, epoch) = (&response.cluster_id, response.epoch);
             output::text(&format!("cluster {id}, epoch {epoch}, nodes {}\n", names.join(" ")))
         }
     }
@@ -174,43 +174,43 @@ fn check_first_token(globals: &Globals) -> Result<(), Failure> {
 /// Returns the peer addresses of the nodes at `--endpoints`. Every node must respond.
 async fn peers_at(globals: &Globals) -> Result<Vec<String>, Failure> {
     // The client retries, which gives newly started nodes time to come up.
-    let answers = globals.endpoints.iter().map(async |endpoint| {
+    let requests = globals.endpoints.iter().map(async |endpoint| {
         let client = Client::new(std::slice::from_ref(endpoint), globals.options());
         client.node_info(endpoint.authority()).await
     });
-    let (mut peers, mut silent) = (Vec::new(), Vec::new());
-    for (endpoint, answer) in globals.endpoints.iter().zip(join_all(answers).await) {
-        match answer {
+    let (mut peers, mut unreachable) = (Vec::new(), Vec::new());
+    for (endpoint, response) in globals.endpoints.iter().zip(join_all(requests).await) {
+        match response {
             Ok(node) => peers.push(node.peer_address),
-            Err(ClientError::Unreachable { .. }) => silent.push(endpoint.to_string()),
+            Err(ClientError::Unreachable { .. }) => unreachable.push(endpoint.to_string()),
             Err(error) => return Err(error.into()),
         }
     }
-    if silent.is_empty() {
+    if unreachable.is_empty() {
         return Ok(peers);
     }
-    let message = format!("no response from {}; no cluster was created", silent.join(", "));
+    let message = format!("no response from {}; no cluster was created", unreachable.join(", "));
     Err(Failure::new(Exit::Unreachable, message).with_hint(
         "start kvnode at each endpoint first, or run `kvctl dev up` for a local cluster",
     ))
 }
 
 /// Waits until all partitions have leaders.
-async fn until_it_serves(client: &Client) {
+async fn wait_until_available(client: &Client) {
     while !client.status().await.is_ok_and(|status| status.availability.is_full) {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns a warning if a zone holds several replicas of a partition, because they fail together.
-fn zone_warning(redundancy: &RedundancyStatus, copies: usize) -> Option<String> {
-    if redundancy.zones_possible == 0 || redundancy.zones_possible as usize >= copies {
+fn zone_warning(redundancy: &RedundancyStatus, replicas: usize) -> Option<String> {
+    if redundancy.zones_possible == 0 || redundancy.zones_possible as usize >= replicas {
         return None;
     }
     let what = match redundancy.zones_possible {
         1 => "all initial nodes are in one zone: if it fails, all data is unavailable".to_owned(),
         zones => format!(
-            "{copies} replicas in {zones} zones: a zone holds more than one replica of a partition"
+            "{replicas} replicas in {zones} zones: a zone holds more than one replica of a partition"
         ),
     };
     Some(format!(
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_that_hold_several_copies_are_shouted_about() {
+    fn zones_that_hold_several_replicas_cause_a_warning() {
         let achieved = |zones| RedundancyStatus {
             zones_achieved_min: zones,
             zones_possible: zones,

@@ -4,7 +4,7 @@ use kvapi::plans::ChangeRequest;
 use kvapi::{Client, Health, NodeStage, NodeStatus};
 use placement::{NodeName, NodeState};
 
-use crate::commands::change::{When, stage};
+use crate::commands::change::{ApplyArgs, stage};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 
@@ -18,7 +18,7 @@ pub struct Args {
     #[arg(long, conflicts_with = "nodes")]
     all_spares: bool,
     #[command(flatten)]
-    when: When,
+    when: ApplyArgs,
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {

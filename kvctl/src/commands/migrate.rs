@@ -1,7 +1,7 @@
 //! `kvctl migrate`: monitors and controls applied plans.
 
+mod action;
 mod list;
-mod order;
 mod show;
 pub mod throttle;
 mod watch;
@@ -52,16 +52,16 @@ enum Command {
         wait: bool,
     },
     /// Pause a plan: no data is transferred and no ring is published until you resume it.
-    Pause(order::Args),
+    Pause(action::Args),
     /// Resume a paused plan.
-    Resume(order::Args),
+    Resume(action::Args),
     /// Cancel a plan before its ring is published, and delete its new replicas.
-    Cancel(order::Args),
+    Cancel(action::Args),
     /// Roll back to the previous ring during the grace period; no writes are lost.
-    Rollback(order::Args),
+    Rollback(action::Args),
     /// End a plan's grace period now, and delete the old replicas.
     #[command(alias = "finish")]
-    EndGrace(order::Args),
+    EndGrace(action::Args),
     /// Show or change the transfer limits and the grace period.
     Throttle(throttle::Args),
 }
@@ -75,19 +75,19 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             let plan = find(&globals.client(), plan).await?;
             follow(globals, plan.id, wait, &mut Interrupts::listen()?).await
         }
-        Command::Pause(args) => order::run(globals, PlanAction::Pause, &args).await,
-        Command::Resume(args) => order::run(globals, PlanAction::Resume, &args).await,
-        Command::Cancel(args) => order::run(globals, PlanAction::Cancel, &args).await,
-        Command::Rollback(args) => order::run(globals, PlanAction::Rollback, &args).await,
-        Command::EndGrace(args) => order::run(globals, PlanAction::EndGrace, &args).await,
+        Command::Pause(args) => action::run(globals, PlanAction::Pause, &args).await,
+        Command::Resume(args) => action::run(globals, PlanAction::Resume, &args).await,
+        Command::Cancel(args) => action::run(globals, PlanAction::Cancel, &args).await,
+        Command::Rollback(args) => action::run(globals, PlanAction::Rollback, &args).await,
+        Command::EndGrace(args) => action::run(globals, PlanAction::EndGrace, &args).await,
         Command::Throttle(args) => throttle::run(globals, &args).await,
     }
 }
 
 /// Returns the plan with this ID, or the newest plan.
 async fn find(client: &Client, id: Option<u64>) -> Result<PlanRecord, Failure> {
-    let told: Migrations = client.ask(MIGRATIONS_PATH).await?;
-    let mut plans = told.plans.into_iter();
+    let migrations: Migrations = client.ask(MIGRATIONS_PATH).await?;
+    let mut plans = migrations.plans.into_iter();
     let found = match id {
         Some(id) => plans.find(|plan| plan.id == id),
         None => plans.next(),

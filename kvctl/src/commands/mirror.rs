@@ -6,7 +6,7 @@ use std::time::Duration;
 use archive::{CutOver, Mirror, Side};
 use serde::Serialize;
 
-use crate::commands::backup::Reading;
+use crate::commands::backup::ReadArgs;
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::libraries::Stderr;
@@ -31,11 +31,11 @@ pub struct Args {
     #[arg(long)]
     after_recovery: bool,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadArgs,
 }
 
 #[derive(Debug, Serialize)]
-struct Told<'a> {
+struct CutOverSummary<'a> {
     from: &'a str,
     to: &'a str,
     /// Milliseconds for which writes were rejected until TO could accept them.
@@ -60,7 +60,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         return Ok(mirror.follow().await?);
     }
     let CutOver { paused, paused_before, compared, last } = mirror.cut_over().await?;
-    let told = Told {
+    let summary = CutOverSummary {
         from: &from,
         to: &to,
         paused_ms: paused.as_millis(),
@@ -70,12 +70,12 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     };
     // Print before the final comparison, so that applications can switch without waiting for it.
     match globals.output {
-        Format::Json => output::json(&told)?,
+        Format::Json => output::json(&summary)?,
         Format::Table => output::text(
             &[
                 entry("cut over", &format!("{to} has all data: switch your applications to it")),
                 entry("read-only", &format!("{from}, until `kvctl read-only off`")),
-                entry("paused", &format!("writes, for {} ms so far", told.paused_ms)),
+                entry("paused", &format!("writes, for {} ms so far", summary.paused_ms)),
             ]
             .concat(),
         )?,

@@ -63,7 +63,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Command::Ls => list(globals).await,
         Command::Show { name } => show(globals, &name).await,
         Command::Maintenance { switch, name } => {
-            maintain(globals, name, switch == Switch::On).await
+            set_maintenance(globals, name, switch == Switch::On).await
         }
         Command::Wait { name, max_wait } => wait::wait(globals, &name, max_wait).await,
     }
@@ -101,17 +101,17 @@ async fn show(globals: &Globals, name: &str) -> Result<(), Failure> {
     };
     match globals.output {
         Format::Json => output::json(info),
-        Format::Table => output::text(&in_words(info)),
+        Format::Table => output::text(&describe(info)),
     }
 }
 
-async fn maintain(globals: &Globals, node: NodeName, on: bool) -> Result<(), Failure> {
+async fn set_maintenance(globals: &Globals, node: NodeName, on: bool) -> Result<(), Failure> {
     let request = MaintenanceRequest { node: node.clone(), on };
-    let answer: MaintenanceAnswer = globals.client().order(MAINTENANCE_PATH, &request).await?;
+    let response: MaintenanceAnswer = globals.client().order(MAINTENANCE_PATH, &request).await?;
     if globals.output == Format::Json {
-        return output::json(&answer);
+        return output::json(&response);
     }
-    match (on, answer.leaders) {
+    match (on, response.leaders) {
         (true, 0) => output::text(&format!("{node} is in maintenance and leads no partitions\n")),
         (true, led) => {
             let led = output::count(led, "partition");
@@ -124,7 +124,7 @@ async fn maintain(globals: &Globals, node: NodeName, on: bool) -> Result<(), Fai
     }
 }
 
-fn in_words(info: &NodeInfo) -> String {
+fn describe(info: &NodeInfo) -> String {
     let cluster = info.cluster_id.as_deref().unwrap_or("none");
     let disk = if info.disk_ok { "ok" } else { "below its reserve" };
     let mut text = format!(

@@ -84,7 +84,7 @@ impl Overrides {
 
 /// How long to follow a plan.
 #[derive(Clone, Copy, Debug)]
-pub struct Following {
+pub struct FollowMode {
     /// Until its ring is in use.
     pub follow: bool,
     /// Until it is finished.
@@ -117,7 +117,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
                 None => failure.with_hint(STILL_STAGED),
                 Some(_) => failure,
             })?;
-            proceed(globals, &started, Following { follow, wait }, &mut interrupts).await
+            proceed(globals, &started, FollowMode { follow, wait }, &mut interrupts).await
         }
         Command::Clear => {
             let client = globals.client();
@@ -143,9 +143,9 @@ pub async fn start(
     overrides: Overrides,
     interrupts: &mut Interrupts,
 ) -> Result<PlanAnswer, Failure> {
-    if let Some(refusal) = &draft.refusal {
-        let message = format!("{}: {}", refusal.code, refusal.detail);
-        return Err(Failure::new(ErrorKind::of_rule(&refusal.code).into(), message));
+    if let Some(rejection) = &draft.refusal {
+        let message = format!("{}: {}", rejection.code, rejection.detail);
+        return Err(Failure::new(ErrorKind::of_rule(&rejection.code).into(), message));
     }
     let Some(preview) = &draft.preview else {
         let failure = Failure::new(Exit::NotFound, "no changes are staged");
@@ -160,7 +160,7 @@ pub async fn start(
 pub async fn proceed(
     globals: &Globals,
     started: &PlanAnswer,
-    following: Following,
+    following: FollowMode,
     interrupts: &mut Interrupts,
 ) -> Result<(), Failure> {
     let is_followed = following.follow || following.wait;

@@ -49,14 +49,14 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     // Use an idempotency key, so that retries are safe and the operator gets a definite outcome.
     let (content_type, ttl) = (args.content_type, args.ttl);
     let options = PutOptions { precondition, content_type, ttl, once: true };
-    let answer = globals.client().put(&key, value, &options).await.map_err(explain)?;
-    let version = answer.version.unwrap_or_default();
+    let response = globals.client().put(&key, value, &options).await.map_err(explain)?;
+    let version = response.version.unwrap_or_default();
     match globals.output {
         Format::Table => output::text(&format!("{version}\n")),
         Format::Json => output::json(&json!({
             "version": version,
-            "partition": answer.meta.partition.map(placement::PartitionId::get),
-            "served_by": answer.meta.served_by,
+            "partition": response.meta.partition.map(placement::PartitionId::get),
+            "served_by": response.meta.served_by,
         })),
     }
 }
@@ -65,12 +65,13 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
 pub fn explain(error: kvapi::ClientError) -> Failure {
     let current = error.problem().and_then(|problem| problem.etag.clone());
     let failure = Failure::from(error);
-    let said = current.map(|etag| format!("the key has version {}", etag.trim_matches('"')));
-    match (failure.exit, said) {
-        (Exit::Conflict, Some(said))
-            if failure.hint.is_none() && !failure.message.contains(&said) =>
+    let version_hint =
+        current.map(|etag| format!("the key has version {}", etag.trim_matches('"')));
+    match (failure.exit, version_hint) {
+        (Exit::Conflict, Some(version_hint))
+            if failure.hint.is_none() && !failure.message.contains(&version_hint) =>
         {
-            failure.with_hint(said)
+            failure.with_hint(version_hint)
         }
         _ => failure,
     }

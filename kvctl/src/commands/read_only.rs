@@ -35,9 +35,9 @@ pub async fn run(globals: &Globals, Args { switch, duration }: Args) -> Result<(
     }
     let for_ms = duration.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX));
     let request = ReadOnlyRequest { on, for_ms };
-    let answer: ReadOnlyAnswer = globals.client().order(READ_ONLY_PATH, &request).await?;
+    let response: ReadOnlyAnswer = globals.client().order(READ_ONLY_PATH, &request).await?;
     if globals.output == Format::Json {
-        return output::json(&answer);
+        return output::json(&response);
     }
     output::text(&match (on, for_ms) {
         (false, _) => "the cluster accepts writes\n".to_owned(),

@@ -22,82 +22,88 @@ pub struct Args {
 }
 
 pub async fn run(globals: &Globals, Args { yes, restart_empty }: Args) -> Result<(), Failure> {
-    let found: RecoveryPreview = globals.client().ask(RECOVERY_PATH).await?;
-    if found.membership.is_none() && found.partitions.is_empty() {
+    let preview: RecoveryPreview = globals.client().ask(RECOVERY_PATH).await?;
+    if preview.membership.is_none() && preview.partitions.is_empty() {
         return match globals.output {
-            Format::Json => output::json(&found),
-            Format::Table => output::text(&nothing_lost(&found.past)),
+            Format::Json => output::json(&preview),
+            Format::Table => output::text(&nothing_lost(&preview.past)),
         };
     }
-    output::confirm(&consequence(&found, restart_empty), yes)?;
-    let names = found.gone.iter().map(|name| name.parse());
-    let gone = names.collect::<Result<_, _>>().map_err(|error| {
+    output::confirm(&consequence(&preview, restart_empty), yes)?;
+    let names = preview.gone.iter().map(|name| name.parse());
+    let lost_nodes = names.collect::<Result<_, _>>().map_err(|error| {
         Failure::new(Exit::CheckFailed, format!("invalid node name in the response: {error}"))
     })?;
-    let lost = found.partitions.iter().filter(|stuck| restart_empty && stuck.from.is_none());
-    let request =
-        RestartingRecoveryRequest { gone, restart_empty: lost.map(|it| it.partition).collect() };
-    let answer: RecoveryAnswer = globals.client().order(RECOVERY_PATH, &request).await?;
+    let lost = preview.partitions.iter().filter(|stuck| restart_empty && stuck.from.is_none());
+    let request = RestartingRecoveryRequest {
+        gone: lost_nodes,
+        restart_empty: lost.map(|it| it.partition).collect(),
+    };
+    let response: RecoveryAnswer = globals.client().order(RECOVERY_PATH, &request).await?;
     match globals.output {
-        Format::Json => output::json(&answer),
-        Format::Table => output::text(&done(&answer, &found, restart_empty)),
+        Format::Json => output::json(&response),
+        Format::Table => output::text(&describe_result(&response, &preview, restart_empty)),
     }
 }
 
 fn nothing_lost(past: &[PastRecovery]) -> String {
     let mut text = "nothing to recover: every Raft group has a majority\n".to_owned();
-    for PastRecovery { at, gone, membership, partitions } in past {
+    for PastRecovery { at, gone: lost_nodes, membership, partitions } in past {
         let membership = if membership.is_some() { " and the membership service" } else { "" };
         text.push_str(&format!(
             "{}: {partitions} partitions{membership} were recovered without {}\n",
             output::utc(*at),
-            gone.join(", ")
+            lost_nodes.join(", ")
         ));
     }
     text
 }
 
 /// Describes the consequences of the recovery, for the confirmation prompt.
-fn consequence(found: &RecoveryPreview, restart_empty: bool) -> String {
-    let gone = found.gone.join(", ");
+fn consequence(preview: &RecoveryPreview, restart_empty: bool) -> String {
+    let lost_nodes = preview.gone.join(", ");
     let sources: BTreeSet<&str> =
-        found.partitions.iter().filter_map(|stuck| stuck.from.as_deref()).collect();
-    let copies = found.partitions.iter().filter(|stuck| stuck.from.is_some()).count();
-    let hopeless = found.partitions.len() - copies;
+        preview.partitions.iter().filter_map(|stuck| stuck.from.as_deref()).collect();
+    let recoverable = preview.partitions.iter().filter(|stuck| stuck.from.is_some()).count();
+    let unrecoverable = preview.partitions.len() - recoverable;
     let mut text = String::new();
-    if let Some(node) = &found.membership {
+    if let Some(node) = &preview.membership {
         text.push_str(&format!(
             "The membership service has lost its majority and will restart from {node}. "
         ));
     }
-    if copies > 0 {
+    if recoverable > 0 {
         let sources = sources.into_iter().collect::<Vec<_>>().join(", ");
         text.push_str(&format!(
-            "{copies} partitions have lost their majority. Each will restart from its newest surviving replica, on \
-             {sources}. Writes that reached only {gone} will be lost. "
+            "{recoverable} partitions have lost their majority. Each will restart from its newest surviving replica, on \
+             {sources}. Writes that reached only {lost_nodes} will be lost. "
         ));
     }
-    if hopeless > 0 {
+    if unrecoverable > 0 {
         let then = if restart_empty { "restart with no keys" } else { "stay unavailable" };
         text.push_str(&format!(
-            "{hopeless} partitions have replicas only on {gone}: THEIR DATA IS LOST, and they {then}. "
+            "{unrecoverable} partitions have replicas only on {lost_nodes}: THEIR DATA IS LOST, and they {then}. "
         ));
     }
     text.push_str(&format!(
-        "{gone} cannot be used again with their current data: keep them off, and keep their disks. If one of them can \
+        "{lost_nodes} cannot be used again with their current data: keep them off, and keep their disks. If one of them can \
          still be started, do that instead. Before you continue, start all surviving nodes, including recently added ones."
     ));
     text
 }
 
-fn done(answer: &RecoveryAnswer, found: &RecoveryPreview, restart_empty: bool) -> String {
-    let RecoveryAnswer { partitions, without_copy, membership, gone: _ } = answer;
+fn describe_result(
+    response: &RecoveryAnswer,
+    preview: &RecoveryPreview,
+    restart_empty: bool,
+) -> String {
+    let RecoveryAnswer { partitions, without_copy, membership, gone: _ } = response;
     let mut text = match membership {
         Some(_) => format!("recovered the membership service and {partitions} partitions"),
         None => format!("recovered {partitions} partitions"),
     };
     if *without_copy > 0 {
-        let lost = found.partitions.iter().filter(|stuck| stuck.from.is_none());
+        let lost = preview.partitions.iter().filter(|stuck| stuck.from.is_none());
         let lost: Vec<String> = lost.map(|stuck| stuck.partition.to_string()).collect();
         let (count, lost) = (output::count(u64::from(*without_copy), "partition"), lost.join(", "));
         text.push_str(&match restart_empty {
@@ -122,12 +128,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partitions_without_a_replica_are_named_with_the_way_out() {
+    fn partitions_without_a_replica_are_listed_with_the_next_step() {
         let partitions = vec![StuckPartition { partition: PartitionId::new(9), from: None }];
-        let answer =
+        let response =
             RecoveryAnswer { gone: Vec::new(), membership: None, partitions: 0, without_copy: 1 };
-        let text =
-            done(&answer, &RecoveryPreview { partitions, ..RecoveryPreview::default() }, false);
+        let text = describe_result(
+            &response,
+            &RecoveryPreview { partitions, ..RecoveryPreview::default() },
+            false,
+        );
         assert!(
             text.contains("1 partition: 9.")
                 && text.contains("--partial")

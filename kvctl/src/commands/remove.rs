@@ -4,7 +4,7 @@ use kvapi::ClientError;
 use kvapi::plans::{ChangeRequest, Done, REMOVE_NODE_PATH, RemoveNodeRequest};
 use placement::NodeName;
 
-use crate::commands::change::{When, proceed, request};
+use crate::commands::change::{ApplyArgs, proceed, request};
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format};
@@ -15,7 +15,7 @@ pub struct Args {
     /// Name of the dead node.
     node: NodeName,
     #[command(flatten)]
-    when: When,
+    when: ApplyArgs,
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
@@ -23,7 +23,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let change = ChangeRequest::Remove { node: node.clone() };
     when.check()?;
     match request(globals, vec![change], when).await? {
-        Err(error) if is_outside_ring(&error) => remove_at_once(globals, node, when.yes).await,
+        Err(error) if is_outside_ring(&error) => remove_immediately(globals, node, when.yes).await,
         draft => proceed(globals, &draft?, 1, when).await,
     }
 }
@@ -33,7 +33,7 @@ fn is_outside_ring(error: &ClientError) -> bool {
     error.problem().is_some_and(|problem| problem.rule.as_deref() == Some("unknown-node"))
 }
 
-async fn remove_at_once(globals: &Globals, node: NodeName, yes: bool) -> Result<(), Failure> {
+async fn remove_immediately(globals: &Globals, node: NodeName, yes: bool) -> Result<(), Failure> {
     let consequence = format!(
         "{node} is not in the ring, so removing it needs no plan. Once removed, {node} cannot rejoin \
          with its old data directory."

@@ -6,14 +6,14 @@ use kvapi::plans::ChangeRequest;
 use kvapi::{Client, Health, NodeStage, NodeStatus};
 use placement::NodeName;
 
-use crate::commands::change::{When, stage};
+use crate::commands::change::{ApplyArgs, stage};
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::output::note;
 
 /// How long to wait for the new node to register. It checks every five seconds whether the old node is down.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(15);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Arguments of `replace`.
 #[derive(Debug, clap::Args)]
@@ -24,7 +24,7 @@ pub struct Args {
     /// under the same name.
     new: Option<NodeName>,
     #[command(flatten)]
-    when: When,
+    when: ApplyArgs,
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
@@ -40,32 +40,32 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             await_replacement(&globals.client(), &old).await?;
             let change = ChangeRequest::Replace { old: old.clone(), new: old };
             // The old replicas are already lost, so there is no grace period to wait for.
-            stage(globals, vec![change], when.to_the_end()).await
+            stage(globals, vec![change], when.with_wait()).await
         }
     }
 }
 
 /// If the old node is dead, waits up to `REGISTRATION_TIMEOUT` for its replacement. A timeout is not an error here: the cluster reports what is missing when the change is staged.
 async fn await_replacement(client: &Client, name: &NodeName) -> Result<(), Failure> {
-    let give_up = Instant::now() + REGISTRATION_TIMEOUT;
-    let mut is_told = false;
+    let deadline = Instant::now() + REGISTRATION_TIMEOUT;
+    let mut is_reported = false;
     loop {
         let nodes = client.status().await?.nodes;
         let named: Vec<&NodeStatus> = nodes.iter().filter(|node| node.name == *name).collect();
         // A node that has just died stops responding before it is marked down.
-        let is_well = |node: &NodeStatus| node.info.is_some() && node.health == Health::Up;
+        let is_healthy = |node: &NodeStatus| node.info.is_some() && node.health == Health::Up;
         let has = |stage: NodeStage, is_up: bool| {
-            named.iter().any(|node| node.stage == stage && is_well(node) == is_up)
+            named.iter().any(|node| node.stage == stage && is_healthy(node) == is_up)
         };
         let waits = has(NodeStage::Member, false) && !has(NodeStage::Replacement, true);
-        if !waits || Instant::now() >= give_up {
+        if !waits || Instant::now() >= deadline {
             return Ok(());
         }
-        if !is_told {
-            let patience = REGISTRATION_TIMEOUT.as_secs();
-            note(&format!("waiting up to {patience} s for a new {name} to register"));
-            is_told = true;
+        if !is_reported {
+            let timeout = REGISTRATION_TIMEOUT.as_secs();
+            note(&format!("waiting up to {timeout} s for a new {name} to register"));
+            is_reported = true;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

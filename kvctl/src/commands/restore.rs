@@ -6,7 +6,7 @@ use std::time::Duration;
 use archive::{RestoreOptions, Target};
 use serde::Serialize;
 
-use crate::commands::backup::Reading;
+use crate::commands::backup::ReadArgs;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::unless_interrupted;
@@ -28,11 +28,11 @@ pub struct Args {
     #[arg(long)]
     skip_damaged: bool,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadArgs,
 }
 
 #[derive(Debug, Serialize)]
-struct Told<'a> {
+struct RestoreSummary<'a> {
     backup: &'a str,
     records: u64,
     bytes: u64,
@@ -55,13 +55,13 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     ));
     let (target, name, manifest) = (&target, &name[..], &manifest);
     let options = RestoreOptions { target, name, manifest, skip_damaged: args.skip_damaged };
-    let left = || {
+    let on_interrupt = || {
         Failure::interrupted("the restore is incomplete")
             .with_hint("run the same command again to resume")
     };
     let restoring = async { Ok(archive::restore(&source, options, &Stderr).await?) };
-    let restored = unless_interrupted(restoring, left).await?;
-    let told = Told {
+    let restored = unless_interrupted(restoring, on_interrupt).await?;
+    let summary = RestoreSummary {
         backup: name,
         records: restored.content.records,
         bytes: restored.content.bytes,
@@ -75,11 +75,11 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         false => "the cluster matches the intact part of the backup",
     };
     match globals.output {
-        Format::Json => output::json(&told)?,
+        Format::Json => output::json(&summary)?,
         Format::Table => output::text(
             &[
                 entry("restored", name),
-                entry("records", &format!("{}, {}", told.records, bytes(told.bytes))),
+                entry("records", &format!("{}, {}", summary.records, bytes(summary.bytes))),
                 entry("compared", compared),
             ]
             .concat(),
@@ -94,7 +94,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
     let message = format!(
         "up to {} records were not restored because their chunks are damaged",
-        told.records_lost
+        summary.records_lost
     );
     Err(Failure::new(Exit::CheckFailed, message).with_hint(
         "an older backup may contain them: restore it into another cluster, then use `kvctl \

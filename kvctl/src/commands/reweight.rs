@@ -3,7 +3,7 @@
 use kvapi::plans::ChangeRequest;
 use placement::NodeName;
 
-use crate::commands::change::{When, stage};
+use crate::commands::change::{ApplyArgs, stage};
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::input::positive;
@@ -17,7 +17,7 @@ pub struct Args {
     #[arg(value_parser = positive::<u32>)]
     weight: u32,
     #[command(flatten)]
-    when: When,
+    when: ApplyArgs,
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {

@@ -3,7 +3,7 @@
 use kvapi::plans::ChangeRequest;
 use placement::{NodeName, Zone};
 
-use crate::commands::change::{When, stage};
+use crate::commands::change::{ApplyArgs, stage};
 use crate::exit::Failure;
 use crate::globals::Globals;
 
@@ -15,7 +15,7 @@ pub struct Args {
     /// The zone that the node is in now. Also start the node with this --zone.
     zone: Zone,
     #[command(flatten)]
-    when: When,
+    when: ApplyArgs,
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {

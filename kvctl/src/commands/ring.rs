@@ -55,10 +55,10 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Command::Show { partitions } => show(globals, partitions).await,
         Command::Locate { key, key_base64 } => {
             let key = key_of(key, key_base64)?;
-            let answer = globals.client().locate(&key).await?;
+            let response = globals.client().locate(&key).await?;
             match globals.output {
-                Format::Json => output::json(&answer),
-                Format::Table => print_location(globals, &answer),
+                Format::Json => output::json(&response),
+                Format::Table => print_location(globals, &response),
             }
         }
         Command::History => history::run(globals).await,
@@ -114,16 +114,16 @@ fn print_partitions(ring: &Ring) -> Result<(), Failure> {
     output::text(&format!("\n{table}"))
 }
 
-fn print_location(globals: &Globals, answer: &LocateAnswer) -> Result<(), Failure> {
-    let leader = answer.leader.as_ref();
+fn print_location(globals: &Globals, response: &LocateAnswer) -> Result<(), Failure> {
+    let leader = response.leader.as_ref();
     let leader = leader.map_or("unknown".to_owned(), |leader| {
         format!("{} at {}", leader.name, leader.client_address)
     });
     output::text(&format!(
         "key hash     {:016x}\npartition    {}\nepoch        {}\nleader       {leader}\n\n",
-        answer.key_hash, answer.partition, answer.epoch,
+        response.key_hash, response.partition, response.epoch,
     ))?;
-    let rows = answer.owners.iter().map(|owner| {
+    let rows = response.owners.iter().map(|owner| {
         vec![
             Cell::new(owner.name.as_str()),
             Cell::new(owner.zone.as_str()),
@@ -136,7 +136,7 @@ fn print_location(globals: &Globals, answer: &LocateAnswer) -> Result<(), Failur
 
 /// The ring that one node reports, or the error from querying it.
 #[derive(Debug, Serialize)]
-struct Held {
+struct NodeRing {
     address: String,
     epoch: Option<u64>,
     checksum: Option<String>,
@@ -150,29 +150,29 @@ async fn verify(globals: &Globals) -> Result<(), Failure> {
     addresses.extend(document.directory.nodes.into_iter().map(|node| node.client_address));
     addresses.sort();
     addresses.dedup();
-    let held = join_all(addresses.into_iter().map(|address| held_by(globals, address))).await;
-    let newest = held.iter().filter_map(|held| held.epoch).max().unwrap_or_default();
-    let agrees = |held: &Held| {
-        held.epoch == Some(newest)
-            && held.checksum == Some(document.snapshot.checksum().to_string())
+    let reported = join_all(addresses.into_iter().map(|address| ring_of(globals, address))).await;
+    let newest = reported.iter().filter_map(|reported| reported.epoch).max().unwrap_or_default();
+    let agrees = |reported: &NodeRing| {
+        reported.epoch == Some(newest)
+            && reported.checksum == Some(document.snapshot.checksum().to_string())
     };
-    let is_agreed = held.iter().all(agrees);
+    let is_agreed = reported.iter().all(agrees);
     match globals.output {
-        Format::Json => output::json(&json!({ "agreed": is_agreed, "nodes": held }))?,
+        Format::Json => output::json(&json!({ "agreed": is_agreed, "nodes": reported }))?,
         Format::Table => {
-            let rows = held.iter().map(|held| {
-                let verdict = match (&held.error, agrees(held)) {
+            let rows = reported.iter().map(|reported| {
+                let verdict = match (&reported.error, agrees(reported)) {
                     (Some(_), _) => output::alarming("unknown"),
                     (None, true) => Cell::new("ok"),
                     (None, false) => output::alarming("differs"),
                 };
-                let epoch = held.epoch.map_or("-".to_owned(), |epoch| epoch.to_string());
-                let checksum = held.checksum.as_deref().unwrap_or("-");
-                vec![Cell::new(&held.address), verdict, Cell::new(epoch), Cell::new(checksum)]
+                let epoch = reported.epoch.map_or("-".to_owned(), |epoch| epoch.to_string());
+                let checksum = reported.checksum.as_deref().unwrap_or("-");
+                vec![Cell::new(&reported.address), verdict, Cell::new(epoch), Cell::new(checksum)]
             });
             let columns = ["client", "result", "epoch", "checksum"];
             output::text(&globals.table(&columns, rows.collect()))?;
-            for Held { address, error, .. } in &held {
+            for NodeRing { address, error, .. } in &reported {
                 if let Some(error) = error {
                     output::note(&format!("{address}: {error}"));
                 }
@@ -186,10 +186,10 @@ async fn verify(globals: &Globals) -> Result<(), Failure> {
         .with_hint("kvctl status"))
 }
 
-async fn held_by(globals: &Globals, address: String) -> Held {
+async fn ring_of(globals: &Globals, address: String) -> NodeRing {
     let fetched = fetch(globals, &address).await;
     let snapshot = fetched.as_ref().ok().map(|document| &document.snapshot);
-    Held {
+    NodeRing {
         epoch: snapshot.map(|snapshot| snapshot.epoch().get()),
         checksum: snapshot.map(|snapshot| snapshot.checksum().to_string()),
         error: fetched.as_ref().err().cloned(),

@@ -15,7 +15,7 @@ use crate::interrupts::unless_interrupted;
 use crate::output::{self, Format, count, entry, span};
 use crate::progress::Progress;
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to wait for unavailable replicas. Replicas count as unavailable during every election.
 const UNAVAILABLE_MAX: Duration = Duration::from_secs(5);
 
@@ -38,7 +38,7 @@ pub async fn run(globals: &Globals, Args { status, repair, yes }: Args) -> Resul
         let found = globals.client().ask(SCRUB_PATH).await?;
         return match globals.output {
             Format::Json => output::json(&found),
-            Format::Table => output::text(&in_words(globals, &found)),
+            Format::Table => output::text(&describe(globals, &found)),
         };
     }
     let work = async {
@@ -59,15 +59,15 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
     let client = globals.client();
     let mut found: ScrubStatus = client.order(SCRUB_PATH, &ScrubRequest {}).await?;
     let progress = Progress::new(found.partitions, "partitions compared");
-    let mut hopeful_at = Instant::now();
+    let mut pending_at = Instant::now();
     while found.compared < found.partitions {
         if found.compared + found.incomplete < found.partitions {
-            hopeful_at = Instant::now();
-        } else if hopeful_at.elapsed() >= UNAVAILABLE_MAX {
+            pending_at = Instant::now();
+        } else if pending_at.elapsed() >= UNAVAILABLE_MAX {
             break;
         }
         progress.set(found.compared);
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         found = client.ask(SCRUB_PATH).await?;
     }
     progress.end();
@@ -110,7 +110,7 @@ async fn replace(globals: &Globals, nodes: Vec<NodeName>, yes: bool) -> Result<(
     output::note(&format!("transferring {total} to {names}"));
     let progress = Progress::new(partitions.len(), "partitions repaired");
     let found = loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let found: ScrubStatus = client.ask(SCRUB_PATH).await?;
         let is_open = |it: &PartitionId| found.differences.iter().any(|left| left.partition == *it);
         let open = partitions.iter().copied().filter(is_open).count();
@@ -130,7 +130,7 @@ fn differing(found: &ScrubStatus) -> u32 {
     u32::try_from(found.differences.len()).unwrap_or(u32::MAX)
 }
 
-fn in_words(globals: &Globals, found: &ScrubStatus) -> String {
+fn describe(globals: &Globals, found: &ScrubStatus) -> String {
     let every = match found.every_ms {
         0 => "manual (`kvctl scrub`)".to_owned(),
         every => format!("every {}", span(every)),

@@ -98,7 +98,7 @@ fn study(globals: &Globals, command: Command) -> Result<Study, Failure> {
 /// Parser for the `simulate` command lines that make up the report.
 #[derive(Parser)]
 #[command(no_binary_name = true)]
-struct Typed {
+struct CommandLine {
     #[command(subcommand)]
     command: Command,
 }
@@ -133,7 +133,7 @@ fn report(globals: &Globals, args: &ReportArgs) -> Result<(), Failure> {
 }
 
 fn run_line(globals: &Globals, line: &str) -> Result<Study, Failure> {
-    let typed = Typed::try_parse_from(line.split_whitespace());
+    let typed = CommandLine::try_parse_from(line.split_whitespace());
     let typed = typed.map_err(|error| Failure::usage(crate::input::one_line(&error)))?;
     output::note(&format!("simulate {line}"));
     let mut study = study(globals, typed.command)?;

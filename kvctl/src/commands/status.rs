@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::commands::plan::bytes;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
-use crate::output::{self, Format, entry, unbroken_entry};
+use crate::output::{self, Format, entry, unwrapped_entry};
 use crate::survey;
 
 /// Arguments of `status`.
@@ -101,14 +101,14 @@ fn print(globals: &Globals, report: &Report) -> Result<(), Failure> {
 fn screen(globals: &Globals, Report { status, usage }: &Report) -> String {
     let availability = &status.availability;
     let mut text = match availability.is_full {
-        true => unbroken_entry("available", &availability.now),
+        true => unwrapped_entry("available", &availability.now),
         false => {
             let label = "UNAVAILABLE";
-            unbroken_entry(label, &availability.now).replacen(label, &output::red(label), 1)
+            unwrapped_entry(label, &availability.now).replacen(label, &output::red(label), 1)
         }
     };
-    text.push_str(&unbroken_entry("at risk", &availability.at_risk));
-    text.push_str(&unbroken_entry("next step", status.hint.as_deref().unwrap_or("none")));
+    text.push_str(&unwrapped_entry("at risk", &availability.at_risk));
+    text.push_str(&unwrapped_entry("next step", status.hint.as_deref().unwrap_or("none")));
     text.push('\n');
     text.push_str(&nodes(globals, status));
     text.push('\n');
@@ -170,15 +170,15 @@ fn cluster_lines(status: &ClusterStatus) -> String {
     // With fewer nodes than the replication factor, each node holds one replica of every partition.
     let members = status.nodes.iter().filter(|node| node.replicas > 0).count();
     let wanted = usize::from(status.replication_factor);
-    let mut copies = match members < wanted {
+    let mut replicas = match members < wanted {
         true => format!("{members} of {wanted} replicas per partition, in {zones}"),
         false => format!("{wanted} replicas per partition, in {zones}"),
     };
     match status.availability.partitions_under_replicated {
         0 => {}
         under => {
-            copies.push_str(&format!("; {} under-replicated", output::count(under, "partition")));
-            copies.push_str(&catching_up(status));
+            replicas.push_str(&format!("; {} under-replicated", output::count(under, "partition")));
+            replicas.push_str(&catching_up(status));
         }
     }
     let maintenance = match status.maintenance.as_slice() {
@@ -201,7 +201,7 @@ fn cluster_lines(status: &ClusterStatus) -> String {
     [
         entry("cluster", &status.cluster_id),
         entry("ring", &format!("epoch {}, {} partitions", status.epoch, status.partitions)),
-        entry("replicas", &copies),
+        entry("replicas", &replicas),
         entry("membership", &format!("leader {leader}, voters {}", names(&group0.voters))),
         read_only,
         maintenance,
@@ -288,11 +288,11 @@ async fn show_uninitialised(
 ) -> Result<(), Failure> {
     let addresses: Vec<String> =
         client.endpoints().iter().map(|endpoint| endpoint.authority().to_string()).collect();
-    let answers = survey::ask_all(globals, &addresses).await;
+    let responses = survey::query_all(globals, &addresses).await;
     let endpoints: Vec<String> = client.endpoints().iter().map(ToString::to_string).collect();
-    let silent = addresses.iter().zip(&answers).filter(|(_, answer)| answer.is_err());
+    let unreachable = addresses.iter().zip(&responses).filter(|(_, response)| response.is_err());
     let start: String =
-        silent.map(|(address, _)| format!("start the node at {address}, then ")).collect();
+        unreachable.map(|(address, _)| format!("start the node at {address}, then ")).collect();
     let credentials = globals.credentials.as_ref();
     let credentials = credentials.map(|it| format!(" --credentials {}", it.display()));
     let credentials = credentials.unwrap_or_default();
@@ -307,7 +307,7 @@ async fn show_uninitialised(
         ),
     };
     if globals.output == Format::Json {
-        let nodes = addresses.iter().zip(&answers).map(|(address, it)| surveyed(address, it));
+        let nodes = addresses.iter().zip(&responses).map(|(address, it)| surveyed(address, it));
         let (nodes, hint) = (nodes.collect(), Some(hint.as_str()));
         return output::json(&Document {
             initialised: false,
@@ -317,7 +317,7 @@ async fn show_uninitialised(
             hint,
         });
     }
-    let rows = addresses.iter().zip(&answers).map(|(address, answer)| match answer {
+    let rows = addresses.iter().zip(&responses).map(|(address, response)| match response {
         Ok(info) => vec![
             Cell::new(info.name.as_str()),
             Cell::new(info.zone.as_str()),
@@ -337,7 +337,7 @@ async fn show_uninitialised(
     // A node with seeds is already trying to join a cluster.
     let is_alone = |info: &&NodeInfo| info.stage == NodeStage::Uninitialised;
     let alone: Vec<&str> =
-        answers.iter().flatten().filter(is_alone).map(|info| info.name.as_str()).collect();
+        responses.iter().flatten().filter(is_alone).map(|info| info.name.as_str()).collect();
     let join = match alone.is_empty() {
         true => String::new(),
         false => entry(
@@ -348,12 +348,12 @@ async fn show_uninitialised(
     output::text(&format!("cluster      {state}\n\n{nodes}\nnext step    {hint}\n{join}"))
 }
 
-fn surveyed<'a>(address: &'a str, answer: &'a Result<NodeInfo, String>) -> Surveyed<'a> {
+fn surveyed<'a>(address: &'a str, response: &'a Result<NodeInfo, String>) -> Surveyed<'a> {
     Surveyed {
         address,
-        reachable: answer.is_ok(),
-        error: answer.as_ref().err().map(String::as_str),
-        info: answer.as_ref().ok(),
+        reachable: response.is_ok(),
+        error: response.as_ref().err().map(String::as_str),
+        info: response.as_ref().ok(),
     }
 }
 

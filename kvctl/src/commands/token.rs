@@ -27,7 +27,7 @@ enum Command {
         /// Name of the token.
         name: String,
         #[command(flatten)]
-        allowed: Allowed,
+        allowed: ScopeArgs,
         /// Lifetime of the token, such as 90d [default: no expiry].
         #[arg(
             long = "ttl",
@@ -49,7 +49,7 @@ enum Command {
 /// The scopes of a token.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
-struct Allowed {
+struct ScopeArgs {
     /// Allow reading keys with this prefix ('' for all keys); can be repeated.
     #[arg(long, value_name = "PREFIX")]
     read: Vec<String>,
@@ -72,7 +72,7 @@ pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failur
     let client = globals.operator_client()?;
     match command {
         Command::Create { name, allowed, expires } => {
-            let Allowed { read, write, metrics, view, admin } = allowed;
+            let ScopeArgs { read, write, metrics, view, admin } = allowed;
             let scopes = Scopes { read, write, metrics, view, admin };
             let millis = |it: Duration| u64::try_from(it.as_millis()).unwrap_or(u64::MAX);
             let request = CreateToken { name, scopes, valid_ms: expires.map(millis) };

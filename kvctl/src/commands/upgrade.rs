@@ -12,8 +12,8 @@ use crate::globals::Globals;
 use crate::output::{self, Format};
 
 /// Timeout of a request to a single node.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-const NODES_AT_ONCE: usize = 8;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const CONCURRENT_NODES_MAX: usize = 8;
 
 /// Arguments of `upgrade`.
 #[derive(Debug, clap::Args)]
@@ -40,8 +40,9 @@ pub async fn run(
         downgrade any node afterwards.";
     output::confirm(consequence, yes)?;
     let request = FinishUpgradeRequest {};
-    let answer: FinishUpgradeAnswer = globals.client().order(FINISH_UPGRADE_PATH, &request).await?;
-    let FinishUpgradeAnswer { before, feature_level } = answer;
+    let response: FinishUpgradeAnswer =
+        globals.client().order(FINISH_UPGRADE_PATH, &request).await?;
+    let FinishUpgradeAnswer { before, feature_level } = response;
     if before == feature_level {
         // An older node does not know of higher levels, so it responds that there is nothing to finish.
         let newer = upgraded_nodes(globals, feature_level).await?;
@@ -56,7 +57,7 @@ pub async fn run(
         refresh_nodes(globals).await;
     }
     match globals.output {
-        Format::Json => output::json(&answer),
+        Format::Json => output::json(&response),
         Format::Table if before == feature_level => {
             output::text(&format!("nothing to finish: the feature level is {feature_level}\n"))
         }
@@ -69,9 +70,9 @@ async fn refresh_nodes(globals: &Globals) {
     let Ok(status) = globals.client().status().await else { return };
     let endpoints = status.nodes.iter().filter_map(|node| node.client_address.parse().ok());
     let refresh = async |endpoint| {
-        let _ = Client::new(&[endpoint], globals.options_within(ANSWER_TIMEOUT)).status().await;
+        let _ = Client::new(&[endpoint], globals.options_within(RESPONSE_TIMEOUT)).status().await;
     };
-    stream::iter(endpoints).for_each_concurrent(NODES_AT_ONCE, refresh).await;
+    stream::iter(endpoints).for_each_concurrent(CONCURRENT_NODES_MAX, refresh).await;
 }
 
 /// Returns the names of the responding nodes that support a feature level above `level`.
@@ -84,9 +85,9 @@ async fn upgraded_nodes(globals: &Globals, level: u8) -> Result<Vec<String>, Fai
     let mut newer = Vec::new();
     for node in globals.client().status().await?.nodes {
         let Ok(endpoint) = node.client_address.parse() else { continue };
-        let options = globals.options_within(ANSWER_TIMEOUT);
-        let answer = Client::new(&[endpoint], options).ask("/version").await;
-        if answer
+        let options = globals.options_within(RESPONSE_TIMEOUT);
+        let response = Client::new(&[endpoint], options).ask("/version").await;
+        if response
             .is_ok_and(|Version { feature_levels }| feature_levels.iter().any(|it| *it > level))
         {
             newer.push(node.name.to_string());

@@ -175,16 +175,16 @@ impl Manifest {
     }
 
     /// Returns the peer addresses of the initial nodes.
-    pub fn founders(&self) -> Vec<String> {
-        let founders = self.nodes.iter().filter(|node| node.is_founder);
-        founders.map(DevNode::peer_address).collect()
+    pub fn initial_peer_addresses(&self) -> Vec<String> {
+        let initial_nodes = self.nodes.iter().filter(|node| node.is_founder);
+        initial_nodes.map(DevNode::peer_address).collect()
     }
 }
 
 impl Layout {
     /// Opens the directory, creating it if it is missing.
     pub fn create(path: &Path) -> Result<Self, Failure> {
-        fs::create_dir_all(path).map_err(|error| of_file("create", path, &error))?;
+        fs::create_dir_all(path).map_err(|error| file_failure("create", path, &error))?;
         Self::open(path)
     }
 
@@ -192,7 +192,8 @@ impl Layout {
     pub fn open(path: &Path) -> Result<Self, Failure> {
         // Processes are recognised by their absolute data directory.
         let root = fs::canonicalize(path).map_err(|error| {
-            of_file("open", path, &error).with_hint("run `kvctl dev up` to create a local cluster")
+            file_failure("open", path, &error)
+                .with_hint("run `kvctl dev up` to create a local cluster")
         })?;
         let credentials = Credentials::at(&root.join(CREDENTIALS));
         let security = credentials.exist().then(|| credentials.security()).transpose()?;
@@ -232,7 +233,7 @@ impl Layout {
         let text = match fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(of_file("read", &path, &error)),
+            Err(error) => return Err(file_failure("read", &path, &error)),
         };
         let broken = |reason: String| Failure::usage(format!("{}: {reason}", path.display()));
         let manifest: Manifest =
@@ -291,7 +292,7 @@ impl Layout {
                 Err(Failure::new(Exit::Conflict, message)
                     .with_hint("stop it, or use another --dir"))
             }
-            Err(TryLockError::Error(error)) => Err(of_file("lock", &path, &error)),
+            Err(TryLockError::Error(error)) => Err(file_failure("lock", &path, &error)),
         }
     }
 
@@ -299,27 +300,27 @@ impl Layout {
     pub fn lock_for_change(&self) -> Result<File, Failure> {
         let path = self.root.join("change.lock");
         let file = lock_file(&path)?;
-        file.lock().map_err(|error| of_file("lock", &path, &error))?;
+        file.lock().map_err(|error| file_failure("lock", &path, &error))?;
         Ok(file)
     }
 }
 
 /// Writes a temporary file and renames it to `path`, so that no reader sees a partial file.
 pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
-    let beside = path.with_extension("new");
-    let written = File::create(&beside).and_then(|mut file| file.write_all(bytes));
-    let replaced = written.and_then(|()| fs::rename(&beside, path));
-    replaced.map_err(|error| of_file("write", path, &error))
+    let temporary = path.with_extension("new");
+    let written = File::create(&temporary).and_then(|mut file| file.write_all(bytes));
+    let replaced = written.and_then(|()| fs::rename(&temporary, path));
+    replaced.map_err(|error| file_failure("write", path, &error))
 }
 
 /// Converts an I/O error to a failure that names the file.
-pub fn of_file(verb: &str, path: &Path, error: &std::io::Error) -> Failure {
+pub fn file_failure(verb: &str, path: &Path, error: &std::io::Error) -> Failure {
     Failure::usage(format!("cannot {verb} {}: {error}", path.display()))
 }
 
 fn lock_file(path: &Path) -> Result<File, Failure> {
     let opened = File::options().create(true).truncate(false).write(true).open(path);
-    opened.map_err(|error| of_file("open", path, &error))
+    opened.map_err(|error| file_failure("open", path, &error))
 }
 
 #[cfg(test)]
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_numbered_and_put_into_the_zones_in_turn() {
+    fn nodes_are_numbered_and_assigned_to_zones_round_robin() {
         let mut manifest = Manifest::new(&shape(4, 3, 7400), vec![]).expect("a legal shape");
         manifest.add(None, false).expect("a free port");
         manifest.add(Some("z9".to_owned()), false).expect("a free port");
@@ -350,7 +351,7 @@ mod tests {
         ];
         assert_eq!(got, want);
         assert_eq!(manifest.nodes[0].peer_address(), "127.0.0.1:7401");
-        assert_eq!(manifest.founders().len(), 4);
+        assert_eq!(manifest.initial_peer_addresses().len(), 4);
         assert_eq!(manifest.seeds_of(&manifest.nodes[0]).len(), 5);
     }
 
@@ -362,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn shapes_without_nodes_zones_or_ports_are_refused() {
+    fn shapes_without_nodes_zones_or_ports_are_rejected() {
         for shape in [shape(0, 3, 7400), shape(3, 0, 7400), shape(3, 3, 65_530), shape(1, 1, 0)] {
             assert_eq!(Manifest::new(&shape, vec![]).expect_err("refused").exit, Exit::Usage);
         }
@@ -371,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_is_read_back_and_garbage_is_explained() {
+    fn the_manifest_round_trips_and_a_malformed_one_is_a_usage_error() {
         let dir = tempfile::tempdir().expect("a directory");
         let layout = Layout::create(dir.path()).expect("a layout");
         assert_eq!(layout.manifest().expect("readable"), None);

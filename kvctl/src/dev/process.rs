@@ -13,7 +13,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal};
 use tokio::time::Instant;
 
-use super::layout::{DevNode, Layout, Manifest, of_file, replace};
+use super::layout::{DevNode, Layout, Manifest, file_failure, replace};
 use crate::exit::{Exit, Failure};
 
 /// How long to wait for a killed process to release its ports.
@@ -30,23 +30,23 @@ pub struct Running {
 }
 
 /// Finds the `kvnode` binary: at the given path, or else next to `kvctl`, or else in `PATH`.
-pub fn find_program(named: Option<&Path>) -> Result<PathBuf, Failure> {
+pub fn find_binary(named: Option<&Path>) -> Result<PathBuf, Failure> {
     const NAME: &str = "kvnode";
     if let Some(path) = named {
-        if is_program(path) {
-            return fs::canonicalize(path).map_err(|error| of_file("open", path, &error));
+        if is_executable(path) {
+            return fs::canonicalize(path).map_err(|error| file_failure("open", path, &error));
         }
         return Err(Failure::usage(format!("{} is not an executable file", path.display())));
     }
-    let beside = std::env::current_exe().ok().and_then(|path| {
-        let beside = path.parent()?.join(NAME);
-        is_program(&beside).then_some(beside)
+    let sibling = std::env::current_exe().ok().and_then(|path| {
+        let sibling = path.parent()?.join(NAME);
+        is_executable(&sibling).then_some(sibling)
     });
     let in_path = || {
         let path = std::env::var_os("PATH")?;
-        std::env::split_paths(&path).map(|dir| dir.join(NAME)).find(|path| is_program(path))
+        std::env::split_paths(&path).map(|dir| dir.join(NAME)).find(|path| is_executable(path))
     };
-    beside.or_else(in_path).ok_or_else(|| {
+    sibling.or_else(in_path).ok_or_else(|| {
         Failure::usage("kvnode not found next to kvctl or in PATH")
             .with_hint("specify its location with --kvnode PATH")
     })
@@ -57,16 +57,16 @@ pub async fn start(
     layout: &Layout,
     manifest: &Manifest,
     node: &DevNode,
-    program: &Path,
+    binary: &Path,
 ) -> Result<Child, Failure> {
     check_ports(layout, node).await?;
     let data_dir = layout.data_dir(&node.name);
-    fs::create_dir_all(&data_dir).map_err(|error| of_file("create", &data_dir, &error))?;
+    fs::create_dir_all(&data_dir).map_err(|error| file_failure("create", &data_dir, &error))?;
     let log_path = layout.log_file(&node.name);
     let log = File::options().create(true).append(true).open(&log_path);
-    let log = log.map_err(|error| of_file("open", &log_path, &error))?;
-    let log_again = log.try_clone().map_err(|error| of_file("open", &log_path, &error))?;
-    let mut command = Command::new(program);
+    let log = log.map_err(|error| file_failure("open", &log_path, &error))?;
+    let log_again = log.try_clone().map_err(|error| file_failure("open", &log_path, &error))?;
+    let mut command = Command::new(binary);
     command
         .args(["--name", &node.name, "--zone", &node.zone])
         .arg("--data-dir")
@@ -76,7 +76,7 @@ pub async fn start(
         command.args(["--redis-addr", &address]);
     }
     if let Some(credentials) = layout.credentials() {
-        command.arg("--credentials").arg(credentials.of_node(&node.name));
+        command.arg("--credentials").arg(credentials.node_dir(&node.name));
     }
     let seeds = manifest.seeds_of(node).join(",");
     if !seeds.is_empty() {
@@ -92,7 +92,7 @@ pub async fn start(
         .stdout(log)
         .stderr(log_again)
         .process_group(0);
-    let mut child = command.spawn().map_err(|error| of_file("start", program, &error))?;
+    let mut child = command.spawn().map_err(|error| file_failure("start", binary, &error))?;
     let written = replace(&layout.pid_file(&node.name), format!("{}\n", child.id()).as_bytes());
     if let Err(failure) = written {
         // Without a pid file the node could not be found again, so kill it.
@@ -112,12 +112,12 @@ async fn check_ports(layout: &Layout, node: &DevNode) -> Result<(), Failure> {
         }
         None => "stop the process that uses this port, or use another --port",
     };
-    let give_up = Instant::now() + PORTS_FREE_TIMEOUT;
+    let deadline = Instant::now() + PORTS_FREE_TIMEOUT;
     for address in
         [node.client_address(), node.peer_address()].into_iter().chain(node.redis_address())
     {
         while let Err(error) = TcpListener::bind(&address) {
-            if Instant::now() < give_up {
+            if Instant::now() < deadline {
                 tokio::time::sleep(PORTS_FREE_POLL).await;
                 continue;
             }
@@ -211,14 +211,14 @@ fn send(pid: Pid, signal: Signal, is_ours: impl Fn() -> bool) -> bool {
     is_ours() && rustix::process::kill_process(pid, signal).is_ok()
 }
 
-fn is_program(path: &Path) -> bool {
+fn is_executable(path: &Path) -> bool {
     use std::os::unix::fs::PermissionsExt;
     fs::metadata(path)
         .is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
 }
 
 /// Describes a child's exit status.
-pub fn describe_end(status: std::process::ExitStatus) -> String {
+pub fn describe_exit(status: std::process::ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt;
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit code {code}"),
@@ -228,11 +228,12 @@ pub fn describe_end(status: std::process::ExitStatus) -> String {
 }
 
 /// Returns the failure for a node that exited during startup.
-pub fn ended_early(layout: &Layout, name: &str, how: &str) -> Failure {
+pub fn exited_early(layout: &Layout, name: &str, how: &str) -> Failure {
     let tail = log_tail(layout, name, 5);
     let log = layout.log_file(name);
-    let said = cause(&tail).map(|line| format!("; its log says: {line}")).unwrap_or_default();
-    Failure::new(Exit::CheckFailed, format!("{name} exited ({how}){said}"))
+    let log_excerpt =
+        cause(&tail).map(|line| format!("; its log says: {line}")).unwrap_or_default();
+    Failure::new(Exit::CheckFailed, format!("{name} exited ({how}){log_excerpt}"))
         .with_hint(format!("see {}", log.display()))
 }
 
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pid_that_another_program_got_is_stale() {
+    fn a_pid_reused_by_another_process_is_stale() {
         let dir = tempfile::tempdir().expect("a directory");
         let layout = Layout::create(dir.path()).expect("a layout");
         fs::create_dir_all(layout.data_dir("n1")).expect("made");

@@ -19,10 +19,10 @@ use crate::interrupts::Interrupts;
 use crate::output::{self, Format, note};
 
 /// Interval between checks for exited children.
-const REAP: Duration = Duration::from_millis(100);
+const REAP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A child process that has exited.
-struct Ended {
+struct Exited {
     name: String,
     pid: u32,
     how: String,
@@ -31,9 +31,9 @@ struct Ended {
 }
 
 /// Names of the nodes that exited because they were removed from the cluster.
-type Left = Mutex<BTreeSet<String>>;
+type DepartedNodes = Mutex<BTreeSet<String>>;
 
-fn has_left(left: &Left, node: &DevNode) -> bool {
+fn has_left(left: &DepartedNodes, node: &DevNode) -> bool {
     left.lock().unwrap_or_else(PoisonError::into_inner).contains(&node.name)
 }
 
@@ -41,14 +41,14 @@ fn has_left(left: &Left, node: &DevNode) -> bool {
 pub async fn run(
     layout: &Layout,
     manifest: &Manifest,
-    program: &Path,
+    binary: &Path,
     format: Format,
 ) -> Result<(), Failure> {
     let mut interrupts = Interrupts::listen()?;
     let (report, mut ended) = mpsc::channel(manifest.nodes.len().max(1));
-    let left = Left::default();
+    let left = DepartedNodes::default();
     let ready = tokio::select! {
-        ready = bring_up(layout, manifest, program, &report, &left) => ready,
+        ready = bring_up(layout, manifest, binary, &report, &left) => ready,
         failure = first_failure(layout, &mut ended, &left) => Err(failure),
         () = interrupts.next() => Err(Failure::new(Exit::Ok, "")),
     };
@@ -64,9 +64,9 @@ pub async fn run(
 async fn bring_up(
     layout: &Layout,
     manifest: &Manifest,
-    program: &Path,
-    report: &mpsc::Sender<Ended>,
-    left: &Left,
+    binary: &Path,
+    report: &mpsc::Sender<Exited>,
+    left: &DepartedNodes,
 ) -> Result<(), Failure> {
     let started = Instant::now();
     {
@@ -80,7 +80,7 @@ async fn bring_up(
                 ));
                 continue;
             }
-            let child = process::start(layout, manifest, node, program).await?;
+            let child = process::start(layout, manifest, node, binary).await?;
             tokio::spawn(reap(node.name.clone(), child, report.clone()));
         }
     }
@@ -92,7 +92,7 @@ async fn bring_up(
     if layout.manifest()?.is_none() {
         layout.save(manifest)?;
     }
-    found_unless_founded(layout, manifest, deadline, left).await?;
+    bootstrap_if_needed(layout, manifest, deadline, left).await?;
     wait::until_all_ok(layout, &manifest.nodes, "/readyz", deadline, has_left).await?;
     check_processes(layout, manifest, left).await?;
     note(&format!(
@@ -103,33 +103,38 @@ async fn bring_up(
 }
 
 /// Checks that every node's process is running, because another process that took its port may have responded to the probe.
-async fn check_processes(layout: &Layout, manifest: &Manifest, left: &Left) -> Result<(), Failure> {
-    let is_gone =
+async fn check_processes(
+    layout: &Layout,
+    manifest: &Manifest,
+    left: &DepartedNodes,
+) -> Result<(), Failure> {
+    let is_missing =
         |node: &&DevNode| process::find(layout, &node.name).is_none() && !has_left(left, node);
-    if manifest.nodes.iter().any(|node| is_gone(&node)) {
+    if manifest.nodes.iter().any(|node| is_missing(&node)) {
         // Give `reap` time to report a node that has just left the cluster.
-        tokio::time::sleep(2 * REAP).await;
+        tokio::time::sleep(2 * REAP_INTERVAL).await;
     }
-    match manifest.nodes.iter().find(is_gone) {
+    match manifest.nodes.iter().find(is_missing) {
         Some(node) => {
-            Err(process::ended_early(layout, &node.name, "another process is using its port"))
+            Err(process::exited_early(layout, &node.name, "another process is using its port"))
         }
         None => Ok(()),
     }
 }
 
 /// Bootstraps the cluster, unless an initial node already belongs to a cluster from an earlier run.
-async fn found_unless_founded(
+async fn bootstrap_if_needed(
     layout: &Layout,
     manifest: &Manifest,
     deadline: Instant,
-    left: &Left,
+    left: &DepartedNodes,
 ) -> Result<(), Failure> {
-    let founders: Vec<&DevNode> = manifest.nodes.iter().filter(|node| node.is_founder).collect();
-    if founders.iter().any(|node| has_left(left, node)) {
+    let initial_nodes: Vec<&DevNode> =
+        manifest.nodes.iter().filter(|node| node.is_founder).collect();
+    if initial_nodes.iter().any(|node| has_left(left, node)) {
         return Ok(());
     }
-    let endpoints: Vec<Endpoint> = founders
+    let endpoints: Vec<Endpoint> = initial_nodes
         .iter()
         .map(|node| node.client_address().parse())
         .collect::<Result<_, _>>()
@@ -138,25 +143,25 @@ async fn found_unless_founded(
     let security = layout.security().cloned();
     let options = ClientOptions { deadline: left, security, ..ClientOptions::default() };
     let client = Client::new(&endpoints, options);
-    for node in &founders {
+    for node in &initial_nodes {
         if client.node_info(&node.client_address()).await?.cluster_id.is_some() {
             return Ok(());
         }
     }
-    let mut request = InitRequest::new(manifest.founders());
+    let mut request = InitRequest::new(manifest.initial_peer_addresses());
     request.partitions = manifest.partitions;
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     request.election_timeout_ms = manifest.election_timeout_ms(cpus);
     if let Some(timeout_ms) = request.election_timeout_ms {
-        let (nodes, seconds) = (founders.len(), timeout_ms as f64 / 1000.0);
+        let (nodes, seconds) = (initial_nodes.len(), timeout_ms as f64 / 1000.0);
         note(&format!(
             "using an election timeout of {seconds} s, because {nodes} nodes share {cpus} CPUs"
         ));
     }
     match client.init(&request).await {
-        Ok(answer) => {
-            note(&format!("initialised cluster {}, epoch {}", answer.cluster_id, answer.epoch));
-            if capacity::outgrown(manifest.partitions, founders.len(), 0).is_some() {
+        Ok(response) => {
+            note(&format!("initialised cluster {}, epoch {}", response.cluster_id, response.epoch));
+            if capacity::outgrown(manifest.partitions, initial_nodes.len(), 0).is_some() {
                 let suits = capacity::describe(manifest.partitions);
                 note(&format!("note: {suits}; use --partitions for a larger cluster"));
             }
@@ -170,24 +175,28 @@ async fn found_unless_founded(
 }
 
 /// Polls until a child exits, without blocking a thread, and reports the exit.
-async fn reap(name: String, mut child: std::process::Child, report: mpsc::Sender<Ended>) {
+async fn reap(name: String, mut child: std::process::Child, report: mpsc::Sender<Exited>) {
     let pid = child.id();
     let (how, has_left) = loop {
         match child.try_wait() {
-            Ok(Some(status)) => break (process::describe_end(status), status.success()),
-            Ok(None) => tokio::time::sleep(REAP).await,
+            Ok(Some(status)) => break (process::describe_exit(status), status.success()),
+            Ok(None) => tokio::time::sleep(REAP_INTERVAL).await,
             Err(error) => break (error.to_string(), false),
         }
     };
     // The receiver is no longer read once all nodes are being stopped.
-    let _ = report.send(Ended { name, pid, how, has_left }).await;
+    let _ = report.send(Exited { name, pid, how, has_left }).await;
 }
 
 /// Waits for the first child that fails. Nodes that were removed from the cluster are recorded, and startup continues without them.
-async fn first_failure(layout: &Layout, ended: &mut mpsc::Receiver<Ended>, left: &Left) -> Failure {
+async fn first_failure(
+    layout: &Layout,
+    ended: &mut mpsc::Receiver<Exited>,
+    left: &DepartedNodes,
+) -> Failure {
     while let Some(end) = ended.recv().await {
         if !end.has_left {
-            return process::ended_early(layout, &end.name, &end.how);
+            return process::exited_early(layout, &end.name, &end.how);
         }
         note(&format!(
             "{} shut down; see its log for the reason: {}",
@@ -199,7 +208,7 @@ async fn first_failure(layout: &Layout, ended: &mut mpsc::Receiver<Ended>, left:
     std::future::pending().await
 }
 
-async fn watch(interrupts: &mut Interrupts, ended: &mut mpsc::Receiver<Ended>) {
+async fn watch(interrupts: &mut Interrupts, ended: &mut mpsc::Receiver<Exited>) {
     loop {
         tokio::select! {
             () = interrupts.next() => return,
@@ -246,8 +255,8 @@ fn announce(layout: &Layout, manifest: &Manifest, format: Format) -> Result<(), 
     let mut columns = vec!["node", "zone", "client", "peer", "pid"];
     columns.extend(manifest.redis.then_some("redis"));
     output::text(&output::whole_table(&columns, rows.collect()))?;
-    let founders = manifest.nodes.iter().filter(|node| node.is_founder);
-    let endpoints: Vec<String> = founders.map(|node| layout.url(node)).collect();
+    let initial_nodes = manifest.nodes.iter().filter(|node| node.is_founder);
+    let endpoints: Vec<String> = initial_nodes.map(|node| layout.url(node)).collect();
     let variable = match layout.credentials() {
         Some(credentials) => format!("KVCTL_CREDENTIALS={}", credentials.root().display()),
         None => format!("KVCTL_ENDPOINTS={}", endpoints.join(",")),

@@ -18,10 +18,10 @@ pub const READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for the cluster to mark a started node as up.
 const UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for a node to exit after SIGTERM before it is killed.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a killed process to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of one probe.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -37,7 +37,7 @@ pub async fn until_ok(
     path: &str,
     deadline: Instant,
 ) -> Result<(), String> {
-    poll_until_ok(layout, node, path, (POLL, deadline)).await
+    poll_until_ok(layout, node, path, (POLL_INTERVAL, deadline)).await
 }
 
 async fn poll_until_ok(
@@ -47,12 +47,12 @@ async fn poll_until_ok(
     (pause, deadline): (Duration, Instant),
 ) -> Result<(), String> {
     loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let Err(seen) = probe(layout, node, path, PROBE_TIMEOUT.min(left)).await else {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let Err(last_error) = probe(layout, node, path, PROBE_TIMEOUT.min(remaining)).await else {
             return Ok(());
         };
         if Instant::now() + pause >= deadline {
-            return Err(format!("{} {path}: {seen}", node.name));
+            return Err(format!("{} {path}: {last_error}", node.name));
         }
         tokio::time::sleep(pause).await;
     }
@@ -68,7 +68,7 @@ pub async fn until_up(layout: &Layout, node: &DevNode) -> bool {
         if status.is_some_and(|status| status.nodes.iter().any(is_up)) {
             return true;
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     false
 }
@@ -82,60 +82,60 @@ pub async fn until_all_ok(
     has_left: impl Fn(&DevNode) -> bool,
 ) -> Result<(), Failure> {
     // Probes must not take the CPU that many nodes need to start.
-    let pause = POLL.max(Duration::from_millis(10 * nodes.len() as u64));
-    let gone = async |node: &DevNode| {
+    let pause = POLL_INTERVAL.max(Duration::from_millis(10 * nodes.len() as u64));
+    let until_left = async |node: &DevNode| {
         while !has_left(node) {
             tokio::time::sleep(pause).await;
         }
     };
     let waits = nodes.iter().map(async |node| {
         tokio::select! {
-            answered = poll_until_ok(layout, node, path, (pause, deadline)) => answered,
-            () = gone(node) => Ok(()),
+            result = poll_until_ok(layout, node, path, (pause, deadline)) => result,
+            () = until_left(node) => Ok(()),
         }
     });
     let results = futures_util::future::join_all(waits).await;
-    let seen: Vec<String> = results.into_iter().filter_map(Result::err).collect();
-    if seen.is_empty() {
+    let last_error: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+    if last_error.is_empty() {
         return Ok(());
     }
     let seconds = ready_timeout(nodes.len()).as_secs();
-    let message = format!("not ready within {seconds} s; last errors: {}", seen.join("; "));
+    let message = format!("not ready within {seconds} s; last errors: {}", last_error.join("; "));
     let logs = layout.log_file("NAME");
     Err(Failure::new(Exit::Unreachable, message).with_hint(format!("see {}", logs.display())))
 }
 
 /// Stops the nodes' processes with SIGTERM. Those still running after `SHUTDOWN_TIMEOUT`, or as soon as `force` completes, get SIGKILL.
-pub async fn stop(layout: &Layout, names: &[String], hurry: impl Future<Output = ()>) {
-    let mut left: Vec<(&String, Running)> = names
+pub async fn stop(layout: &Layout, names: &[String], force: impl Future<Output = ()>) {
+    let mut remaining: Vec<(&String, Running)> = names
         .iter()
         .filter_map(|name| process::find(layout, name).map(|running| (name, running)))
         .filter(|(name, running)| process::signal(layout, name, *running, Signal::TERM))
         .collect();
     tokio::select! {
-        () = until_gone(layout, &mut left, LEAVE_TIMEOUT) => {}
-        () = hurry => {}
+        () = until_exited(layout, &mut remaining, SHUTDOWN_TIMEOUT) => {}
+        () = force => {}
     }
-    left.retain(|(name, running)| process::find(layout, name) == Some(*running));
-    for (name, running) in &left {
+    remaining.retain(|(name, running)| process::find(layout, name) == Some(*running));
+    for (name, running) in &remaining {
         note(&format!(
             "{name} (pid {}) has not shut down; killing it",
             running.pid.as_raw_nonzero()
         ));
         process::signal(layout, name, *running, Signal::KILL);
     }
-    until_gone(layout, &mut left, KILL_TIMEOUT).await;
-    for (name, running) in left {
+    until_exited(layout, &mut remaining, KILL_TIMEOUT).await;
+    for (name, running) in remaining {
         note(&format!("{name} (pid {}) is still running", running.pid.as_raw_nonzero()));
     }
 }
 
 /// Stops all nodes of the directory, including those added since `manifest` was read.
-pub async fn stop_all(layout: &Layout, manifest: &Manifest, hurry: impl Future<Output = ()>) {
+pub async fn stop_all(layout: &Layout, manifest: &Manifest, force: impl Future<Output = ()>) {
     let newest = layout.manifest().ok().flatten();
     let nodes = &newest.as_ref().unwrap_or(manifest).nodes;
     let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
-    stop(layout, &names, hurry).await;
+    stop(layout, &names, force).await;
 }
 
 /// Sends one `GET` and returns the body on success. Otherwise returns the status and body, or the error.
@@ -156,13 +156,13 @@ async fn probe(
     }
 }
 
-async fn until_gone(layout: &Layout, left: &mut Vec<(&String, Running)>, timeout: Duration) {
+async fn until_exited(layout: &Layout, remaining: &mut Vec<(&String, Running)>, timeout: Duration) {
     let deadline = Instant::now() + timeout;
     loop {
-        left.retain(|(name, running)| process::find(layout, name) == Some(*running));
-        if left.is_empty() || Instant::now() >= deadline {
+        remaining.retain(|(name, running)| process::find(layout, name) == Some(*running));
+        if remaining.is_empty() || Instant::now() >= deadline {
             return;
         }
-        tokio::time::sleep(POLL / 2).await;
+        tokio::time::sleep(POLL_INTERVAL / 2).await;
     }
 }

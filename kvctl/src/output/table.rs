@@ -61,11 +61,11 @@ pub fn whole_table(columns: &[&str], rows: Vec<Vec<Cell>>) -> String {
 /// Renders a table, dropping trailing columns until it fits in `width`.
 pub fn fitting_table(columns: &[&str], rows: Vec<Vec<Cell>>, width: usize) -> String {
     // Long column names may wrap.
-    let broken: Vec<String> = columns.iter().map(|name| name.replace(' ', "\n")).collect();
-    let broken: Vec<&str> = broken.iter().map(String::as_str).collect();
+    let wrapped: Vec<String> = columns.iter().map(|name| name.replace(' ', "\n")).collect();
+    let wrapped: Vec<&str> = wrapped.iter().map(String::as_str).collect();
     let mut shown = columns.len();
     loop {
-        for (names, is_last_resort) in [(columns, false), (&broken[..], shown == 1)] {
+        for (names, is_last_resort) in [(columns, false), (&wrapped[..], shown == 1)] {
             let mut table = table(&names[..shown]);
             table.add_rows(rows.iter().map(|row| row[..shown].to_vec()));
             if width_of(&table) > width && !is_last_resort {
@@ -87,9 +87,9 @@ pub fn fitting_text_table(columns: &[&str], mut rows: Vec<Vec<Cell>>, width: usi
     let others = columns.len() - 1;
     let mut table = table(&columns[..others]);
     table.add_rows(rows.iter().map(|row| row[..others].to_vec()));
-    let room = width.saturating_sub(width_of(&table) + 2).max(TEXT_WIDTH_MIN);
+    let available = width.saturating_sub(width_of(&table) + 2).max(TEXT_WIDTH_MIN);
     for text in rows.iter_mut().filter_map(|row| row.last_mut()) {
-        *text = Cell::new(shortened(&text.content(), room));
+        *text = Cell::new(shortened(&text.content(), available));
     }
     fitting_table(columns, rows, width)
 }
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_room_is_left_out_from_the_end_and_named() {
+    fn trailing_columns_that_do_not_fit_are_dropped_and_listed() {
         let columns = ["node", "free disk after", "client"];
         let rows = || vec![cells(&["storage-eu-west-1a-017", "49 GiB", "10.120.30.40:7379"])];
         let whole = "\
@@ -171,13 +171,13 @@ NODE                    FREE DISK AFTER  CLIENT
 storage-eu-west-1a-017  49 GiB           10.120.30.40:7379
 ";
         assert_eq!(fitting_table(&columns, rows(), 58), whole);
-        let broken = "\
+        let wrapped = "\
 NODE                    FREE    CLIENT
                         DISK
                         AFTER
 storage-eu-west-1a-017  49 GiB  10.120.30.40:7379
 ";
-        assert_eq!(fitting_table(&columns, rows(), 57), broken);
+        assert_eq!(fitting_table(&columns, rows(), 57), wrapped);
         let cut = "\
 NODE                    FREE DISK AFTER
 storage-eu-west-1a-017  49 GiB
@@ -188,7 +188,7 @@ storage-eu-west-1a-017  49 GiB
     }
 
     #[test]
-    fn words_at_the_end_are_cut_to_the_room_that_is_left() {
+    fn text_in_the_last_column_is_truncated_to_fit() {
         let rows = || vec![cells(&["7", "join storage-eu-west-1a-017 in zone eu-west-1a"])];
         let table = fitting_text_table(&["plan", "changes"], rows(), 40);
         assert_eq!(table, "PLAN  CHANGES\n7     join storage-eu-west-1a-017 in...\n");

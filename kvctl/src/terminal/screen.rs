@@ -19,7 +19,7 @@ pub struct Screen {
 
 impl Screen {
     /// Whether stdout is a terminal that supports full-screen mode.
-    pub fn is_there() -> bool {
+    pub fn is_available() -> bool {
         io::stdout().is_terminal() && can_move_cursor()
     }
 
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_screen_is_drawn_over_the_last_one_and_says_what_it_has_no_room_for() {
+    fn a_frame_overwrites_the_previous_one_and_counts_hidden_lines() {
         assert_eq!(frame("a\nb\n", 3), "\x1b[Ha\x1b[K\r\nb\x1b[K\x1b[J");
         assert_eq!(
             frame("a\nb\nc\nd\n", 3),

@@ -22,35 +22,41 @@ fn a_bar_shows_the_progress_of_the_selected_nodes_and_a_table_the_space() {
             "disk_bytes_before": 5 << 20, "disk_bytes_after": after,
         })
     };
-    fake.answers(START, &json!({ "nodes": [node("n1", "running")] }));
+    fake.respond(START, &json!({ "nodes": [node("n1", "running")] }));
     let running = [progress("n1", "running", None), progress("n2", "running", None)];
-    fake.answers(STATUS, &json!({ "nodes": running }));
+    fake.respond(STATUS, &json!({ "nodes": running }));
     let mut terminal = Terminal::start(&mut fake.command(&["compact", "n1"]));
-    wait_for(|| terminal.picture(), |seen| seen.has("[===>        ] 1.00 of 4.00 MiB compacted"));
-    assert_eq!(fake.asked(START), json!({ "nodes": ["n1"] }));
+    wait_for(
+        || terminal.picture(),
+        |screen| screen.has("[===>        ] 1.00 of 4.00 MiB compacted"),
+    );
+    assert_eq!(fake.posted_body(START), json!({ "nodes": ["n1"] }));
     assert!(fake.prints(&["compact", "--status"]).contains("running, 1.00 of 4.00 MiB"));
 
-    fake.answers(
+    fake.respond(
         STATUS,
         &json!({ "nodes": [progress("n1", "finished", Some(2 << 20)), running[1]] }),
     );
     assert_eq!(terminal.wait().code(), Some(0));
-    let left = terminal.picture();
-    assert!(left.has("5.00 MiB  2.00 MiB  3.00 MiB  finished") && !left.has("n2"), "{left:?}");
+    let final_screen = terminal.picture();
+    assert!(
+        final_screen.has("5.00 MiB  2.00 MiB  3.00 MiB  finished") && !final_screen.has("n2"),
+        "{final_screen:?}"
+    );
 }
 
 #[test]
-fn nodes_that_restart_leave_fail_or_fall_silent_are_reported() {
+fn nodes_that_restart_leave_fail_or_stop_responding_are_reported() {
     let fake = Fake::new();
     let started = ["n1", "n2", "n3", "n4", "n5"].map(|name| node(name, "running"));
-    fake.answers(START, &json!({ "nodes": started }));
+    fake.respond(START, &json!({ "nodes": started }));
     let mut failed = node("n3", "failed");
     failed["error"] = json!("no space");
     let later = [node("n1", "idle"), failed, node("n4", "unreachable"), node("n5", "finished")];
-    fake.answers(STATUS, &json!({ "nodes": later }));
+    fake.respond(STATUS, &json!({ "nodes": later }));
     let ended = fake.run(&["compact", "--timeout", "1s", "-o", "json"]);
-    let said = stderr(&ended);
-    assert_eq!(ended.status.code(), Some(1), "{said}");
+    let stderr_text = stderr(&ended);
+    assert_eq!(ended.status.code(), Some(1), "{stderr_text}");
     let lines = [
         "n1 failed: the node was restarted",
         "n2 failed: the node has left the cluster",
@@ -59,7 +65,7 @@ fn nodes_that_restart_leave_fail_or_fall_silent_are_reported() {
         "n4 unreachable",
         "kvctl: 4 nodes not compacted: n1, n2, n3, n4",
     ];
-    assert_eq!(said.lines().take(lines.len()).collect::<Vec<_>>(), lines);
+    assert_eq!(stderr_text.lines().take(lines.len()).collect::<Vec<_>>(), lines);
     let printed: Value = serde_json::from_str(&stdout(&ended)).unwrap();
     assert_eq!(printed["nodes"][0]["state"], "failed");
 }

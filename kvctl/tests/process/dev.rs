@@ -4,10 +4,10 @@ use std::net::TcpStream;
 use crate::support::{DevUp, free_port, is_alive, kvctl, signal, stderr, stdout, wait_for};
 
 #[test]
-fn a_cluster_comes_up_loses_a_node_gets_it_back_and_goes() {
+fn a_cluster_starts_loses_a_node_restarts_it_and_stops() {
     let mut up = DevUp::start(&[]);
     up.wait_ready();
-    assert!(up.said().contains("initialised cluster c1"), "{}", up.said());
+    assert!(up.stderr_text().contains("initialised cluster c1"), "{}", up.stderr_text());
     let pids: Vec<i32> = ["n1", "n2", "n3"].map(|name| up.pid(name).unwrap()).to_vec();
     assert!(pids.iter().all(|pid| is_alive(*pid)));
     for file in ["n1/data", "n1/log", "dev.json"] {
@@ -15,11 +15,12 @@ fn a_cluster_comes_up_loses_a_node_gets_it_back_and_goes() {
     }
 
     signal(pids[1], "KILL");
-    wait_for(|| up.said(), |said| said.contains("exited (signal 9)"));
+    wait_for(|| up.stderr_text(), |stderr_text| stderr_text.contains("exited (signal 9)"));
     assert!(!is_alive(pids[1]), "a killed node stays dead");
     assert!(up.dev(&["stop", "n3"]).status.success());
-    let told = wait_for(|| up.said(), |said| said.contains("exited (exit code 0)"));
-    assert!(told.contains("`kvctl dev start n3` to restart it"), "{told}");
+    let exit_notice =
+        wait_for(|| up.stderr_text(), |stderr_text| stderr_text.contains("exited (exit code 0)"));
+    assert!(exit_notice.contains("`kvctl dev start n3` to restart it"), "{exit_notice}");
     assert!(up.dev(&["start", "n3"]).status.success());
     let pids = [pids[0], pids[1], up.pid("n3").unwrap()];
 
@@ -39,7 +40,7 @@ fn a_cluster_comes_up_loses_a_node_gets_it_back_and_goes() {
 
     assert_eq!(up.end(), Some(0));
     for pid in [pids[0], pids[2], revived, spare] {
-        assert!(!is_alive(pid), "{pid} was left behind: {}", up.said());
+        assert!(!is_alive(pid), "{pid} was left behind: {}", up.stderr_text());
     }
 }
 
@@ -65,7 +66,7 @@ fn redis_ports_are_printed_and_survive_restarts() {
     let (dir, port) = up.into_dir();
     let up = DevUp::start_in(dir, port, &[]);
     up.wait_ready();
-    assert!(listens(&n1) && listens(&n2) && listens(&n3), "{}", up.said());
+    assert!(listens(&n1) && listens(&n2) && listens(&n3), "{}", up.stderr_text());
 }
 
 #[test]
@@ -77,11 +78,11 @@ fn redis_is_off_by_default_and_cannot_be_added_to_an_existing_cluster() {
     let (dir, port) = up.into_dir();
     let mut up = DevUp::start_in(dir, port, &["--redis"]);
     assert_eq!(up.wait(), Some(2));
-    assert!(up.said().contains("was created without --redis"), "{}", up.said());
+    assert!(up.stderr_text().contains("was created without --redis"), "{}", up.stderr_text());
 }
 
 #[test]
-fn nodes_are_told_how_many_share_the_machine() {
+fn nodes_receive_the_number_of_nodes_per_machine() {
     let up = DevUp::start(&["--nodes", "2"]);
     up.wait_ready();
     for arguments in [&["add"][..], &["stop", "n1"], &["start", "n1"]] {
@@ -93,20 +94,24 @@ fn nodes_are_told_how_many_share_the_machine() {
 }
 
 #[test]
-fn a_directory_is_restarted_and_not_founded_again() {
+fn a_restarted_cluster_is_not_bootstrapped_again() {
     let up = DevUp::start(&["--nodes", "2", "--zones", "2"]);
     up.wait_ready();
     let (dir, port) = up.into_dir();
     let mut up = DevUp::start_in(dir, port, &[]);
     up.wait_ready();
-    assert!(!up.said().contains("initialised cluster"), "{}", up.said());
+    assert!(!up.stderr_text().contains("initialised cluster"), "{}", up.stderr_text());
     assert!(up.pid("n2").is_some_and(is_alive));
     assert!(up.pid("n3").is_none());
     assert_eq!(up.end(), Some(0));
     let (dir, port) = up.into_dir_after_end();
     let mut other = DevUp::start_in(dir, port, &["--nodes", "3"]);
     assert_eq!(other.wait(), Some(2));
-    assert!(other.said().contains("was created with --nodes 2, not 3"), "{}", other.said());
+    assert!(
+        other.stderr_text().contains("was created with --nodes 2, not 3"),
+        "{}",
+        other.stderr_text()
+    );
 }
 
 #[test]
@@ -117,13 +122,13 @@ fn a_cluster_comes_up_again_without_the_nodes_that_have_left_it() {
     let (dir, port) = up.into_dir();
     let mut up = DevUp::start_in(dir, port, &[]);
     up.wait_ready();
-    assert!(up.said().contains("n1 shut down"), "{}", up.said());
+    assert!(up.stderr_text().contains("n1 shut down"), "{}", up.stderr_text());
     assert!(up.pid("n1").is_none() && up.pid("n2").is_some_and(is_alive));
     assert_eq!(up.end(), Some(0));
 }
 
 #[test]
-fn a_second_watcher_is_refused() {
+fn a_second_dev_up_is_rejected() {
     let up = DevUp::start(&["--nodes", "1"]);
     up.wait_ready();
     let second = up.dev(&["up"]);
@@ -133,22 +138,22 @@ fn a_second_watcher_is_refused() {
 }
 
 #[test]
-fn a_node_that_fails_at_the_start_ends_the_rest_and_says_why() {
+fn a_startup_failure_stops_all_nodes_and_reports_the_cause() {
     let mut up = DevUp::start(&["--nodes", "2", "--", "--fail"]);
     assert_eq!(up.wait(), Some(1));
-    assert!(up.said().contains("told to fail"), "{}", up.said());
+    assert!(up.stderr_text().contains("told to fail"), "{}", up.stderr_text());
     assert!(up.pid("n1").is_none_or(|pid| !is_alive(pid)));
 }
 
 #[test]
-fn a_port_taken_by_another_cluster_is_no_success() {
+fn a_port_used_by_another_cluster_fails_the_start() {
     let first = DevUp::start(&["--nodes", "1"]);
     first.wait_ready();
     let dir = tempfile::tempdir().unwrap();
     let mut second = DevUp::start_in(dir, first.port, &["--nodes", "1"]);
     assert_eq!(second.wait(), Some(4));
-    assert!(second.said().contains("cannot listen on"), "{}", second.said());
-    assert!(second.said().contains("use another --port"), "{}", second.said());
+    assert!(second.stderr_text().contains("cannot listen on"), "{}", second.stderr_text());
+    assert!(second.stderr_text().contains("use another --port"), "{}", second.stderr_text());
     assert!(first.pid("n1").is_some_and(is_alive), "the first cluster keeps running");
 
     // No cluster was created, so the directory accepts another port and node count.
@@ -165,7 +170,7 @@ fn a_foreign_process_behind_a_stale_pid_file_is_never_signalled() {
     up.wait_ready();
     let mut foreign = std::process::Command::new("sleep").arg("60").spawn().unwrap();
     signal(up.pid("n2").unwrap(), "KILL");
-    wait_for(|| up.said(), |said| said.contains("signal 9"));
+    wait_for(|| up.stderr_text(), |stderr_text| stderr_text.contains("signal 9"));
     fs::write(up.dir.path().join("n2/pid"), foreign.id().to_string()).unwrap();
     let stopped = up.dev(&["stop", "n2"]);
     assert!(stopped.status.success() && stderr(&stopped).contains("is not running"));
@@ -177,7 +182,7 @@ fn a_foreign_process_behind_a_stale_pid_file_is_never_signalled() {
 }
 
 #[test]
-fn nodes_left_by_a_killed_watcher_are_taken_over() {
+fn nodes_left_by_a_killed_dev_up_are_adopted() {
     let mut up = DevUp::start(&["--nodes", "2"]);
     up.wait_ready();
     let pid = up.pid("n1").unwrap();
@@ -186,23 +191,23 @@ fn nodes_left_by_a_killed_watcher_are_taken_over() {
     let (dir, port) = up.into_dir_after_end();
     let mut up = DevUp::start_in(dir, port, &[]);
     up.wait_ready();
-    assert!(up.said().contains("n1 is already running"), "{}", up.said());
+    assert!(up.stderr_text().contains("n1 is already running"), "{}", up.stderr_text());
     assert_eq!(up.pid("n1"), Some(pid));
     assert_eq!(up.end(), Some(0));
     assert!(!is_alive(pid));
 }
 
 #[test]
-fn a_stubborn_node_is_killed_at_the_second_interrupt() {
+fn a_node_that_ignores_sigterm_is_killed_at_the_second_interrupt() {
     let mut up = DevUp::start(&["--nodes", "1", "--", "--stubborn"]);
     up.wait_ready();
     let pid = up.pid("n1").unwrap();
     up.interrupt();
-    wait_for(|| up.said(), |said| said.contains("stopping all nodes"));
+    wait_for(|| up.stderr_text(), |stderr_text| stderr_text.contains("stopping all nodes"));
     up.interrupt();
     assert_eq!(up.wait(), Some(0));
     assert!(!is_alive(pid));
-    assert!(up.said().contains("has not shut down; killing it"), "{}", up.said());
+    assert!(up.stderr_text().contains("has not shut down; killing it"), "{}", up.stderr_text());
 }
 
 #[test]

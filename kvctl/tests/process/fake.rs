@@ -20,7 +20,7 @@ impl Fake {
     }
 
     /// Sets the response to a call, such as `GET_v1_admin_plan`.
-    pub fn answers(&self, call: &str, document: &Value) {
+    pub fn respond(&self, call: &str, document: &Value) {
         // Renamed into place, because the node may be reading the previous response.
         let next = self.0.dir.path().join("next-answer");
         fs::write(&next, document.to_string()).unwrap();
@@ -28,24 +28,24 @@ impl Fake {
     }
 
     /// Sets the response to `call` that takes effect once `trigger` has been posted.
-    pub fn answers_after(&self, order: &str, call: &str, document: &Value) {
-        let folder = self.0.dir.path().join("answers").join(format!("after-{order}"));
-        fs::create_dir_all(&folder).unwrap();
-        fs::write(folder.join(call), document.to_string()).unwrap();
+    pub fn respond_after(&self, trigger: &str, call: &str, document: &Value) {
+        let dir = self.0.dir.path().join("answers").join(format!("after-{trigger}"));
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join(call), document.to_string()).unwrap();
     }
 
-    pub fn refuses(&self, call: &str, problem: &Problem) {
-        self.answers(call, &serde_json::to_value(problem).unwrap());
+    pub fn reject(&self, call: &str, problem: &Problem) {
+        self.respond(call, &serde_json::to_value(problem).unwrap());
     }
 
     /// Returns the body of the last POST to `call`.
-    pub fn asked(&self, call: &str) -> Value {
+    pub fn posted_body(&self, call: &str) -> Value {
         let path = self.0.dir.path().join("answers").join(format!("asked-{call}"));
         serde_json::from_slice(&fs::read(path).unwrap()).unwrap()
     }
 
     /// Returns the names of the calls that were posted so far.
-    pub fn orders(&self) -> Vec<String> {
+    pub fn posted_calls(&self) -> Vec<String> {
         let files = fs::read_dir(self.0.dir.path().join("answers")).unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter_map(|name| name.strip_prefix("asked-").map(str::to_owned)).collect()

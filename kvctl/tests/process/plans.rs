@@ -11,11 +11,11 @@ pub const APPLY: &str = "POST_v1_admin_plan_apply";
 pub const CLEAR: &str = "POST_v1_admin_plan_clear";
 pub const PLAN: &str = "GET_v1_admin_plan";
 pub const MIGRATIONS: &str = "GET_v1_admin_migrations";
-pub const ORDER: &str = "POST_v1_admin_migrations_order";
+pub const PLAN_ACTION: &str = "POST_v1_admin_migrations_order";
 
-fn achieved(copies: f64) -> Value {
+fn achieved(imbalance: f64) -> Value {
     json!({
-        "copies_max_over_mean": copies, "primaries_max_over_mean": 1.0, "copies": 3,
+        "copies_max_over_mean": imbalance, "primaries_max_over_mean": 1.0, "copies": 3,
         "zones_covered_min": 3, "survives_node_loss": true, "survives_zone_loss": true,
     })
 }
@@ -108,14 +108,14 @@ pub fn a_plan(phase: &str, moves: &[Value]) -> Value {
 #[test]
 fn a_change_is_staged_and_the_next_command_named() {
     let fake = Fake::new();
-    fake.answers(STAGE, &draft());
+    fake.respond(STAGE, &draft());
     let join = fake.run(&["join", "n4"]);
     assert_eq!(
         (join.status.code(), stdout(&join).as_str()),
         (Some(0), "staged: join n4 in zone z1\n")
     );
     assert!(stderr(&join).contains("`kvctl plan show`"), "{}", stderr(&join));
-    assert_eq!(fake.asked(STAGE), json!({ "changes": [{ "change": "join", "node": "n4" }] }));
+    assert_eq!(fake.posted_body(STAGE), json!({ "changes": [{ "change": "join", "node": "n4" }] }));
     let table: [(&[&str], Value); 5] = [
         (
             &["drain", "n5", "n6"],
@@ -128,7 +128,7 @@ fn a_change_is_staged_and_the_next_command_named() {
     ];
     for (arguments, want) in table {
         fake.prints(arguments);
-        assert_eq!(fake.asked(STAGE), json!({ "changes": want }), "{arguments:?}");
+        assert_eq!(fake.posted_body(STAGE), json!({ "changes": want }), "{arguments:?}");
     }
     for wrong in [&["reweight", "n2", "0"][..], &["join"], &["join", "n 4"], &["drain"]] {
         assert_eq!(fake.run(wrong).status.code(), Some(2), "{wrong:?}");
@@ -136,19 +136,19 @@ fn a_change_is_staged_and_the_next_command_named() {
 }
 
 #[test]
-fn refusals_have_exit_codes_of_their_own_and_name_the_rule() {
+fn rejections_have_distinct_exit_codes_and_name_the_rule() {
     let fake = Fake::new();
-    let refused = |rule: &str| {
+    let rejected = |rule: &str| {
         Problem::new(ProblemCode::PlanRefused, format!("{rule}: words")).with_rule(rule)
     };
     let table = [
-        (refused("redundancy"), 5),
-        (refused("zone-cover"), 5),
-        (refused("disk-space"), 5),
-        (refused("live-node"), 5),
-        (refused("already-member"), 4),
-        (refused("nothing-to-do"), 4),
-        (refused("unknown-node"), 3),
+        (rejected("redundancy"), 5),
+        (rejected("zone-cover"), 5),
+        (rejected("disk-space"), 5),
+        (rejected("live-node"), 5),
+        (rejected("already-member"), 4),
+        (rejected("nothing-to-do"), 4),
+        (rejected("unknown-node"), 3),
         (Problem::new(ProblemCode::NoSuchNode, "no node is called n4"), 3),
         (Problem::new(ProblemCode::StalePlan, "look again"), 4),
         (Problem::new(ProblemCode::PlanUnderWay, "plan 3 is under way"), 4),
@@ -158,7 +158,7 @@ fn refusals_have_exit_codes_of_their_own_and_name_the_rule() {
         (Problem::new(ProblemCode::OutcomeUnknown, "too late"), 8),
     ];
     for (problem, code) in table {
-        fake.refuses(STAGE, &problem);
+        fake.reject(STAGE, &problem);
         let output = fake.run(&["join", "n4"]);
         assert_eq!(output.status.code(), Some(code), "{problem:?}: {}", stderr(&output));
         assert!(stderr(&output).contains(&problem.detail), "{}", stderr(&output));
@@ -167,28 +167,28 @@ fn refusals_have_exit_codes_of_their_own_and_name_the_rule() {
 }
 
 #[test]
-fn a_plan_is_shown_applied_and_forgotten() {
+fn a_plan_is_shown_applied_and_cleared() {
     let fake = Fake::new();
-    fake.answers(PLAN, &no_draft());
+    fake.respond(PLAN, &no_draft());
     assert_eq!(fake.prints(&["plan", "show"]), "no changes are staged\n");
     assert_eq!(fake.run(&["plan", "apply"]).status.code(), Some(3));
-    fake.answers(PLAN, &draft());
+    fake.respond(PLAN, &draft());
     assert_eq!(fake.prints(&["plan", "show"]), SHOWN);
-    fake.answers(APPLY, &json!({ "plan": 3 }));
+    fake.respond(APPLY, &json!({ "plan": 3 }));
     assert_eq!(fake.prints(&["plan", "apply", "--yes"]), "plan 3 started\n");
     let digest = "18a2ac9a0637f81fc4325fbf0fc53ca1";
-    assert_eq!(fake.asked(APPLY), json!({ "base_epoch": 1, "digest": digest }));
+    assert_eq!(fake.posted_body(APPLY), json!({ "base_epoch": 1, "digest": digest }));
     fake.prints(&["plan", "apply", "--yes", "--digest", "77"]);
-    assert_eq!(fake.asked(APPLY)["digest"], "77");
-    fake.answers(CLEAR, &json!({}));
+    assert_eq!(fake.posted_body(APPLY)["digest"], "77");
+    fake.respond(CLEAR, &json!({}));
     assert_eq!(fake.prints(&["plan", "clear"]), "discarded: join n4 in zone z1\n");
-    fake.answers(PLAN, &no_draft());
+    fake.respond(PLAN, &no_draft());
     assert_eq!(fake.prints(&["plan", "clear"]), "no changes are staged\n");
 
-    let mut refused = draft();
-    refused["preview"] = Value::Null;
-    refused["refusal"] = json!({ "code": "zone-cover", "detail": "2 zones would be left" });
-    fake.answers(PLAN, &refused);
+    let mut rejected = draft();
+    rejected["preview"] = Value::Null;
+    rejected["refusal"] = json!({ "code": "zone-cover", "detail": "2 zones would be left" });
+    fake.respond(PLAN, &rejected);
     assert!(fake.prints(&["plan", "show"]).contains("refused      zone-cover: 2 zones"));
     let apply = fake.run(&["plan", "apply", "--yes"]);
     assert_eq!(apply.status.code(), Some(5), "{}", stderr(&apply));
@@ -197,117 +197,120 @@ fn a_plan_is_shown_applied_and_forgotten() {
 #[test]
 fn now_stages_shows_applies_and_follows_until_it_serves() {
     let fake = Fake::new();
-    fake.answers(PLAN, &no_draft());
-    fake.answers(STAGE, &draft());
-    fake.answers(APPLY, &json!({ "plan": 3 }));
+    fake.respond(PLAN, &no_draft());
+    fake.respond(STAGE, &draft());
+    fake.respond(APPLY, &json!({ "plan": 3 }));
     let serving = [a_move(0, "serving", Some("serving")), a_move(1, "done", None)];
-    fake.answers(MIGRATIONS, &json!({ "plans": [a_plan("published", &serving)] }));
+    fake.respond(MIGRATIONS, &json!({ "plans": [a_plan("published", &serving)] }));
     let printed = fake.prints(&["join", "n4", "--now", "--yes"]);
     assert_eq!(printed, format!("{SHOWN}plan 3 started\nplan 3 is in effect\n"));
     let json = fake.prints(&["join", "n4", "--now", "--yes", "-o", "json"]);
     let document: Value = serde_json::from_str(&json).unwrap();
     assert_eq!(document["id"], 3, "one document: the plan as it is in the end");
 
-    fake.answers(MIGRATIONS, &json!({ "plans": [a_plan("finished", &[])] }));
+    fake.respond(MIGRATIONS, &json!({ "plans": [a_plan("finished", &[])] }));
     let printed = fake.prints(&["join", "n4", "--now", "--yes", "--wait"]);
     assert!(printed.ends_with("plan 3 is finished\n"), "{printed}");
-    fake.answers(MIGRATIONS, &json!({ "plans": [a_plan("aborted", &[])] }));
-    let given_up = fake.run(&["migrate", "watch"]);
-    assert_eq!(given_up.status.code(), Some(1));
-    assert!(stderr(&given_up).contains("plan 3 was aborted: cancelled"), "{}", stderr(&given_up));
+    fake.respond(MIGRATIONS, &json!({ "plans": [a_plan("aborted", &[])] }));
+    let aborted = fake.run(&["migrate", "watch"]);
+    assert_eq!(aborted.status.code(), Some(1));
+    assert!(stderr(&aborted).contains("plan 3 was aborted: cancelled"), "{}", stderr(&aborted));
     assert_eq!(fake.run(&["migrate", "watch", "9"]).status.code(), Some(3));
 }
 
 #[test]
 fn now_starts_only_while_nothing_else_is_staged() {
     let fake = Fake::new();
-    fake.answers(PLAN, &draft());
-    fake.answers(STAGE, &draft());
+    fake.respond(PLAN, &draft());
+    fake.respond(STAGE, &draft());
     for command in [&["drain", "n1", "--now", "--yes"][..], &["remove", "n1", "--now", "--yes"]] {
-        let refused = fake.run(command);
-        let said = stderr(&refused);
-        assert_eq!(refused.status.code(), Some(4), "{said}");
-        for told in ["join n4 in zone z1", "kvctl plan show", "plan apply", "plan clear"] {
-            assert!(said.contains(told), "{told:?} is missing: {said}");
+        let rejected = fake.run(command);
+        let stderr_text = stderr(&rejected);
+        assert_eq!(rejected.status.code(), Some(4), "{stderr_text}");
+        for expected in ["join n4 in zone z1", "kvctl plan show", "plan apply", "plan clear"] {
+            assert!(stderr_text.contains(expected), "{expected:?} is missing: {stderr_text}");
         }
-        assert!(fake.orders().is_empty(), "{:?}", fake.orders());
+        assert!(fake.posted_calls().is_empty(), "{:?}", fake.posted_calls());
     }
 
     // Another operator stages a change concurrently.
-    fake.answers(PLAN, &no_draft());
+    fake.respond(PLAN, &no_draft());
     let mut both = draft();
     both["changes"] = json!(["drain n1", "join n4 in zone z1"]);
-    fake.answers(STAGE, &both);
-    let refused = fake.run(&["join", "n4", "--now", "--yes"]);
-    assert_eq!(refused.status.code(), Some(4), "{}", stderr(&refused));
-    assert!(stderr(&refused).contains("drain n1, join n4 in zone z1"), "{}", stderr(&refused));
-    assert_eq!(fake.orders(), [STAGE]);
+    fake.respond(STAGE, &both);
+    let rejected = fake.run(&["join", "n4", "--now", "--yes"]);
+    assert_eq!(rejected.status.code(), Some(4), "{}", stderr(&rejected));
+    assert!(stderr(&rejected).contains("drain n1, join n4 in zone z1"), "{}", stderr(&rejected));
+    assert_eq!(fake.posted_calls(), [STAGE]);
 
     // The replacement of a dead node is already staged, and is repeated with `--now`.
     let mut again = draft();
     again["changes"] = json!(["replace the dead n2 with the new n2"]);
-    fake.answers(PLAN, &again);
-    fake.answers(STAGE, &again);
-    fake.answers(APPLY, &json!({ "plan": 3 }));
-    fake.answers(MIGRATIONS, &json!({ "plans": [a_plan("finished", &[])] }));
+    fake.respond(PLAN, &again);
+    fake.respond(STAGE, &again);
+    fake.respond(APPLY, &json!({ "plan": 3 }));
+    fake.respond(MIGRATIONS, &json!({ "plans": [a_plan("finished", &[])] }));
     let replace = ["replace", "n2", "--now", "--yes"];
-    fake.answers("GET_v1_admin_status", &status(true));
+    fake.respond("GET_v1_admin_status", &status(true));
     assert!(fake.prints(&replace).ends_with("plan 3 is finished\n"));
 }
 
 #[test]
-fn what_now_could_not_apply_does_not_stay_staged() {
+fn now_discards_changes_that_it_could_not_apply() {
     let fake = Fake::new();
-    fake.answers(PLAN, &no_draft());
-    fake.answers_after(STAGE, PLAN, &draft());
-    fake.answers_after(CLEAR, PLAN, &no_draft());
-    fake.answers(STAGE, &draft());
-    fake.refuses(APPLY, &Problem::new(ProblemCode::PlanUnderWay, "plan 2 is in progress"));
+    fake.respond(PLAN, &no_draft());
+    fake.respond_after(STAGE, PLAN, &draft());
+    fake.respond_after(CLEAR, PLAN, &no_draft());
+    fake.respond(STAGE, &draft());
+    fake.reject(APPLY, &Problem::new(ProblemCode::PlanUnderWay, "plan 2 is in progress"));
     let join = ["join", "n4", "--now", "--yes"];
-    let refused = fake.run(&join);
-    let said = stderr(&refused);
-    assert_eq!(refused.status.code(), Some(4), "{said}");
-    assert!(said.contains("still staged: join n4 in zone z1"), "{said}");
-    assert!(said.contains("`kvctl plan clear` discards"), "{said}");
+    let rejected = fake.run(&join);
+    let stderr_text = stderr(&rejected);
+    assert_eq!(rejected.status.code(), Some(4), "{stderr_text}");
+    assert!(stderr_text.contains("still staged: join n4 in zone z1"), "{stderr_text}");
+    assert!(stderr_text.contains("`kvctl plan clear` discards"), "{stderr_text}");
 
-    fake.answers(CLEAR, &json!({}));
+    fake.respond(CLEAR, &json!({}));
     fake.prints(&["plan", "clear"]);
-    let refused = fake.run(&join);
-    let said = stderr(&refused);
-    assert_eq!(refused.status.code(), Some(4), "{said}");
-    assert!(said.contains("plan 2 is in progress; the change was discarded"), "{said}");
+    let rejected = fake.run(&join);
+    let stderr_text = stderr(&rejected);
+    assert_eq!(rejected.status.code(), Some(4), "{stderr_text}");
+    assert!(
+        stderr_text.contains("plan 2 is in progress; the change was discarded"),
+        "{stderr_text}"
+    );
     assert_eq!(fake.prints(&["plan", "show"]), "no changes are staged\n");
 }
 
 #[test]
-fn who_stops_following_a_plan_is_told_that_it_continues() {
+fn an_interrupted_watch_reports_that_the_plan_continues() {
     let fake = Fake::new();
     let moving = [a_move(5, "copying", Some("copying"))];
-    fake.answers(MIGRATIONS, &json!({ "plans": [a_plan("moving", &moving)] }));
+    fake.respond(MIGRATIONS, &json!({ "plans": [a_plan("moving", &moving)] }));
     let errors = tempfile::NamedTempFile::new().unwrap();
     let mut command = fake.command(&["migrate", "watch"]);
     let mut child = command.stderr(errors.reopen().unwrap()).spawn().unwrap();
-    let said = || std::fs::read_to_string(errors.path()).unwrap();
-    wait_for(said, |said| said.contains("plan 3: moving"));
+    let stderr_text = || std::fs::read_to_string(errors.path()).unwrap();
+    wait_for(stderr_text, |stderr_text| stderr_text.contains("plan 3: moving"));
     signal(child.id() as i32, "INT");
-    assert_eq!(child.wait().unwrap().code(), Some(130), "{}", said());
-    for told in ["plan 3 continues", "`kvctl migrate watch 3`", "`kvctl migrate cancel 3`"] {
-        assert!(said().contains(told), "{told:?} is missing: {}", said());
+    assert_eq!(child.wait().unwrap().code(), Some(130), "{}", stderr_text());
+    for expected in ["plan 3 continues", "`kvctl migrate watch 3`", "`kvctl migrate cancel 3`"] {
+        assert!(stderr_text().contains(expected), "{expected:?} is missing: {}", stderr_text());
     }
 }
 
 #[test]
 fn plans_and_moves_are_listed_with_their_progress() {
     let fake = Fake::new();
-    fake.answers(MIGRATIONS, &json!({ "plans": [] }));
+    fake.respond(MIGRATIONS, &json!({ "plans": [] }));
     assert_eq!(fake.prints(&["migrate", "ls"]), "no plans\n");
     let blocked = a_plan("published", &[a_move(5, "blocked", Some("serving"))]);
-    fake.answers(MIGRATIONS, &json!({ "plans": [blocked] }));
+    fake.respond(MIGRATIONS, &json!({ "plans": [blocked] }));
     assert!(fake.prints(&["migrate", "ls"]).contains("published (blocked)"));
-    fake.answers(MIGRATIONS, &json!({ "plans": [] }));
+    fake.respond(MIGRATIONS, &json!({ "plans": [] }));
     assert_eq!(fake.run(&["migrate", "show"]).status.code(), Some(3));
     let moves = [a_move(5, "copying", Some("copying")), a_move(6, "pending", Some("pending"))];
-    fake.answers(MIGRATIONS, &json!({ "plans": [a_plan("moving", &moves)] }));
+    fake.respond(MIGRATIONS, &json!({ "plans": [a_plan("moving", &moves)] }));
     let want = "\
 PLAN  PHASE   EPOCH  APPLIED               MOVED  CHANGES
 3     moving  -      2023-11-14T22:13:20Z  0/2    join n4 in zone z1
@@ -333,9 +336,9 @@ PLAN  PHASE   EPOCH  APPLIED               MOVED  CHANGES
 #[test]
 fn a_rollback_warns_if_a_node_with_old_replicas_is_down() {
     let fake = Fake::new();
-    fake.answers(ORDER, &json!({ "plan": 4 }));
+    fake.respond(PLAN_ACTION, &json!({ "plan": 4 }));
     let serving = [a_move(5, "serving", Some("serving"))];
-    fake.answers(MIGRATIONS, &json!({ "plans": [a_plan("published", &serving)] }));
+    fake.respond(MIGRATIONS, &json!({ "plans": [a_plan("published", &serving)] }));
     for (name, is_warned) in [("n1", true), ("n2", false)] {
         let mut status = crate::support::status(true);
         status["nodes"] = json!([{
@@ -343,18 +346,21 @@ fn a_rollback_warns_if_a_node_with_old_replicas_is_down() {
             "client_address": "127.0.0.1:1", "peer_address": "127.0.0.1:2", "health": "down",
             "stage": "spare", "state": "draining", "primaries": 0, "replicas": 0, "info": null,
         }]);
-        fake.answers("GET_v1_admin_status", &status);
+        fake.respond("GET_v1_admin_status", &status);
         let done = fake.run(&["migrate", "rollback", "--yes"]);
-        let said = stderr(&done);
-        assert_eq!(stdout(&done), "plan 4 started\n", "{said}");
-        assert_eq!(said.contains(&format!("until these nodes are up again: {name}")), is_warned);
+        let stderr_text = stderr(&done);
+        assert_eq!(stdout(&done), "plan 4 started\n", "{stderr_text}");
+        assert_eq!(
+            stderr_text.contains(&format!("until these nodes are up again: {name}")),
+            is_warned
+        );
     }
 }
 
 #[test]
-fn orders_and_limits_are_passed_on() {
+fn plan_actions_and_settings_are_sent_to_the_cluster() {
     let fake = Fake::new();
-    fake.answers(ORDER, &json!({ "plan": 3 }));
+    fake.respond(PLAN_ACTION, &json!({ "plan": 3 }));
     let verbs = [
         ("pause", "paused"),
         ("resume", "resumed"),
@@ -365,17 +371,17 @@ fn orders_and_limits_are_passed_on() {
         ("finish", "is finishing"),
     ];
     for (verb, done) in verbs {
-        let order = if done == "is finishing" { "end_grace" } else { verb };
+        let action = if done == "is finishing" { "end_grace" } else { verb };
         assert_eq!(fake.prints(&["migrate", verb, "--yes"]), format!("plan 3 {done}\n"));
-        assert_eq!(fake.asked(ORDER), json!({ "order": order, "plan": null }));
+        assert_eq!(fake.posted_body(PLAN_ACTION), json!({ "order": action, "plan": null }));
     }
     fake.prints(&["migrate", "cancel", "2", "--yes"]);
-    assert_eq!(fake.asked(ORDER)["plan"], 2);
+    assert_eq!(fake.posted_body(PLAN_ACTION)["plan"], 2);
 
     let settings =
         json!({ "copy_bytes_per_second": 32 << 20, "moves_per_node": 4, "grace_ms": 3_600_000 });
-    fake.answers("GET_v1_admin_settings", &settings);
-    fake.answers("POST_v1_admin_settings", &settings);
+    fake.respond("GET_v1_admin_settings", &settings);
+    fake.respond("POST_v1_admin_settings", &settings);
     let shown = "rate limit   transfers use up to 32.00 MiB/s per node and direction\n\
                  concurrency  up to 4 transfers per node\n\
                  grace period 60 min\n";
@@ -393,13 +399,13 @@ fn orders_and_limits_are_passed_on() {
     ];
     assert_eq!(fake.prints(&change), shown);
     let want = json!({ "copy_bytes_per_second": 1 << 20, "moves_per_node": 2, "grace_ms": 0 });
-    assert_eq!(fake.asked("POST_v1_admin_settings"), want);
+    assert_eq!(fake.posted_body("POST_v1_admin_settings"), want);
     let all = json!({
         "copy_bytes_per_second": 0, "moves_per_node": 4, "grace_ms": 0, "repair_after_ms": 600_000,
         "membership_voters": 3, "scrub_every_ms": 604_800_000,
     });
-    fake.answers("GET_v1_admin_settings", &all);
-    fake.answers("POST_v1_admin_settings", &all);
+    fake.respond("GET_v1_admin_settings", &all);
+    fake.respond("POST_v1_admin_settings", &all);
     assert!(fake.prints(&["settings"]).ends_with(
         "repair       after a node has been down for 10 min\n\
          membership   up to 3 voters in the membership service\n\
@@ -411,7 +417,7 @@ fn orders_and_limits_are_passed_on() {
         "copy_bytes_per_second": null, "moves_per_node": null, "grace_ms": null, "repair_after_ms": 0,
         "membership_voters": 5,
     });
-    assert_eq!(fake.asked("POST_v1_admin_settings"), want);
+    assert_eq!(fake.posted_body("POST_v1_admin_settings"), want);
     let none = fake.run(&["migrate", "throttle", "--moves-per-node", "0"]);
     assert_eq!(none.status.code(), Some(2));
 
@@ -423,7 +429,7 @@ fn orders_and_limits_are_passed_on() {
         }],
         "plan": { "plan": 3, "phase": "moving", "reason": "moves are blocked", "command": null },
     });
-    fake.answers("GET_v1_admin_migrations_why", &why);
+    fake.respond("GET_v1_admin_migrations_why", &why);
     let want = "plan 3       moves are blocked\n\
                 blocked      2 moves (partitions 5, 6): the target n4 is down\n\
                 \x20            try: start n4, or: kvctl migrate cancel\n";
@@ -442,7 +448,7 @@ fn the_history_of_the_ring_names_the_plans_behind_it() {
         })
     };
     let entries = [entry(1, None, "founding"), entry(2, Some(3), "changes")];
-    fake.answers("GET_v1_admin_ring", &json!({ "entries": entries }));
+    fake.respond("GET_v1_admin_ring", &json!({ "entries": entries }));
     let want = "\
 EPOCH  PUBLISHED             PLAN  CHANGES
 2      2023-11-14T22:13:20Z  3     drain n5
@@ -454,7 +460,7 @@ EPOCH  PUBLISHED             PLAN  CHANGES
 }
 
 #[test]
-fn rings_of_made_up_nodes_are_compared_without_a_cluster() {
+fn synthetic_rings_are_compared_without_a_cluster() {
     let run = |arguments: &[&str]| kvctl().args(["ring", "diff"]).args(arguments).output().unwrap();
     let output = run(&[
         "--nodes",

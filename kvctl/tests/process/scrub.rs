@@ -8,7 +8,7 @@ use crate::fake::Fake;
 fn a_scrub_outlasts_an_election() {
     let found = |compared: u32| json!({"every_ms": 0, "partitions": 4, "compared": compared, "incomplete": 4 - compared, "differences": []});
     let fake = Fake::new();
-    fake.answers("POST_v1_admin_scrub", &found(0));
-    fake.answers("GET_v1_admin_scrub", &found(4));
+    fake.respond("POST_v1_admin_scrub", &found(0));
+    fake.respond("GET_v1_admin_scrub", &found(4));
     assert_eq!(fake.prints(&["scrub"]), "4 partitions compared: all replicas are identical\n");
 }

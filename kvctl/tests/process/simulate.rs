@@ -72,14 +72,14 @@ fn every_change_moves_what_it_must_and_no_key_outside_the_difference() {
             assert!(number(&proof["moved"]) > 0.0, "{change:?}: {proof}");
             assert_eq!(proof["moved_outside"], 0, "{change:?}");
             assert_eq!(proof["stayed_inside"], 0, "{change:?}");
-            let copies = &study["sheets"]["movement"][0];
-            assert!(number(&copies["of_least"]) >= 1.0, "{copies}");
+            let movement = &study["sheets"]["movement"][0];
+            assert!(number(&movement["of_least"]) >= 1.0, "{movement}");
         }
     }
 }
 
 #[test]
-fn strategies_say_what_they_cannot_do() {
+fn strategies_report_their_limitations() {
     let study = json(&[&["strategies", "--data", "24TiB"], SMALL].concat());
     let movement = study["sheets"]["movement"].as_array().unwrap();
     let of = |strategy: &str, change: &str| {
@@ -161,7 +161,7 @@ fn every_format_holds_the_same_numbers() {
 }
 
 #[test]
-fn the_report_is_one_document_that_needs_nothing_else() {
+fn the_report_is_self_contained() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("report.html");
     let fleet = ["--nodes", "9", "--partitions", "256", "--keys", "5000"];
@@ -181,7 +181,7 @@ fn the_report_is_one_document_that_needs_nothing_else() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_with_exit_code_2() {
+fn invalid_arguments_are_rejected_with_exit_code_2() {
     let wrong: &[&[&str]] = &[
         &["balance", "--nodes", "0"],
         &["balance", "--zones", "0"],
@@ -217,15 +217,18 @@ fn what_makes_no_sense_is_refused_with_exit_code_2() {
     ];
     for arguments in wrong {
         let output = simulate(arguments);
-        let said = stderr(&output);
-        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {said}");
-        assert!(said.lines().count() == 1 && !said.contains("panicked"), "{arguments:?}: {said}");
+        let stderr_text = stderr(&output);
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {stderr_text}");
+        assert!(
+            stderr_text.lines().count() == 1 && !stderr_text.contains("panicked"),
+            "{arguments:?}: {stderr_text}"
+        );
         assert!(output.stdout.is_empty());
     }
 }
 
 #[test]
-fn one_node_one_zone_and_one_partition_have_answers() {
+fn one_node_one_zone_and_one_partition_produce_results() {
     let tiny: &[&[&str]] = &[
         &["balance", "--nodes", "1", "--zones", "1", "--vnodes-max", "2"],
         &["balance", "--nodes", "5", "--zones", "1", "--vnodes-max", "2"],
@@ -260,17 +263,17 @@ fn serve_on(listener: &TcpListener, pages: Vec<(&'static str, String)>) {
             let page = pages.iter().find(|(known, _)| *known == path);
             let (status, body) = page.map_or(("404 Not Found", ""), |(_, body)| ("200 OK", body));
             let length = body.len();
-            let answer = format!(
+            let response = format!(
                 "HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\
                  connection: close\r\n\r\n{body}"
             );
-            stream.write_all(answer.as_bytes()).unwrap();
+            stream.write_all(response.as_bytes()).unwrap();
         }
     });
 }
 
 #[test]
-fn the_live_clusters_ring_and_rates_are_taken() {
+fn from_cluster_uses_the_live_ring_and_rates() {
     let rules = RingRules {
         partition_bits: PartitionBits::new(4).unwrap(),
         replication_factor: ReplicationFactor::DEFAULT,

@@ -34,8 +34,8 @@ fn keys_are_written_read_and_deleted_with_their_exit_codes() {
     assert_eq!(put_if(version).status.code(), Some(0));
 
     assert_eq!(text(&["del", "a/../b"]).status.code(), Some(0));
-    let gone = text(&["get", "a/../b"]);
-    assert_eq!((gone.status.code(), gone.stdout.len()), (Some(3), 0));
+    let deleted = text(&["get", "a/../b"]);
+    assert_eq!((deleted.status.code(), deleted.stdout.len()), (Some(3), 0));
 
     let raw_key = OsStr::from_bytes(b"\xff\x01");
     assert_eq!(run(&[OsStr::new("put"), raw_key, OsStr::new("")]).status.code(), Some(0));
@@ -151,7 +151,7 @@ fn a_bench_ends_in_time_though_its_nodes_hang() {
 }
 
 #[test]
-fn what_is_wrong_with_the_command_line_stands_on_one_line() {
+fn usage_errors_are_printed_on_one_line() {
     let wrong: &[&[&str]] = &[
         &["put", "k"],
         &["put", "k", "v", "--file", "f"],
@@ -170,16 +170,20 @@ fn what_is_wrong_with_the_command_line_stands_on_one_line() {
     ];
     for arguments in wrong {
         let output = kvctl().args(*arguments).output().unwrap();
-        let said = stderr(&output);
+        let stderr_text = stderr(&output);
         let is_usage = output.status.code() == Some(2);
-        let is_clear = arguments == &["get", "k", "--key-base64"] || said.lines().count() == 1;
-        assert!(is_usage && is_clear && !said.contains("panicked"), "{arguments:?}: {said}");
+        let is_clear =
+            arguments == &["get", "k", "--key-base64"] || stderr_text.lines().count() == 1;
+        assert!(
+            is_usage && is_clear && !stderr_text.contains("panicked"),
+            "{arguments:?}: {stderr_text}"
+        );
         assert!(output.stdout.is_empty());
     }
 }
 
 #[test]
-fn a_missing_value_or_command_is_met_with_the_ways_to_give_one() {
+fn a_missing_value_or_command_lists_the_options() {
     let put = stderr(&kvctl().args(["put", "k"]).output().unwrap());
     assert!(put.contains("standard input") && put.contains("--file"), "{put}");
     let bare = kvctl().env("KVCTL_ENDPOINTS", "a:1").output().unwrap();
@@ -188,7 +192,7 @@ fn a_missing_value_or_command_is_met_with_the_ways_to_give_one() {
 }
 
 #[test]
-fn nobody_there_is_unreachable() {
+fn a_closed_port_exits_as_unreachable() {
     for arguments in [&["status"][..], &["get", "k"], &["put", "k", "v"], &["ring", "show"]] {
         let output = kvctl()
             .args(["--endpoints", "127.0.0.1:1", "--timeout", "300ms"])
@@ -201,7 +205,7 @@ fn nobody_there_is_unreachable() {
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_panic() {
+fn a_closed_stdout_exits_cleanly() {
     let mut child = kvctl()
         .args(["completion", "bash"])
         .stdout(Stdio::piped())
@@ -214,7 +218,7 @@ fn a_reader_that_goes_away_is_no_panic() {
 }
 
 #[test]
-fn a_cluster_that_was_not_founded_names_the_command() {
+fn an_uninitialized_cluster_suggests_init() {
     let dir = tempfile::tempdir().unwrap();
     let port = crate::support::free_port();
     std::fs::create_dir_all(dir.path().join("n1/data")).unwrap();
@@ -236,27 +240,27 @@ fn a_cluster_that_was_not_founded_names_the_command() {
     assert_eq!(get.status.code(), Some(7));
     assert!(stderr(&get).contains("kvctl init"), "{}", stderr(&get));
 
-    let nobody = format!("127.0.0.1:{}", port + 10);
-    let partly = stdout(&run(&["status", "--endpoints", &format!("{client},{nobody}")]));
-    assert!(partly.contains(&format!("start the node at {nobody}, then")), "{partly}");
-    let early = run(&["init", "--endpoints", &format!("{client},{nobody}")]);
+    let unreachable = format!("127.0.0.1:{}", port + 10);
+    let partly = stdout(&run(&["status", "--endpoints", &format!("{client},{unreachable}")]));
+    assert!(partly.contains(&format!("start the node at {unreachable}, then")), "{partly}");
+    let early = run(&["init", "--endpoints", &format!("{client},{unreachable}")]);
     assert_eq!(early.status.code(), Some(7), "{}", stderr(&early));
-    let silent = format!("no response from http://{nobody};");
+    let silent = format!("no response from http://{unreachable};");
     assert!(stderr(&early).contains(&silent), "{}", stderr(&early));
     assert!(stderr(&early).contains("start kvnode at each endpoint first"), "{}", stderr(&early));
     assert!(stdout(&run(&["status"])).contains("not initialised"));
 
     std::fs::create_dir_all(dir.path().join("answers")).unwrap();
-    let answers = |status: serde_json::Value| {
+    let set_status = |status: serde_json::Value| {
         let path = dir.path().join("answers/GET_v1_admin_status");
         std::fs::write(path, status.to_string()).unwrap();
     };
-    answers(status_of(false));
+    set_status(status_of(false));
     let init = run(&["init", "--replication-factor", "1", "--timeout", "500ms"]);
     assert!(init.status.success(), "{}", stderr(&init));
     assert!(stderr(&init).contains("some partitions have no leader"), "{}", stderr(&init));
     std::fs::remove_file(dir.path().join("founded")).unwrap();
-    answers(status_of(true));
+    set_status(status_of(true));
     let init = run(&["init", "--replication-factor", "1"]);
     assert!(init.status.success(), "{}", stderr(&init));
     let capacity = "note: a partition count of 256 suits up to 8 nodes and 2.50 TiB of data\n";

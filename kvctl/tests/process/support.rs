@@ -126,13 +126,16 @@ impl DevUp {
     }
 
     pub fn wait_ready(&self) {
-        wait_for(|| self.said(), |said| said.contains("Ctrl-C to stop all nodes"));
+        wait_for(
+            || self.stderr_text(),
+            |stderr_text| stderr_text.contains("Ctrl-C to stop all nodes"),
+        );
         let printed = || fs::read_to_string(self.dir.path().join("up.out")).unwrap_or_default();
         wait_for(printed, |out| out.contains("CLIENT"));
     }
 
     /// Returns its stderr output so far.
-    pub fn said(&self) -> String {
+    pub fn stderr_text(&self) -> String {
         fs::read_to_string(self.dir.path().join("up.err")).unwrap_or_default()
     }
 
@@ -164,7 +167,7 @@ impl DevUp {
             }
             if Instant::now() >= deadline {
                 self.kill();
-                panic!("`dev up` did not exit; stderr: {}", self.said());
+                panic!("`dev up` did not exit; stderr: {}", self.stderr_text());
             }
             std::thread::sleep(Duration::from_millis(20));
         }

@@ -89,13 +89,13 @@ impl Terminal {
 pub struct Picture {
     pub lines: Vec<String>,
     /// Whether any line was wider than the terminal and wrapped.
-    pub is_broken: bool,
+    pub has_wrapped: bool,
 }
 
 impl Picture {
     /// Renders raw output. Supports only the escape sequences that `kvctl` uses.
     fn of(text: &str) -> Self {
-        let (mut picture, mut below) = (Self::default(), None);
+        let (mut picture, mut saved) = (Self::default(), None);
         let (mut row, mut column) = (0, 0);
         let mut letters = text.chars();
         while let Some(letter) = letters.next() {
@@ -106,19 +106,19 @@ impl Picture {
                 '\r' => column = 0,
                 '\n' => row += 1,
                 '\x1b' => {
-                    let order = order_of(&mut letters);
+                    let sequence = read_escape_sequence(&mut letters);
                     let line = &mut picture.lines[row];
-                    match order.as_str() {
+                    match sequence.as_str() {
                         "K" => *line = line.chars().take(column).collect(),
                         "J" => picture.lines.truncate(row + 1),
                         "H" => (row, column) = (0, 0),
                         "?1049h" => {
-                            below = Some((std::mem::take(&mut picture.lines), row, column));
+                            saved = Some((std::mem::take(&mut picture.lines), row, column));
                             (row, column) = (0, 0);
                         }
                         "?1049l" => {
                             (picture.lines, row, column) =
-                                below.take().expect("the alternate screen was entered");
+                                saved.take().expect("the alternate screen was entered");
                         }
                         "?7h" | "?7l" | "?25h" | "?25l" => {}
                         colour if colour.ends_with('m') => {}
@@ -127,7 +127,7 @@ impl Picture {
                 }
                 letter => {
                     if column == COLUMNS {
-                        picture.is_broken = true;
+                        picture.has_wrapped = true;
                         (row, column) = (row + 1, 0);
                         picture.lines.resize(row + 1, String::new());
                     }
@@ -149,14 +149,14 @@ impl Picture {
 }
 
 /// Reads a CSI escape sequence up to its first letter, and returns it without the introducer.
-fn order_of(letters: &mut impl Iterator<Item = char>) -> String {
+fn read_escape_sequence(letters: &mut impl Iterator<Item = char>) -> String {
     assert_eq!(letters.next(), Some('['));
-    let mut order = String::new();
+    let mut sequence = String::new();
     for letter in letters {
-        order.push(letter);
+        sequence.push(letter);
         if letter.is_ascii_alphabetic() {
             break;
         }
     }
-    order
+    sequence
 }

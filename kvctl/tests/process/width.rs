@@ -121,7 +121,7 @@ fn ring() -> RingDocument {
 }
 
 /// Sets the responses for a plan in progress and a staged draft.
-fn answer_plans(fake: &Fake) {
+fn set_plan_responses(fake: &Fake) {
     let moves: Vec<Value> = (0..3)
         .map(|number| {
             let mut moved = a_move(1000 + number, "catching_up", Some("catching_up"));
@@ -133,7 +133,7 @@ fn answer_plans(fake: &Fake) {
     let mut plan = a_plan("published", &moves);
     plan["paused"] = json!(true);
     plan["changes"] = (3..6).map(|it| format!("join {} in zone {}", name(it), zone(it))).collect();
-    fake.answers(MIGRATIONS, &json!({ "plans": [plan] }));
+    fake.respond(MIGRATIONS, &json!({ "plans": [plan] }));
     let mut draft = draft();
     for node in draft["preview"]["nodes"].as_array_mut().unwrap() {
         node["node"] = json!(name(4));
@@ -145,26 +145,26 @@ fn answer_plans(fake: &Fake) {
     }
     draft["preview"]["flows"][0]["source"] = json!(name(1));
     draft["preview"]["flows"][0]["target"] = json!(name(4));
-    fake.answers(PLAN, &draft);
+    fake.respond(PLAN, &draft);
 }
 
-fn answer_the_rest(fake: &Fake) {
+fn set_other_responses(fake: &Fake) {
     let entry = json!({
         "epoch": 7, "checksum": "86a3b13742036fddec07b7a3ffdd800f", "activated_at": 1_700_000_000_000_u64,
         "plan": 3, "kind": "changes", "kept": true,
         "changes": [format!("drain {}", name(1)), format!("drain {}", name(2))],
     });
-    fake.answers("GET_v1_admin_ring", &json!({ "entries": [entry] }));
+    fake.respond("GET_v1_admin_ring", &json!({ "entries": [entry] }));
     let key = format!("{{customers/{}}}/cart\n", "7".repeat(100));
     let hot = json!([{ "key": key, "partition": 4095, "per_second": 123_456.7, "at_most": 2e5 }]);
     let found = json!({ "reads": hot, "writes": hot, "bytes": hot, "silent": [] });
-    fake.answers("GET_v1_admin_hot-keys", &found);
+    fake.respond("GET_v1_admin_hot-keys", &found);
     let limit = json!({ "prefix": key, "reads": 1_000_000, "writes": null });
-    fake.answers("GET_v1_admin_rate-limits", &json!({ "limits": [limit] }));
+    fake.respond("GET_v1_admin_rate-limits", &json!({ "limits": [limit] }));
     let prefixes = ["customers/", "carts/", "sessions/", "orders/archive/"];
     let scopes = json!({ "read": prefixes, "write": prefixes, "metrics": true });
     let token = json!({ "name": "checkout-service", "id": "0123456789abcdef", "scopes": scopes });
-    fake.answers("GET_v1_admin_tokens", &json!({ "tokens": [token] }));
+    fake.respond("GET_v1_admin_tokens", &json!({ "tokens": [token] }));
     let alike = json!([[name(1), name(2)], [name(3)]]);
     let range = "key hashes 1140000000000000 to 1143ffffffffffff";
     let differences = json!([{ "partition": 4095, "range": range, "alike": alike }]);
@@ -172,16 +172,16 @@ fn answer_the_rest(fake: &Fake) {
         "every_ms": 604_800_000, "ordered_at": null, "partitions": 4096, "compared": 4096,
         "incomplete": 0, "oldest_at": null, "differences": differences,
     });
-    fake.answers("GET_v1_admin_scrub", &scrub);
+    fake.respond("GET_v1_admin_scrub", &scrub);
 }
 
 #[test]
 fn no_table_is_wider_than_the_terminal_and_o_wide_shows_all_of_it() {
     let fake = Fake::new();
-    fake.answers(STATUS, &named_status());
-    fake.answers("GET_v1_ring", &json!(ring()));
-    answer_plans(&fake);
-    answer_the_rest(&fake);
+    fake.respond(STATUS, &named_status());
+    fake.respond("GET_v1_ring", &json!(ring()));
+    set_plan_responses(&fake);
+    set_other_responses(&fake);
     // Each command, with text that must remain visible.
     let commands: [(&[&str], &str); 15] = [
         (&["status"], "storage-eu-west-1b-018  eu-west-1b  up"),
@@ -207,9 +207,9 @@ fn no_table_is_wider_than_the_terminal_and_o_wide_shows_all_of_it() {
         ),
     ];
     for (arguments, shown) in commands {
-        let seen = Terminal::shows(&mut fake.command(arguments));
-        assert!(!seen.is_broken && seen.has(shown), "{arguments:?}: {:#?}", seen.lines);
-        let is_cut = seen.has("not shown: ") || seen.has("...");
+        let screen = Terminal::shows(&mut fake.command(arguments));
+        assert!(!screen.has_wrapped && screen.has(shown), "{arguments:?}: {:#?}", screen.lines);
+        let is_cut = screen.has("not shown: ") || screen.has("...");
         let wide = stdout(&fake.run(&[arguments, &["-o", "wide"]].concat()));
         assert!(!wide.contains("not shown: ") && !wide.contains("..."), "{wide}");
         let longest = wide.lines().map(|line| line.chars().count()).max().unwrap();
@@ -218,9 +218,9 @@ fn no_table_is_wider_than_the_terminal_and_o_wide_shows_all_of_it() {
 }
 
 #[test]
-fn colours_say_nothing_that_words_do_not_and_are_left_out_if_unwanted() {
+fn colors_only_repeat_the_text_and_honor_no_color() {
     let fake = Fake::new();
-    fake.answers(STATUS, &named_status());
+    fake.respond(STATUS, &named_status());
     let bytes = |command: &mut std::process::Command| {
         let mut terminal = Terminal::start(command);
         terminal.wait();

@@ -55,8 +55,8 @@ pub(super) fn register(redis: &Library<'_>) -> Result<()> {
     })?;
     redis.function("setresp", |lua, version: Value| {
         *setting(lua) = match lua.coerce_number(version.clone())? {
-            Some(2.0) => Protocol::Two,
-            Some(3.0) => Protocol::Three,
+            Some(2.0) => Protocol::Resp2,
+            Some(3.0) => Protocol::Resp3,
             _ if version.is_nil() => return Err(raise("redis.setresp() requires one argument.")),
             _ => return Err(raise("RESP version must be 2 or 3.")),
         };
@@ -75,7 +75,7 @@ pub(super) fn register(redis: &Library<'_>) -> Result<()> {
 }
 
 pub(super) fn reset(lua: &Lua) {
-    lua.set_app_data(Protocol::Two);
+    lua.set_app_data(Protocol::Resp2);
 }
 
 /// Returns the protocol that the script has selected with `redis.setresp`.

@@ -54,7 +54,7 @@ fn fault<'a>(faults: &'a mut Faults, name: &str) -> Option<&'a mut bool> {
         "send-before-persist" => &mut faults.send_before_persist,
         "lease-from-receipt" => &mut faults.lease_from_receipt,
         "lease-after-aborted-transfer" => &mut faults.lease_after_aborted_transfer,
-        "no-vote-refusal-after-restart" => &mut faults.no_vote_refusal_after_restart,
+        "no-vote-refusal-after-restart" => &mut faults.no_vote_rejection_after_restart,
         "tick-bursts" => &mut faults.tick_bursts,
         "applied-index-apart" => &mut faults.applied_index_apart,
         "leader-outside-serves" => &mut faults.leader_outside_serves,

@@ -200,7 +200,7 @@ settings! {
     /// the file descriptor limit is too low.
     connections_max: usize = ClientLimits::default().connections_max;
     /// Maximum number of concurrent long polls.
-    waiters_max as long_polls_max: usize = ClientLimits::default().waiters_max;
+    waiters_max as long_polls_max: usize = ClientLimits::default().long_polls_max;
     /// Maximum number of open watches on this node.
     watchers_max: usize = ClientLimits::default().watchers_max;
     /// Timeout for processing a request after it has been received.
@@ -380,10 +380,10 @@ impl Config {
     pub fn http_limits(&self) -> ClientLimits {
         ClientLimits {
             value_bytes_max: self.value_bytes_max.get(),
-            bodies_bytes_max: self.bodies_bytes_max.get(),
-            answers_bytes_max: self.answers_bytes_max.get(),
+            request_buffer_bytes: self.bodies_bytes_max.get(),
+            response_buffer_bytes: self.answers_bytes_max.get(),
             connections_max: self.connections_max,
-            waiters_max: self.waiters_max,
+            long_polls_max: self.waiters_max,
             watchers_max: self.watchers_max,
             request_timeout: self.request_timeout,
             slow_request: self.slow_request,

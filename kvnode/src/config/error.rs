@@ -12,10 +12,10 @@ pub enum ConfigError {
     #[error("{reason}; see `kvnode --help`")]
     Usage { reason: String },
     /// A setting has an invalid value.
-    #[error("{place}: invalid value {found:?}: expected {expected}")]
+    #[error("{location}: invalid value {found:?}: expected {expected}")]
     Value {
         /// The flag, variable or file key that has the value.
-        place: String,
+        location: String,
         found: String,
         expected: String,
     },
@@ -23,10 +23,10 @@ pub enum ConfigError {
     #[error("{}: unknown key `{key}`: keys are the flags of `kvnode --help`, with `_` for `-`", file.display())]
     UnknownKey { file: PathBuf, key: String },
     /// One source sets both the name and the alias of a setting.
-    #[error("{place}: both {name} and its former name {alias} are set; use only {name}")]
+    #[error("{location}: both {name} and its former name {alias} are set; use only {name}")]
     BothNames {
         /// The command line, the environment or the file.
-        place: String,
+        location: String,
         /// The name, as spelled in that source.
         name: String,
         /// The alias, as spelled in that source.

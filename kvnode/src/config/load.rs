@@ -99,10 +99,10 @@ fn expand_home(
     let data_dir = Some((&mut config.data_dir, Some(storage::FORMAT_FILE)));
     let credentials = config.credentials.as_mut().map(|path| (path, Some("ca.crt")));
     let audit_file = config.audit_file.as_mut().map(|path| (path, None));
-    for (path, sign) in [data_dir, credentials, audit_file].into_iter().flatten() {
+    for (path, marker) in [data_dir, credentials, audit_file].into_iter().flatten() {
         let Ok(rest) = path.strip_prefix("~") else { continue };
-        let sign = sign.map_or_else(|| path.clone(), |name| path.join(name));
-        if read_file(&sign).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
+        let marker = marker.map_or_else(|| path.clone(), |name| path.join(name));
+        if read_file(&marker).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
             let rule = format!("cannot expand {}: HOME is not set", path.display());
             *path =
                 home.as_ref().ok_or(ConfigError::Rule { rule })?.join(rest).components().collect();
@@ -130,7 +130,7 @@ pub(super) fn command(machine: &Machine) -> Command {
     let mut settings = Config::defaults(machine).values();
     settings.sort_by_key(|(key, _)| help::position(key.name));
     for (key, default) in settings {
-        let default = match default.as_ref().and_then(shown) {
+        let default = match default.as_ref().and_then(display_default) {
             // A default that depends on the machine is described by its rule.
             Some(default) if !key.has_derived_default() => format!(" [default: {default}]"),
             Some(_) | None => String::new(),
@@ -178,7 +178,7 @@ pub(super) fn variable(name: &str) -> String {
 }
 
 /// Formats a default for the help. Returns `None` for uninformative defaults: an empty list or `false`.
-pub(super) fn shown(default: &toml::Value) -> Option<String> {
+pub(super) fn display_default(default: &toml::Value) -> Option<String> {
     match default {
         toml::Value::String(text) => Some(text.clone()),
         toml::Value::Boolean(false) => None,
@@ -213,10 +213,10 @@ fn read_table(
         read_file(file).map_err(|source| ConfigError::File { file: file.to_owned(), source })?;
     let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
         let line = error.span().map(|span| text[..span.start].matches('\n').count() + 1);
-        let place = line.map(|line| format!("line {line}: ")).unwrap_or_default();
+        let location = line.map(|line| format!("line {line}: ")).unwrap_or_default();
         let advice = line.and_then(|line| quoting_advice(text.lines().nth(line - 1)?));
         let reason =
-            format!("{place}{}", advice.unwrap_or_else(|| error.message().replace('\n', " ")));
+            format!("{location}{}", advice.unwrap_or_else(|| error.message().replace('\n', " ")));
         ConfigError::Syntax { file: file.to_owned(), reason }
     })?;
     match table.keys().find(|name| KEYS.iter().flat_map(Key::names).all(|known| known != *name)) {
@@ -257,15 +257,15 @@ impl<E: Fn(&str) -> Option<OsString>> Source for Sources<'_, E> {
             }
             None => None,
         };
-        if let Some((place, text)) = in_flags {
-            return from_text(key, place, &text).map(Some);
+        if let Some((location, text)) = in_flags {
+            return from_text(key, location, &text).map(Some);
         }
-        if let Some((place, value)) = in_environment {
-            return from_text(key, place, &value.to_string_lossy()).map(Some);
+        if let Some((location, value)) = in_environment {
+            return from_text(key, location, &value.to_string_lossy()).map(Some);
         }
-        let Some((place, value)) = in_file else { return Ok(None) };
+        let Some((location, value)) = in_file else { return Ok(None) };
         T::from_toml(value).map(Some).ok_or_else(|| ConfigError::Value {
-            place,
+            location,
             found: value.as_str().map_or_else(|| value.to_string(), str::to_owned),
             expected: key.expected.to_owned(),
         })
@@ -275,22 +275,22 @@ impl<E: Fn(&str) -> Option<OsString>> Source for Sources<'_, E> {
 /// Looks up a setting in one source, by name and by alias. Returns the spelling that was used, and the value.
 fn find<V>(
     key: &Key,
-    place: impl Display,
+    location: impl Display,
     spell: impl Fn(&str) -> String,
     get: impl Fn(&str) -> Option<V>,
 ) -> Result<Option<(String, V)>, ConfigError> {
     let mut found = key.names().filter_map(|name| get(name).map(|value| (spell(name), value)));
     match (found.next(), found.next()) {
         (Some((name, _)), Some((alias, _))) => {
-            Err(ConfigError::BothNames { place: place.to_string(), name, alias })
+            Err(ConfigError::BothNames { location: location.to_string(), name, alias })
         }
         (first, _) => Ok(first),
     }
 }
 
-fn from_text<T: Setting>(key: &Key, place: String, text: &str) -> Result<T, ConfigError> {
+fn from_text<T: Setting>(key: &Key, location: String, text: &str) -> Result<T, ConfigError> {
     T::from_text(text).ok_or_else(|| ConfigError::Value {
-        place,
+        location,
         found: text.to_owned(),
         expected: key.expected.to_owned(),
     })

@@ -100,7 +100,7 @@ impl CgroupVersion {
         memberships.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
             let is_wanted = match self {
-                Self::One => names_memory(controllers),
+                Self::One => has_memory_controller(controllers),
                 Self::Two => controllers.is_empty(),
             };
             is_wanted.then_some(Path::new(path))
@@ -140,7 +140,7 @@ impl Mount {
         let mut file_system = file_system.split(' ');
         let version = match (file_system.next()?, file_system.nth(1)?) {
             ("cgroup2", _) => CgroupVersion::Two,
-            ("cgroup", options) if names_memory(options) => CgroupVersion::One,
+            ("cgroup", options) if has_memory_controller(options) => CgroupVersion::One,
             _ => return None,
         };
         // systemd writes backslashes into the names of cgroups.
@@ -158,7 +158,7 @@ impl Mount {
     }
 }
 
-fn names_memory(list: &str) -> bool {
+fn has_memory_controller(list: &str) -> bool {
     list.split(',').any(|name| name == "memory")
 }
 

@@ -59,7 +59,7 @@ fn a_node_without_any_configuration_listens_on_loopback() {
 }
 
 #[test]
-fn a_flag_outweighs_the_environment_and_that_the_file() {
+fn flags_override_the_environment_which_overrides_the_file() {
     let file = Some("zone = 'file'\nname = 'file'\nweight = 7\nseeds = ['a:1', 'b:2']");
     let variables = [("KVNODE_ZONE", "variable"), ("KVNODE_NAME", "variable")];
     let config = config(&["--zone", "flag", "--seeds", "c:3,d:4", "--seeds=e:5"], &variables, file);
@@ -71,7 +71,7 @@ fn a_flag_outweighs_the_environment_and_that_the_file() {
 }
 
 #[test]
-fn an_empty_variable_is_none() {
+fn an_empty_variable_is_ignored() {
     let config = config(&[], &[("KVNODE_ZONE", ""), ("KVNODE_CONFIG", "")], None);
     assert_eq!(config.zone.as_str(), "default");
 }
@@ -105,7 +105,7 @@ fn every_setting_can_be_given_in_all_three_forms() {
 }
 
 #[test]
-fn the_printed_configuration_means_the_same_when_it_is_read_back() {
+fn the_printed_configuration_round_trips() {
     let flags = [
         "--name=n1",
         "--zone=z1",
@@ -133,7 +133,7 @@ fn the_printed_configuration_means_the_same_when_it_is_read_back() {
 }
 
 #[test]
-fn what_is_wrong_is_named_in_one_line() {
+fn errors_name_the_problem_in_one_line() {
     type Case<'a> = (&'a [&'a str], &'a [(&'a str, &'a str)], Option<&'a str>, u8, &'a str);
     let table: &[Case<'_>] = &[
         (&["--colour=red"], &[], None, 2, "--colour"),
@@ -203,7 +203,7 @@ fn what_is_wrong_is_named_in_one_line() {
 }
 
 #[test]
-fn help_and_version_are_printed_and_no_error() {
+fn help_and_version_are_printed_without_an_error() {
     for (flag, part) in
         [("--help", "for HTTP clients. [default: 127.0.0.1:7400]"), ("--version", "kvnode")]
     {
@@ -215,7 +215,7 @@ fn help_and_version_are_printed_and_no_error() {
 }
 
 #[test]
-fn values_may_be_written_as_kvctl_takes_them() {
+fn values_accept_the_same_formats_as_kvctl() {
     let file = "block_cache_bytes = '10GB'\nmemtable_bytes = '512Mi'\nwal_bytes_max = 1e8\n\
                 idle_timeout = '1h30m'\nrequest_timeout = '1.5s'\ndrain_timeout = 7\n\
                 connections_max = '1e3'\ninsecure = 'true'\nseeds = 'a:1, b:2'\nlog_level = 'warning'";
@@ -267,7 +267,7 @@ fn a_node_may_be_reached_by_the_name_that_it_advertises() {
 }
 
 #[test]
-fn the_file_that_packages_install_is_understood() {
+fn the_packaged_configuration_file_is_valid() {
     let config = config(&[], &[], Some(include_str!("../../../deploy/kvnode.toml")));
     assert_eq!(config.data_dir, Path::new("/var/lib/ringkv"));
     assert!(config.client_addr.ip().is_loopback() && config.seeds.is_empty());

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use kvcore::cluster::{ClusterState, FOUNDING_REVISION};
+use kvcore::cluster::{BOOTSTRAP_REVISION, ClusterState};
 use kvcore::decisions::bootstrap::{
-    self, Candidate, Founded, FoundingOptions, FoundingStart, InitError, Membership,
+    self, BootstrapOptions, BootstrapStart, BootstrapSummary, Candidate, InitError, Membership,
 };
 use kvcore::{ClusterId, Event, Level, Rejection, Revision};
 use placement::Epoch;
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::seeds::Seeds;
 use crate::core_handle::CoreHandle;
 use crate::identity::local::LocalNode;
-use crate::rpc::messages::{Identity, PeerAnswer, PeerRequest};
+use crate::rpc::messages::{Identity, PeerRequest, PeerResponse};
 use crate::runtime::clock;
 use crate::transport::{AddressCallError, ConnectError, Peers};
 
@@ -36,31 +36,31 @@ pub(crate) async fn init(
     local: &LocalNode,
     peers: &Peers,
     seeds: &Seeds,
-    founders: Vec<String>,
-    options: FoundingOptions,
-) -> Result<Founded, InitError> {
+    initial_nodes: Vec<String>,
+    options: BootstrapOptions,
+) -> Result<BootstrapSummary, InitError> {
     if let (Some(_), Some(view)) = (local.cluster(), local.view().load()) {
-        bootstrap::check_addresses(&view.state, &founders)?;
+        bootstrap::check_addresses(&view.state, &initial_nodes)?;
     }
     let mut candidates = Vec::new();
-    for address in founders {
+    for address in initial_nodes {
         candidates.push(candidate_at(peers, address).await?);
     }
     let accepted = candidates.iter().filter(|it| it.member.is_some()).count();
     let (state, start) = match bootstrap::resume(&mut candidates)? {
-        Some(state) if accepted == candidates.len() => (state, FoundingStart::Complete),
-        Some(state) => (state, FoundingStart::Resumed),
+        Some(state) if accepted == candidates.len() => (state, BootstrapStart::Complete),
+        Some(state) => (state, BootstrapStart::Resumed),
         None => {
             // In frame headers, zero means "no cluster".
             let cluster = ClusterId(rand::random::<u128>().max(1));
             let seed = seeds.find_cluster().await;
             let state =
-                bootstrap::first_state(&candidates, &options, seed, (cluster, clock::wall_ms()))?;
-            (state, FoundingStart::Fresh)
+                bootstrap::initial_state(&candidates, &options, seed, (cluster, clock::wall_ms()))?;
+            (state, BootstrapStart::Fresh)
         }
     };
-    accept_at_all(peers, &candidates, &state).await?;
-    Ok(Founded::of(&state, candidates, start))
+    accept_on_all(peers, &candidates, &state).await?;
+    Ok(BootstrapSummary::of(&state, candidates, start))
 }
 
 async fn candidate_at(peers: &Peers, address: String) -> Result<Candidate, InitError> {
@@ -69,8 +69,11 @@ async fn candidate_at(peers: &Peers, address: String) -> Result<Candidate, InitE
     let mut member = None;
     if let Some(cluster) = cluster {
         let epoch = epoch_at(peers, &address).await?;
-        member =
-            Some(Membership { cluster, epoch, first_state: founding_at(peers, &address).await? });
+        member = Some(Membership {
+            cluster,
+            epoch,
+            initial_state: bootstrap_state_at(peers, &address).await?,
+        });
     }
     Ok(Candidate { address, registration, level, member })
 }
@@ -78,8 +81,8 @@ async fn candidate_at(peers: &Peers, address: String) -> Result<Candidate, InitE
 async fn identify(peers: &Peers, address: &str) -> Result<Identity, InitError> {
     let deadline = Instant::now() + IDENTIFY_TIMEOUT;
     let reason = match peers.call_address(address, PeerRequest::Identify, deadline).await {
-        Ok((_, PeerAnswer::Identity(identity))) => return Ok(*identity),
-        Ok((_, PeerAnswer::Refused(refusal))) => refusal.to_string(),
+        Ok((_, PeerResponse::Identity(identity))) => return Ok(*identity),
+        Ok((_, PeerResponse::Rejected(rejection))) => rejection.to_string(),
         Ok(_) => "unexpected response".to_owned(),
         Err(error) => error.to_string(),
     };
@@ -90,7 +93,7 @@ async fn identify(peers: &Peers, address: &str) -> Result<Identity, InitError> {
 async fn supported_level(peers: &Peers, address: &str) -> Result<Level, InitError> {
     let deadline = Instant::now() + IDENTIFY_TIMEOUT;
     match peers.call_address(address, PeerRequest::SupportedLevel, deadline).await {
-        Ok((_, answer)) => Ok(answer.supported_level()),
+        Ok((_, response)) => Ok(response.supported_level()),
         Err(error) => {
             Err(InitError::Unreachable { address: address.to_owned(), reason: error.to_string() })
         }
@@ -98,12 +101,17 @@ async fn supported_level(peers: &Peers, address: &str) -> Result<Level, InitErro
 }
 
 /// Fetches the bootstrap state that the node at `address` has accepted.
-async fn founding_at(peers: &Peers, address: &str) -> Result<Option<ClusterState>, InitError> {
+async fn bootstrap_state_at(
+    peers: &Peers,
+    address: &str,
+) -> Result<Option<ClusterState>, InitError> {
     let deadline = Instant::now() + IDENTIFY_TIMEOUT;
-    let answer = peers.call_address(address, PeerRequest::FetchFounding, deadline).await;
-    let reason = match answer {
-        Ok((_, PeerAnswer::Founding(founding))) => return Ok(founding.map(|state| *state)),
-        Ok((_, PeerAnswer::Refused(refusal))) => refusal.to_string(),
+    let response = peers.call_address(address, PeerRequest::FetchBootstrap, deadline).await;
+    let reason = match response {
+        Ok((_, PeerResponse::Bootstrap(bootstrap_state))) => {
+            return Ok(bootstrap_state.map(|state| *state));
+        }
+        Ok((_, PeerResponse::Rejected(rejection))) => rejection.to_string(),
         Ok(_) => "the node has accepted a cluster but did not report which".to_owned(),
         Err(error) => error.to_string(),
     };
@@ -115,12 +123,12 @@ async fn epoch_at(peers: &Peers, address: &str) -> Result<Epoch, InitError> {
     let deadline = Instant::now() + IDENTIFY_TIMEOUT;
     let request = PeerRequest::FetchView { newer_than: Revision(0) };
     let reason = match peers.call_address(address, request, deadline).await {
-        Ok((_, PeerAnswer::View { newer, confirmed: _ })) => {
+        Ok((_, PeerResponse::View { newer, confirmed: _ })) => {
             return Ok(newer.map_or(Epoch::ZERO, |state| state.epoch()));
         }
         // The node has accepted a cluster, but has not published its view yet.
-        Ok((_, PeerAnswer::Refused(Rejection::NotInitialised))) => return Ok(Epoch::ZERO),
-        Ok((_, PeerAnswer::Refused(refusal))) => refusal.to_string(),
+        Ok((_, PeerResponse::Rejected(Rejection::NotInitialised))) => return Ok(Epoch::ZERO),
+        Ok((_, PeerResponse::Rejected(rejection))) => rejection.to_string(),
         Ok(_) => "unexpected response".to_owned(),
         Err(error) => error.to_string(),
     };
@@ -128,7 +136,7 @@ async fn epoch_at(peers: &Peers, address: &str) -> Result<Epoch, InitError> {
 }
 
 /// Sends the state to the initial nodes that have not accepted it yet. The first node goes alone, which decides between concurrent bootstraps. The others follow in parallel, because a node that has accepted keeps dialing the nodes that have not.
-async fn accept_at_all(
+async fn accept_on_all(
     peers: &Peers,
     candidates: &[Candidate],
     state: &ClusterState,
@@ -136,8 +144,8 @@ async fn accept_at_all(
     let missing: Vec<_> = candidates.iter().filter(|it| it.member.is_none()).collect();
     let (first, others) = missing.split_at(missing.len().min(1));
     let mut accepted_so_far = candidates.len() - missing.len();
-    for together in [first, others] {
-        let accepts = together.iter().map(|it| accept_at(peers, it, state, candidates.len()));
+    for batch in [first, others] {
+        let accepts = batch.iter().map(|it| accept_at(peers, it, state, candidates.len()));
         let results = join_all(accepts).await;
         accepted_so_far += results.iter().flatten().count();
         if let Some(mut error) = results.into_iter().find_map(Result::err) {
@@ -155,18 +163,18 @@ async fn accept_at(
     peers: &Peers,
     candidate: &Candidate,
     state: &ClusterState,
-    founders: usize,
+    initial_nodes: usize,
 ) -> Result<(), InitError> {
     let address = candidate.address.clone();
     let cluster = state.cluster;
-    let deadline = Instant::now() + ACCEPT_TIMEOUT + ACCEPT_TIMEOUT_EACH * founders as u32;
+    let deadline = Instant::now() + ACCEPT_TIMEOUT + ACCEPT_TIMEOUT_EACH * initial_nodes as u32;
     let response = loop {
-        let request = PeerRequest::AcceptFounding(Box::new(state.clone()));
+        let request = PeerRequest::AcceptBootstrap(Box::new(state.clone()));
         match peers.call_address(&address, request, deadline).await {
             // The node has just responded, and may be busy with the nodes that have accepted. Accepting is idempotent.
             Err(
                 AddressCallError::Connect(
-                    ConnectError::Silent { .. } | ConnectError::Protocol { .. },
+                    ConnectError::TimedOut { .. } | ConnectError::Protocol { .. },
                 )
                 | AddressCallError::Lost { .. },
             ) => {
@@ -179,17 +187,21 @@ async fn accept_at(
         }
     };
     let reason = match response {
-        Ok((_, PeerAnswer::FoundingAccepted)) => return Ok(()),
-        Ok((_, PeerAnswer::Refused(Rejection::OtherCluster { cluster: theirs }))) => {
-            return Err(InitError::OtherCluster { address, theirs, ours: cluster });
+        Ok((_, PeerResponse::BootstrapAccepted)) => return Ok(()),
+        Ok((_, PeerResponse::Rejected(Rejection::OtherCluster { cluster: peer_cluster }))) => {
+            return Err(InitError::OtherCluster {
+                address,
+                actual: peer_cluster,
+                expected: cluster,
+            });
         }
-        Ok((_, PeerAnswer::Refused(refusal))) => {
-            return Err(InitError::Refused { address, cluster, reason: refusal.to_string() });
+        Ok((_, PeerResponse::Rejected(rejection))) => {
+            return Err(InitError::Rejected { address, cluster, reason: rejection.to_string() });
         }
         Ok(_) => "unexpected response".to_owned(),
         Err(error) => error.to_string(),
     };
-    Err(InitError::Interrupted { cluster, accepted: 0, founders, address, reason })
+    Err(InitError::Interrupted { cluster, accepted: 0, initial_nodes, address, reason })
 }
 
 /// Binds this node to a cluster, once and permanently.
@@ -207,7 +219,7 @@ impl Acceptor {
     }
 
     /// Accepts a bootstrap state that includes this node. The state is durable on return.
-    pub async fn accept_founding(&self, state: ClusterState) -> Result<(), Rejection> {
+    pub async fn accept_bootstrap(&self, state: ClusterState) -> Result<(), Rejection> {
         if let Some(cluster) = self.local.cluster()
             && cluster != state.cluster
         {
@@ -219,28 +231,30 @@ impl Acceptor {
             Some(_) | None => None,
         };
         bootstrap::check_offer(self.local.id(), &state, seed.as_ref())
-            .map_err(|reason| Rejection::BadFounding { reason })?;
+            .map_err(|reason| Rejection::BadBootstrap { reason })?;
         self.accept(state).await
     }
 
     /// Returns a response with the bootstrap state that this node accepted.
-    pub async fn founding(&self) -> PeerAnswer {
+    pub async fn bootstrap_state(&self) -> PeerResponse {
         let database = self.database.clone();
         match tokio::task::spawn_blocking(move || database.accepted_view()).await {
             Ok(Ok(accepted)) => {
-                let founding = accepted.filter(|view| view.revision == FOUNDING_REVISION);
-                PeerAnswer::Founding(founding.map(|view| Box::new((*view).clone())))
+                let bootstrap_state = accepted.filter(|view| view.revision == BOOTSTRAP_REVISION);
+                PeerResponse::Bootstrap(bootstrap_state.map(|view| Box::new((*view).clone())))
             }
-            Ok(Err(error)) => PeerAnswer::Refused(Rejection::Storage { reason: error.to_string() }),
+            Ok(Err(error)) => {
+                PeerResponse::Rejected(Rejection::Storage { reason: error.to_string() })
+            }
             Err(interrupted) => {
-                PeerAnswer::Refused(Rejection::Storage { reason: interrupted.to_string() })
+                PeerResponse::Rejected(Rejection::Storage { reason: interrupted.to_string() })
             }
         }
     }
 
     /// Accepts the state of the cluster that admitted this node. The state is durable on return.
     pub async fn accept(&self, state: ClusterState) -> Result<(), Rejection> {
-        state.check().map_err(|error| Rejection::BadFounding { reason: error.to_string() })?;
+        state.check().map_err(|error| Rejection::BadBootstrap { reason: error.to_string() })?;
         let state = Arc::new(state);
         let (database, accepted) = (self.database.clone(), Arc::clone(&state));
         let accept = move || database.accept_cluster(accepted.cluster, &accepted);
@@ -250,7 +264,7 @@ impl Acceptor {
                 return Err(Rejection::OtherCluster { cluster: ours });
             }
             Ok(Err(error @ AcceptError::ForeignView { .. })) => {
-                return Err(Rejection::BadFounding { reason: error.to_string() });
+                return Err(Rejection::BadBootstrap { reason: error.to_string() });
             }
             Ok(Err(AcceptError::Storage(error))) => store_failed(&error),
             Err(interrupted) => {
@@ -260,10 +274,10 @@ impl Acceptor {
         // The order matters. An initial node creates its replicas from the view that it accepted. Once the cluster ID is set, messages from peers get through, and may carry a later view.
         let cluster = state.cluster;
         self.core.deliver(Event::AdoptView(state)).await;
-        self.local.belongs_to(cluster);
+        self.local.set_cluster(cluster);
         // The state is already accepted. Waiting for the view is only a convenience for the caller.
-        let in_force = self.local.view().wait_until(|_any| true);
-        if timeout(ADOPT_TIMEOUT, in_force).await.is_err() {
+        let published = self.local.view().wait_until(|_any| true);
+        if timeout(ADOPT_TIMEOUT, published).await.is_err() {
             tracing::debug!("the core has not taken the accepted view yet");
         }
         Ok(())
@@ -276,33 +290,33 @@ mod tests {
 
     use super::*;
     use crate::transport::tests::support::{
-        CLUSTER, Manner, Recorder, registration, socket, state, wait_for,
+        Behavior, CLUSTER, Recorder, registration, socket, state, wait_for,
     };
     use crate::view::ViewHandle;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_founder_that_misses_a_handshake_or_drops_the_connection_is_dialled_again() {
+    async fn an_initial_node_that_misses_a_handshake_or_drops_the_connection_is_redialed() {
         let (socket, address) = socket().await;
-        let founders = [registration(1, "127.0.0.1:1"), registration(2, &address)];
-        let state = state(CLUSTER, founders.to_vec());
-        let [first, second] = founders.map(|it| LocalNode::new(it, None, ViewHandle::new()));
+        let initial_nodes = [registration(1, "127.0.0.1:1"), registration(2, &address)];
+        let state = state(CLUSTER, initial_nodes.to_vec());
+        let [first, second] = initial_nodes.map(|it| LocalNode::new(it, None, ViewHandle::new()));
         let registration = second.registration().clone();
         let candidate = Candidate { address, registration, level: Level::NEWEST, member: None };
-        let founder = Recorder::new(second, Manner::Silent);
+        let recorder = Recorder::new(second, Behavior::Silent);
         let accept_late = async {
-            let _unanswered = socket.accept().await.unwrap();
+            let _ignored = socket.accept().await.unwrap();
             drop(socket.accept().await.unwrap());
             let socket = socket.into_std().unwrap();
             let listen =
-                || founder.listen(TcpListener::from_std(socket.try_clone().unwrap()).unwrap());
+                || recorder.listen(TcpListener::from_std(socket.try_clone().unwrap()).unwrap());
             let first = listen();
-            wait_for("the request", || !founder.held.lock().unwrap().is_empty()).await;
+            wait_for("the request", || !recorder.held.lock().unwrap().is_empty()).await;
             // Keep holding the request: dropping it would reject it, possibly before the connection has closed.
             drop(first);
             let listener = listen();
-            wait_for("the request again", || founder.held.lock().unwrap().len() == 2).await;
-            let (_, answerer) = founder.held.lock().unwrap().remove(1);
-            answerer.answer(PeerAnswer::FoundingAccepted);
+            wait_for("the request again", || recorder.held.lock().unwrap().len() == 2).await;
+            let (_, responder) = recorder.held.lock().unwrap().remove(1);
+            responder.respond(PeerResponse::BootstrapAccepted);
             Ok(listener)
         };
         let peers = Peers::new(first);

@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvcore::GroupId;
-use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal, PlanProposal};
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, PlanProposal};
 use kvcore::decisions::eviction::{Eviction, EvictionTimers};
 use kvcore::report::Reports;
 use migration::PlanKind;
 use placement::{Change, NodeId};
 
 use crate::core_handle::groups::GroupTable;
-use crate::observability::alarms::{Alarms, Standing};
+use crate::observability::alarms::{AlarmCondition, Alarms};
 use crate::router::Router;
 use crate::runtime::clock;
-use crate::status::advice::{IGNORE_DISK_SPACE, lacks_space};
-use crate::status::draft::{DraftRefusal, prepare};
+use crate::status::advice::{IGNORE_DISK_SPACE, disk_space_advice};
+use crate::status::draft::{DraftRejection, prepare};
 use crate::status::node_report::Reporter;
 use crate::status::plans::{name_of, with_names};
 use crate::status::sizes::Shortage;
@@ -27,7 +27,7 @@ use crate::status::words::all_of;
 use crate::view::{View, ViewHandle};
 
 /// Timeout for node reports, and for group 0's response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The task that evicts dead nodes and starts their repair.
 pub(crate) struct Evictor {
@@ -39,7 +39,7 @@ pub(crate) struct Evictor {
 }
 
 /// The reason why dead nodes cannot be evicted.
-struct Trouble {
+struct EvictionFailure {
     nodes: BTreeSet<NodeId>,
     reason: String,
     /// The nodes that had too little disk space to replace a dead node, at the last attempt.
@@ -49,44 +49,47 @@ struct Trouble {
 impl Evictor {
     /// Checks for due evictions every second, until the node stops.
     pub async fn run(self) {
-        let (mut timers, mut trouble) = (EvictionTimers::default(), None);
+        let (mut timers, mut failure) = (EvictionTimers::default(), None);
         let mut epoch = self.view.epoch();
         loop {
             clock::next_second().await;
             let Some(view) = self.view.load() else { continue };
             if std::mem::replace(&mut epoch, view.epoch()) != view.epoch() {
                 // The reason and the advice applied to the previous ring.
-                trouble = None;
+                failure = None;
             }
             let now = clock::now();
             timers.observe(&view.state, self.view.age().unwrap_or_default(), now);
             let group0 = self.groups.load().get(GroupId::CLUSTER).cloned();
-            if !group0.is_some_and(|group| group.leads_here) {
-                trouble = None;
-                self.alarms.set_standing(Standing::Unrepaired, None);
+            if !group0.is_some_and(|group| group.is_leader) {
+                failure = None;
+                self.alarms.set_condition(AlarmCondition::Unrepaired, None);
                 continue;
             }
             if let Some(without) = timers.outdated_voters(&view.state, now) {
                 let command = ClusterCommand::ChooseGroup0 { without };
                 // A failure is retried a second later.
-                let _ = self.router.cluster(command, Instant::now() + ANSWER_TIMEOUT).await;
+                let _ = self.router.cluster(command, Instant::now() + RESPONSE_TIMEOUT).await;
             }
-            trouble = match timers.decide(&view.state, now) {
+            failure = match timers.decide(&view.state, now) {
                 Eviction::None => None,
-                Eviction::RetryLater => trouble,
-                Eviction::Blocked(nodes, obstacle) => {
-                    Some(Trouble { nodes, reason: obstacle.to_string(), shortages: Vec::new() })
-                }
+                Eviction::RetryLater => failure,
+                Eviction::Blocked(nodes, obstacle) => Some(EvictionFailure {
+                    nodes,
+                    reason: obstacle.to_string(),
+                    shortages: Vec::new(),
+                }),
                 Eviction::Due(changes) => {
                     let nodes: BTreeSet<NodeId> = changes.iter().filter_map(Change::lost).collect();
-                    let reports = self.reporter.all(&view, Instant::now() + ANSWER_TIMEOUT).await;
-                    let of = |node: &NodeId| Shortage::of_replacing(&view, &reports, *node);
-                    let shortages: Vec<Shortage> = nodes.iter().flat_map(of).collect();
+                    let reports = self.reporter.all(&view, Instant::now() + RESPONSE_TIMEOUT).await;
+                    let shortages_of =
+                        |node: &NodeId| Shortage::of_replacing(&view, &reports, *node);
+                    let shortages: Vec<Shortage> = nodes.iter().flat_map(shortages_of).collect();
                     let reason = self.evict(&view, changes, reports).await.err();
-                    reason.map(|reason| Trouble { nodes, reason, shortages })
+                    reason.map(|reason| EvictionFailure { nodes, reason, shortages })
                 }
             };
-            self.tell(&view, trouble.as_ref());
+            self.update_alarm(&view, failure.as_ref());
         }
     }
 
@@ -97,34 +100,34 @@ impl Evictor {
         changes: Vec<Change>,
         reports: Reports,
     ) -> Result<(), String> {
-        let deadline = Instant::now() + ANSWER_TIMEOUT;
-        let made = {
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let computed = {
             let view = Arc::clone(view);
             tokio::task::spawn_blocking(move || prepare(&view, &changes, reports)).await
         };
         let prepared =
-            made.map_err(|error| error.to_string())?.map_err(|refusal| match refusal {
+            computed.map_err(|error| error.to_string())?.map_err(|rejection| match rejection {
                 // Automatic repair has no flag to override the rule.
-                DraftRefusal::DiskSpace(shortage) => shortage.to_string(),
-                refusal => explain(refusal.rule(), refusal.to_string()),
+                DraftRejection::DiskSpace(shortage) => shortage.to_string(),
+                rejection => explain(rejection.rule(), rejection.to_string()),
             })?;
-        let order = prepared.proposal(view.state.level, clock::wall_ms());
-        let order = PlanProposal { kind: PlanKind::Repair, ..order };
-        let command = ClusterCommand::Apply(Box::new(order));
+        let proposal = prepared.proposal(view.state.level, clock::wall_ms());
+        let proposal = PlanProposal { kind: PlanKind::Repair, ..proposal };
+        let command = ClusterCommand::Apply(Box::new(proposal));
         match self.router.cluster(command, deadline).await {
-            Ok(ClusterOutcome::Refused(ClusterRefusal::Unprotected { rule, reason })) => {
+            Ok(ClusterOutcome::Rejected(ClusterRejection::Unprotected { rule, reason })) => {
                 Err(explain(&rule, reason))
             }
-            Ok(ClusterOutcome::Refused(refusal)) => Err(refusal.to_string()),
+            Ok(ClusterOutcome::Rejected(rejection)) => Err(rejection.to_string()),
             Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),
         }
     }
 
     /// Raises and logs the alarm that a repair is blocked, or clears it. An unchanged alarm is not logged again.
-    fn tell(&self, view: &View, trouble: Option<&Trouble>) {
-        let Some(Trouble { nodes, reason, shortages }) = trouble else {
-            self.alarms.set_standing(Standing::Unrepaired, None);
+    fn update_alarm(&self, view: &View, failure: Option<&EvictionFailure>) {
+        let Some(EvictionFailure { nodes, reason, shortages }) = failure else {
+            self.alarms.set_condition(AlarmCondition::Unrepaired, None);
             return;
         };
         let names = all_of(nodes.iter().map(|node| name_of(view, *node)));
@@ -135,16 +138,16 @@ impl Evictor {
         let shortage_of = |node: &NodeId| {
             shortages.iter().find(|it| Some(it.node) == state.successor(*node)).copied()
         };
-        let spare = nodes.iter().find_map(|node| spare_beside(view, *node, shortages));
+        let spare = nodes.iter().find_map(|node| spare_in_zone(view, *node, shortages));
         let spare = spare.map_or("SPARE".to_owned(), |spare| name_of(view, spare));
-        let is_barred = nodes.iter().any(|node| state.is_barred(*node));
-        let lost = if is_barred { "will not come back" } else { "has been down for too long" };
+        let is_evicted = nodes.iter().any(|node| state.is_evicted(*node));
+        let lost = if is_evicted { "will not come back" } else { "has been down for too long" };
         let blocked = format!("Automatic repair is blocked: {reason}");
         let help = match nodes.iter().find(|node| is_replaced(node)) {
             Some(node) => match shortage_of(node) {
                 Some(shortage) => format!(
                     "Automatic repair is blocked: {} `kvctl replace {} --now {IGNORE_DISK_SPACE}`",
-                    lacks_space(view, shortage),
+                    disk_space_advice(view, shortage),
                     name_of(view, *node)
                 ),
                 // The reason is from the last attempt, which may have been before the replacement registered.
@@ -154,7 +157,9 @@ impl Evictor {
                     name_of(view, *node)
                 ),
             },
-            None if is_barred => format!("Join a spare with `kvctl join {spare} --now`. {blocked}"),
+            None if is_evicted => {
+                format!("Join a spare with `kvctl join {spare} --now`. {blocked}")
+            }
             None if nodes.len() > 1 => format!("Restart or replace them. {blocked}"),
             None => format!(
                 "Restart it, or replace it with a spare in the same zone: `kvctl replace {names} \
@@ -162,7 +167,7 @@ impl Evictor {
             ),
         };
         let detail = format!("{names} {lost}. {help}");
-        if self.alarms.set_standing(Standing::Unrepaired, Some(detail.clone())) {
+        if self.alarms.set_condition(AlarmCondition::Unrepaired, Some(detail.clone())) {
             tracing::warn!(node = %names, "{detail}");
         }
     }
@@ -179,7 +184,7 @@ fn explain(rule: &str, reason: String) -> String {
 }
 
 /// Finds a spare in the node's zone that is up, has enough disk space, and is not another node's replacement.
-fn spare_beside(view: &View, node: NodeId, shortages: &[Shortage]) -> Option<NodeId> {
+fn spare_in_zone(view: &View, node: NodeId, shortages: &[Shortage]) -> Option<NodeId> {
     let (state, zone) = (&view.state, &view.node(node)?.registration.zone);
     let is_spare =
         |id: NodeId| !state.is_needed(id) && !state.is_down(id) && state.predecessor(id).is_none();

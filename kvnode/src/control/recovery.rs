@@ -6,18 +6,18 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join;
 use kvcore::Level;
-use kvcore::cluster::{ClusterRefusal, Continuation, RecoveryId, RecoveryOrder};
+use kvcore::cluster::{ClusterRejection, Continuation, RecoveryId, RecoveryProposal};
 use kvcore::decisions::recovery::{Findings, findings, witness};
 use placement::{NodeId, NodeName, PartitionId};
 use tokio::time::sleep;
 
-use super::commands::{CommandError, REPORT_TIMEOUT, newest_view, order, shown};
+use super::commands::{CommandError, REPORT_TIMEOUT, newest_view, submit, wait_until_visible};
 use crate::service::AdminService;
 use crate::status::plans::name_of;
 use crate::view::View;
 
 /// Pause before a recovery is retried, while failure detection catches up.
-const SETTLE_POLL: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Collects reports from all nodes, and finds the groups that have no majority.
 ///
@@ -31,8 +31,8 @@ pub async fn find(
         let view = newest_view(service).await?;
         let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT);
         let (mut reports, mut at_seeds) = join(reports, service.nodes_at_seeds()).await;
-        at_seeds.retain(|node| !view.state.is_barred(*node));
-        reports.retain(|node, _| !view.state.is_barred(*node));
+        at_seeds.retain(|node| !view.state.is_evicted(*node));
+        reports.retain(|node, _| !view.state.is_evicted(*node));
         let found = findings(&view.state, &reports);
         let name = |node| name_of(&view, node);
         let reached = |node: &NodeId| match at_seeds.contains(node) {
@@ -40,14 +40,14 @@ pub async fn find(
             true => Some((name(*node), service.node_name().to_string())),
             false => Some((name(*node), name(witness(&view.state, &reports, *node)?))),
         };
-        let Some((node, witness)) = found.gone.iter().find_map(reached) else {
+        let Some((node, witness)) = found.lost_nodes.iter().find_map(reached) else {
             return Ok((view, found));
         };
-        if Instant::now() + SETTLE_POLL + REPORT_TIMEOUT >= deadline {
+        if Instant::now() + RETRY_PAUSE + REPORT_TIMEOUT >= deadline {
             return Err(CommandError::StillReached { node, witness });
         }
         // The node may have died just now.
-        sleep(SETTLE_POLL).await;
+        sleep(RETRY_PAUSE).await;
     }
 }
 
@@ -57,14 +57,14 @@ pub async fn find(
 /// Groups that were recovered before the error stay recovered, and the command can be repeated.
 pub async fn recover(
     service: &dyn AdminService,
-    gone: &[NodeName],
+    lost_nodes: &[NodeName],
     restart_empty: &BTreeSet<PartitionId>,
     deadline: Instant,
 ) -> Result<(Arc<View>, Findings), CommandError> {
     let (view, found) = find(service, deadline).await?;
-    let missing: BTreeSet<String> = found.gone.iter().map(|it| name_of(&view, *it)).collect();
-    if missing != gone.iter().map(ToString::to_string).collect() {
-        return Err(CommandError::OthersGone { gone: missing.into_iter().collect() });
+    let missing: BTreeSet<String> = found.lost_nodes.iter().map(|it| name_of(&view, *it)).collect();
+    if missing != lost_nodes.iter().map(ToString::to_string).collect() {
+        return Err(CommandError::LostNodesChanged { lost: missing.into_iter().collect() });
     }
     if let Some(partition) = restart_empty.iter().find(|it| found.partitions.get(it) != Some(&None))
     {
@@ -72,16 +72,17 @@ pub async fn recover(
         return Err(CommandError::Malformed { reason });
     }
     if !restart_empty.is_empty() && view.state.level < Level::RECOVERY_HISTORY {
-        return Err(ClusterRefusal::LevelTooLow { needed: Level::RECOVERY_HISTORY }.into());
+        return Err(ClusterRejection::LevelTooLow { needed: Level::RECOVERY_HISTORY }.into());
     }
     if let Some(node) = found.group0 {
         let before = view.state.revision;
-        service.recover_group0(node, found.gone.clone(), deadline).await?;
-        shown(service, |state| state.revision > before).await;
+        service.recover_group0(node, found.lost_nodes.clone(), deadline).await?;
+        wait_until_visible(service, |state| state.revision > before).await;
     }
-    let is_barred = |node: &NodeId| service.view().is_some_and(|view| view.state.is_barred(*node));
+    let is_evicted =
+        |node: &NodeId| service.view().is_some_and(|view| view.state.is_evicted(*node));
     // A partition restarts empty on a node that the repair assigns, and the repair begins once the lost nodes are evicted.
-    let needs_repair = !restart_empty.is_empty() && !found.gone.iter().all(is_barred);
+    let needs_repair = !restart_empty.is_empty() && !found.lost_nodes.iter().all(is_evicted);
     if needs_repair || found.partitions.values().any(Option::is_some) {
         let survivors = |now: &Findings| {
             let is_reviewed = |partition| found.partitions.contains_key(&partition);
@@ -111,32 +112,32 @@ async fn continue_from(
     let mut wanted = partitions(reviewed);
     loop {
         let before = service.view().map_or(0, |view| view.state.recoveries.len());
-        let (id, gone) = (RecoveryId(rand::random()), reviewed.gone.clone());
-        let recovery = RecoveryOrder {
+        let (id, lost_nodes) = (RecoveryId(rand::random()), reviewed.lost_nodes.clone());
+        let recovery = RecoveryProposal {
             id,
-            gone,
+            lost_nodes,
             partitions: wanted.clone(),
-            voteless: reviewed.voteless.clone(),
+            non_voting: reviewed.non_voting.clone(),
             at_ms: 0,
         };
-        let refusal = match order(service, recovery.command(level), deadline).await {
+        let rejection = match submit(service, recovery.into_command(level), deadline).await {
             // Group 0's leader has not detected yet which nodes are up and which are down.
             Err(CommandError::Cluster(
-                refusal @ (ClusterRefusal::NotDown { .. }
-                | ClusterRefusal::StillNeeded { .. }
-                | ClusterRefusal::NoSuchReplica { .. }),
-            )) if Instant::now() + SETTLE_POLL < deadline => refusal,
+                rejection @ (ClusterRejection::NotDown { .. }
+                | ClusterRejection::StillNeeded { .. }
+                | ClusterRejection::NoSuchReplica { .. }),
+            )) if Instant::now() + RETRY_PAUSE < deadline => rejection,
             Err(error) => return Err(error),
             Ok(_) => {
-                shown(service, |state| state.recoveries.len() > before).await;
+                wait_until_visible(service, |state| state.recoveries.len() > before).await;
                 return Ok(());
             }
         };
-        sleep(SETTLE_POLL).await;
+        sleep(RETRY_PAUSE).await;
         let now = partitions(&find(service, deadline).await?.1);
         // The reports can take the rest of the time. A command sent now would be applied, but reported as unknown.
         if Instant::now() >= deadline {
-            return Err(refusal.into());
+            return Err(rejection.into());
         }
         if now.len() != wanted.len() {
             return Err(CommandError::Malformed {
@@ -151,22 +152,22 @@ async fn continue_from(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::tests::fake::{Fake, first_view, name, reports};
+    use crate::http::tests::fake::{FakeNode, first_view, name, reports};
 
     #[tokio::test]
-    async fn a_node_that_somebody_still_reaches_is_not_given_up() {
-        let (service, view) = (Fake::founded(), first_view());
+    async fn a_node_that_a_peer_still_reaches_is_not_evicted() {
+        let (service, view) = (FakeNode::bootstrapped(), first_view());
         let mut reports = reports(&view, &[2, 3]);
         for report in reports.values_mut() {
             report.epoch = view.epoch();
             report.unreachable.remove(&NodeId::from_u128(3));
         }
         *service.reports.lock().unwrap() = reports;
-        let refusal =
+        let rejection =
             recover(&service, &[name("n2"), name("n3")], &BTreeSet::new(), Instant::now())
                 .await
                 .unwrap_err();
-        assert!(refusal.to_string().starts_with("n3 is still connected to n1"), "{refusal}");
+        assert!(rejection.to_string().starts_with("n3 is still connected to n1"), "{rejection}");
         let Err(error) = find(&service, Instant::now()).await else {
             panic!("n3 was proposed for eviction")
         };
@@ -174,16 +175,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_answers_as_a_seed_is_not_given_up() {
-        let (mut service, view) = (Fake::founded(), first_view());
+    async fn a_node_that_responds_as_a_seed_is_not_evicted() {
+        let (mut service, view) = (FakeNode::bootstrapped(), first_view());
         let mut reports = reports(&view, &[2, 3]);
         for report in reports.values_mut() {
             report.unreachable = [2, 3].map(|it| (NodeId::from_u128(it), String::new())).into();
         }
         *service.reports.lock().unwrap() = reports;
-        assert_eq!(find(&service, Instant::now()).await.unwrap().1.gone.len(), 2);
+        assert_eq!(find(&service, Instant::now()).await.unwrap().1.lost_nodes.len(), 2);
         service.at_seeds.insert(NodeId::from_u128(3));
-        let refusal = find(&service, Instant::now()).await.unwrap_err();
-        assert!(refusal.to_string().starts_with("n3 is still connected to n1"), "{refusal}");
+        let rejection = find(&service, Instant::now()).await.unwrap_err();
+        assert!(rejection.to_string().starts_with("n3 is still connected to n1"), "{rejection}");
     }
 }

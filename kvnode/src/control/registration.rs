@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal};
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection};
 use kvcore::{Level, Rejection};
 use placement::Epoch;
 use tokio::sync::watch;
@@ -12,10 +12,10 @@ use tokio::time::timeout;
 use super::bootstrap::Acceptor;
 use super::seeds::Seeds;
 use crate::identity::local::LocalNode;
-use crate::observability::alarms::{Alarms, Standing};
+use crate::observability::alarms::{AlarmCondition, Alarms};
 use crate::observability::log_once::LogOnce;
 use crate::router::Router;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::transport::{AddressCallError, Peers};
 use crate::view::View;
 
@@ -24,7 +24,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after the first failed attempt. It doubles with each further failure.
 const PAUSE_FIRST: Duration = Duration::from_millis(500);
 /// The longest pause between attempts.
-const PAUSE_LONGEST: Duration = Duration::from_secs(5);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The progress of a node's registration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub enum RegistrationState {
     #[default]
     Waiting,
     /// The node is looking for a cluster, or has requested registration.
-    Asking,
+    Registering,
     /// The cluster state has this node's current registration.
     Registered {
         /// The epoch in which the registration was observed.
@@ -45,23 +45,23 @@ pub enum RegistrationState {
         is_lost: bool,
     },
     /// The cluster rejected this node. The node keeps retrying, because its name may become free.
-    Refused(ClusterRefusal),
+    Rejected(ClusterRejection),
 }
 
-const GIVEN_UP: &str = "this node was evicted or replaced: its data is out of date and is \
+const EVICTED_MESSAGE: &str = "this node was evicted or replaced: its data is out of date and is \
                         not served. To join as a new node, start it with a new, empty data directory. Keep the old \
                         directory until `kvctl check` passes";
 
-const UNFOUNDED: &str = "this node belongs to no cluster: waiting for `kvctl init`; to join an existing \
+const NO_CLUSTER_MESSAGE: &str = "this node belongs to no cluster: waiting for `kvctl init`; to join an existing \
                          cluster, start it with --seeds";
 
 /// Explains why the node's registration was rejected, and what to do.
-fn told_to(local: &LocalNode, refusal: &ClusterRefusal) -> String {
+fn explain_rejection(local: &LocalNode, rejection: &ClusterRejection) -> String {
     let name = &local.registration().name;
     let known = local.view().load();
     let known = known.as_ref().and_then(|view| view.node(local.id()));
-    match (refusal, known.map(|known| &known.registration)) {
-        (ClusterRefusal::ZoneInUse { zone, .. }, _) => {
+    match (rejection, known.map(|known| &known.registration)) {
+        (ClusterRejection::ZoneInUse { zone, .. }, _) => {
             let here = &local.registration().zone;
             let can_move =
                 local.view().with(|it| it.is_some_and(|it| it.state.level >= Level::REZONING));
@@ -74,19 +74,19 @@ fn told_to(local: &LocalNode, refusal: &ClusterRefusal) -> String {
                  moved, {how}; otherwise restart it with `--zone {zone}`"
             )
         }
-        (ClusterRefusal::NameTaken { .. }, Some(known)) => format!(
+        (ClusterRejection::NameTaken { .. }, Some(known)) => format!(
             "another node is named {name}: start this node with its previous name, `--name {}`",
             known.name
         ),
-        (ClusterRefusal::NameTaken { .. }, None) => format!(
+        (ClusterRejection::NameTaken { .. }, None) => format!(
             "waiting for the previous {name} to be marked down, which takes a few seconds. After that, \
              `kvctl status` shows the next step. If this node is not a replacement, give it another name"
         ),
-        (ClusterRefusal::NameLeaving { .. }, _) => format!(
+        (ClusterRejection::NameLeaving { .. }, _) => format!(
             "another {name} is down and still holds old replicas from a plan: evict it with \
              `kvctl remove {name}`"
         ),
-        (ClusterRefusal::Barred { .. }, _) => GIVEN_UP.to_owned(),
+        (ClusterRejection::Evicted { .. }, _) => EVICTED_MESSAGE.to_owned(),
         (other, _) => other.to_string(),
     }
 }
@@ -110,18 +110,18 @@ impl Registrar {
         let mut changes = self.local.view().changes();
         let mut pause = PAUSE_FIRST;
         let mut was_member = false;
-        if self.standing(was_member) == RegistrationState::Waiting {
-            tracing::info!("{UNFOUNDED}");
+        if self.state_from_view(was_member) == RegistrationState::Waiting {
+            tracing::info!("{NO_CLUSTER_MESSAGE}");
         }
         loop {
             changes.borrow_and_update();
-            let next = match self.standing(was_member) {
-                RegistrationState::Asking => self.ask().await,
+            let next = match self.state_from_view(was_member) {
+                RegistrationState::Registering => self.register().await,
                 settled => settled,
             };
             // An eviction is permanent.
             let next = match next {
-                RegistrationState::Refused(ClusterRefusal::Barred { .. }) => {
+                RegistrationState::Rejected(ClusterRejection::Evicted { .. }) => {
                     RegistrationState::Departed { is_lost: true }
                 }
                 next => next,
@@ -130,10 +130,10 @@ impl Registrar {
                 RegistrationState::Waiting
                 | RegistrationState::Registered { .. }
                 | RegistrationState::Departed { .. } => true,
-                RegistrationState::Asking | RegistrationState::Refused(_) => false,
+                RegistrationState::Registering | RegistrationState::Rejected(_) => false,
             };
             was_member |= matches!(next, RegistrationState::Registered { .. });
-            self.note(next);
+            self.set_state(next);
             if settled {
                 pause = PAUSE_FIRST;
                 if changes.changed().await.is_err() {
@@ -142,7 +142,7 @@ impl Registrar {
             } else {
                 // A bootstrap or a new view ends the pause early.
                 let _ = timeout(pause, changes.changed()).await;
-                pause = (pause * 2).min(PAUSE_LONGEST);
+                pause = (pause * 2).min(PAUSE_MAX);
             }
         }
     }
@@ -150,32 +150,34 @@ impl Registrar {
     /// Derives the registration state from the current view.
     ///
     /// A node that was a member while this process ran, and is missing from the view, has left. A node that starts after it has left registers again.
-    fn standing(&self, was_member: bool) -> RegistrationState {
+    fn state_from_view(&self, was_member: bool) -> RegistrationState {
         let local = &self.local;
         local.view().with(|view| match view {
             None if self.seeds.addresses().is_empty() => RegistrationState::Waiting,
-            None => RegistrationState::Asking,
+            None => RegistrationState::Registering,
             Some(view) => {
                 if let Some(departure) = view.state.departed.get(&local.id())
                     && was_member
                 {
-                    return RegistrationState::Departed { is_lost: departure.is_lost };
+                    return RegistrationState::Departed { is_lost: departure.is_evicted };
                 }
-                let line = view.node(local.id()).map(|record| &record.registration);
-                match line == Some(local.registration()) {
+                let registered = view.node(local.id()).map(|record| &record.registration);
+                match registered == Some(local.registration()) {
                     true => RegistrationState::Registered { epoch: view.epoch() },
-                    false => RegistrationState::Asking,
+                    false => RegistrationState::Registering,
                 }
             }
         })
     }
 
-    fn note(&self, next: RegistrationState) {
-        let refused = match &next {
-            RegistrationState::Refused(refusal) => Some(told_to(&self.local, refusal)),
+    fn set_state(&self, next: RegistrationState) {
+        let rejected = match &next {
+            RegistrationState::Rejected(rejection) => {
+                Some(explain_rejection(&self.local, rejection))
+            }
             _ => None,
         };
-        self.alarms.set_standing(Standing::RegistrationRefused, refused.clone());
+        self.alarms.set_condition(AlarmCondition::RegistrationRejected, rejected.clone());
         self.state.send_if_modified(|state| {
             if *state == next {
                 return false;
@@ -183,25 +185,25 @@ impl Registrar {
             match &next {
                 // Logged at startup, which is the only time that a node enters this state.
                 RegistrationState::Waiting => {}
-                RegistrationState::Asking => tracing::info!("requesting registration"),
+                RegistrationState::Registering => tracing::info!("requesting registration"),
                 // Only the epoch has changed.
                 RegistrationState::Registered { .. }
                     if matches!(state, RegistrationState::Registered { .. }) => {}
-                RegistrationState::Registered { epoch } => self.tell_registered(*epoch),
+                RegistrationState::Registered { epoch } => self.log_registered(*epoch),
                 RegistrationState::Departed { is_lost: false } => {
                     tracing::info!("this node has left the cluster");
                 }
                 RegistrationState::Departed { is_lost: true } => {
-                    tracing::error!("{GIVEN_UP}");
+                    tracing::error!("{EVICTED_MESSAGE}");
                 }
-                RegistrationState::Refused(refusal) => {
-                    let told = refused.as_deref().unwrap_or_default();
-                    match refusal {
+                RegistrationState::Rejected(rejection) => {
+                    let reason = rejected.as_deref().unwrap_or_default();
+                    match rejection {
                         // Expected for a replacement that starts before its predecessor is marked down.
-                        ClusterRefusal::NameTaken { .. } => {
-                            tracing::info!("not registered: {told}")
+                        ClusterRejection::NameTaken { .. } => {
+                            tracing::info!("not registered: {reason}")
                         }
-                        _ => tracing::warn!("not registered: {told}"),
+                        _ => tracing::warn!("not registered: {reason}"),
                     }
                 }
             }
@@ -210,7 +212,7 @@ impl Registrar {
         });
     }
 
-    fn tell_registered(&self, epoch: Epoch) {
+    fn log_registered(&self, epoch: Epoch) {
         let name = &self.local.registration().name;
         let replaces = |view: Option<&View>| view?.state.predecessor(self.local.id());
         match self.local.view().with(replaces) {
@@ -223,12 +225,14 @@ impl Registrar {
         }
     }
 
-    async fn ask(&self) -> RegistrationState {
+    async fn register(&self) -> RegistrationState {
         if self.local.cluster().is_some() && self.local.view().load().is_some() {
             let command = ClusterCommand::Register(self.local.registration().clone());
             let deadline = Instant::now() + ATTEMPT_TIMEOUT;
             match self.router.cluster(command, deadline).await {
-                Ok(ClusterOutcome::Refused(refusal)) => return RegistrationState::Refused(refusal),
+                Ok(ClusterOutcome::Rejected(rejection)) => {
+                    return RegistrationState::Rejected(rejection);
+                }
                 // The next view shows whether the registration was applied.
                 Ok(
                     ClusterOutcome::Done
@@ -236,30 +240,30 @@ impl Registrar {
                     | ClusterOutcome::Planned(_)
                     | ClusterOutcome::Unknown,
                 ) => {
-                    return RegistrationState::Asking;
+                    return RegistrationState::Registering;
                 }
                 Err(error) => tracing::debug!(%error, "could not register"),
             }
         }
-        tokio::join!(self.ask_seeds(), self.seeds.find_cluster()).0
+        tokio::join!(self.register_through_seeds(), self.seeds.find_cluster()).0
     }
 
-    async fn ask_seeds(&self) -> RegistrationState {
+    async fn register_through_seeds(&self) -> RegistrationState {
         for seed in self.seeds.addresses() {
             let request = PeerRequest::Register(self.local.registration().clone());
             let deadline = Instant::now() + ATTEMPT_TIMEOUT;
             match self.peers.call_address(seed, request, deadline).await {
-                Ok((_, PeerAnswer::Registered(state))) => {
-                    if let Err(refusal) = self.acceptor.accept(*state).await {
-                        tracing::error!(%seed, %refusal, "cannot join the seed's cluster");
+                Ok((_, PeerResponse::Registered(state))) => {
+                    if let Err(rejection) = self.acceptor.accept(*state).await {
+                        tracing::error!(%seed, refusal = %rejection, "cannot join the seed's cluster");
                     }
-                    return self.standing(false);
+                    return self.state_from_view(false);
                 }
-                Ok((_, PeerAnswer::Refused(Rejection::Cluster(refusal)))) => {
-                    return RegistrationState::Refused(refusal);
+                Ok((_, PeerResponse::Rejected(Rejection::Cluster(rejection)))) => {
+                    return RegistrationState::Rejected(rejection);
                 }
-                Ok((_, PeerAnswer::Refused(refusal))) => {
-                    tracing::debug!(%seed, %refusal, "the seed cannot register this node");
+                Ok((_, PeerResponse::Rejected(rejection))) => {
+                    tracing::debug!(%seed, refusal = %rejection, "the seed cannot register this node");
                 }
                 Ok(_) => tracing::debug!(%seed, "the seed answers something else"),
                 Err(error @ AddressCallError::Unreadable { .. })
@@ -270,6 +274,6 @@ impl Registrar {
                 Err(error) => tracing::debug!(%seed, %error, "the seed cannot be asked"),
             }
         }
-        RegistrationState::Asking
+        RegistrationState::Registering
     }
 }

@@ -10,10 +10,10 @@ use kvapi::scrub::{PartitionDifference, ScrubStatus};
 use kvcore::cluster::ClusterCommand;
 use kvcore::decisions::survey::Survey;
 use kvcore::group::Difference;
-use kvcore::report::{Part, RaftReport, Reports};
+use kvcore::report::{RaftReport, RaftRole, Reports};
 use placement::{NodeId, NodeName, PartitionId};
 
-use super::commands::{CommandError, REPORT_TIMEOUT, newest_view, order, shown};
+use super::commands::{CommandError, REPORT_TIMEOUT, newest_view, submit, wait_until_visible};
 use crate::service::AdminService;
 use crate::status::plans::name_of;
 use crate::status::words::all_of;
@@ -36,9 +36,9 @@ pub async fn start(
     service: &dyn AdminService,
     deadline: Instant,
 ) -> Result<ScrubStatus, CommandError> {
-    let before = newest_view(service).await?.state.scrub_ordered_ms;
-    order(service, ClusterCommand::Scrub { at_ms: 0 }, deadline).await?;
-    shown(service, |state| state.scrub_ordered_ms > before).await;
+    let before = newest_view(service).await?.state.scrub_requested_ms;
+    submit(service, ClusterCommand::Scrub { at_ms: 0 }, deadline).await?;
+    wait_until_visible(service, |state| state.scrub_requested_ms > before).await;
     status(service).await
 }
 
@@ -58,7 +58,7 @@ pub async fn repair(
         id.ok_or_else(|| CommandError::NoSuchNode { name: name.clone() })
     };
     let wrong = names.iter().map(known).collect::<Result<BTreeSet<NodeId>, _>>()?;
-    let wanted = copies_to_replace(&view, &reports, &wrong)?;
+    let wanted = replicas_to_replace(&view, &reports, &wrong)?;
     for (node, partitions) in &wanted {
         service.replace_data(*node, partitions.clone(), deadline).await?;
     }
@@ -74,7 +74,7 @@ async fn survey(service: &dyn AdminService) -> Result<(Arc<View>, Reports), Comm
 fn leaders(reports: &Reports) -> BTreeMap<PartitionId, &RaftReport> {
     let mut leaders: BTreeMap<PartitionId, &RaftReport> = BTreeMap::new();
     let replicas = reports.values().flat_map(|report| &report.replicas);
-    for replica in replicas.filter(|replica| replica.raft.part == Part::Leader) {
+    for replica in replicas.filter(|replica| replica.raft.role == RaftRole::Leader) {
         let known = leaders.entry(replica.partition).or_insert(&replica.raft);
         if known.term < replica.raft.term {
             *known = &replica.raft;
@@ -94,31 +94,31 @@ fn differences(reports: &Reports) -> impl Iterator<Item = (PartitionId, Differen
     leaders(reports).into_iter().filter_map(move |(partition, raft)| {
         let set_aside = set_aside.remove(&partition).map(|aside| {
             let others = raft.voters.iter().filter(|node| !aside.contains(node)).copied().collect();
-            Difference { range: SET_ASIDE.to_owned(), alike: vec![others, aside] }
+            Difference { range: SET_ASIDE.to_owned(), matching: vec![others, aside] }
         });
         Some((partition, set_aside.or_else(|| raft.difference.clone())?))
     })
 }
 
 fn describe(view: &View, reports: &Reports) -> ScrubStatus {
-    let ordered_ms = view.state.scrub_ordered_ms;
+    let requested_ms = view.state.scrub_requested_ms;
     let every = view.state.settings.scrub_every().unwrap_or(Duration::ZERO);
     let partitions = view.ring.partition_bits().count();
     let compared_at: Vec<u64> = leaders(reports).values().map(|raft| raft.compared_ms).collect();
-    let since = compared_at.iter().filter(|at| **at >= ordered_ms.max(1)).count();
-    let all_told = compared_at.len() == partitions as usize;
-    let oldest = compared_at.iter().min().copied().filter(|at| all_told && *at > 0);
+    let since = compared_at.iter().filter(|at| **at >= requested_ms.max(1)).count();
+    let all_reported = compared_at.len() == partitions as usize;
+    let oldest = compared_at.iter().min().copied().filter(|at| all_reported && *at > 0);
     let names = |nodes: &Vec<NodeId>| nodes.iter().map(|node| name_of(view, *node)).collect();
     let differences = differences(reports).map(|(partition, difference)| PartitionDifference {
         partition,
         range: difference.range.clone(),
-        alike: difference.alike.iter().map(names).collect(),
+        alike: difference.matching.iter().map(names).collect(),
     });
     let survey =
         Survey { state: &view.state, reports, is_live: |node| reports.contains_key(&node) };
     ScrubStatus {
         every_ms: u64::try_from(every.as_millis()).unwrap_or(u64::MAX),
-        ordered_at: (ordered_ms > 0).then_some(ordered_ms),
+        ordered_at: (requested_ms > 0).then_some(requested_ms),
         partitions,
         compared: u32::try_from(since).unwrap_or(u32::MAX),
         incomplete: survey.partitions().under_replicated,
@@ -128,22 +128,22 @@ fn describe(view: &View, reports: &Reports) -> ScrubStatus {
 }
 
 /// Returns, for each node in `wrong`, the partitions whose replicas it must replace.
-fn copies_to_replace(
+fn replicas_to_replace(
     view: &View,
     reports: &Reports,
     wrong: &BTreeSet<NodeId>,
 ) -> Result<BTreeMap<NodeId, Vec<PartitionId>>, CommandError> {
     let malformed = |reason| Err(CommandError::Malformed { reason });
     let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
-    for (partition, Difference { alike, range }) in differences(reports) {
+    for (partition, Difference { matching, range }) in differences(reports) {
         // Replicas that were set aside serve nothing, so they cannot replace the leader's side.
         if range == SET_ASIDE {
-            for node in alike.iter().skip(1).flatten().filter(|node| wrong.contains(node)) {
+            for node in matching.iter().skip(1).flatten().filter(|node| wrong.contains(node)) {
                 wanted.entry(*node).or_default().push(partition);
             }
             continue;
         }
-        let holders: BTreeSet<NodeId> = alike.iter().flatten().copied().collect();
+        let holders: BTreeSet<NodeId> = matching.iter().flatten().copied().collect();
         if holders.is_subset(wrong) {
             return malformed(format!("no replica of partition {partition} would be left"));
         }
@@ -153,7 +153,7 @@ fn copies_to_replace(
     }
     let group0 =
         || reports.iter().filter_map(|(node, it)| Some((*node, it.cluster_group.as_ref()?)));
-    if group0().any(|(_, raft)| raft.part == Part::Leader) {
+    if group0().any(|(_, raft)| raft.role == RaftRole::Leader) {
         for (node, _) in group0().filter(|(node, raft)| raft.is_set_aside && wrong.contains(node)) {
             wanted.entry(node).or_default();
         }
@@ -173,16 +173,17 @@ mod tests {
     use crate::http::tests::fake::{first_view, reports};
 
     #[test]
-    fn all_copies_but_the_last_can_be_replaced() {
+    fn all_replicas_but_the_last_can_be_replaced() {
         let (view, [one, two, three]) = (first_view(), [1, 2, 3].map(NodeId::from_u128));
         let mut reports = reports(&view, &[]);
         for report in reports.values_mut() {
-            let alike = vec![vec![one, two], vec![three]];
-            report.replicas[0].raft.difference = Some(Difference { range: String::new(), alike });
+            let matching = vec![vec![one, two], vec![three]];
+            report.replicas[0].raft.difference =
+                Some(Difference { range: String::new(), matching });
         }
-        let most = copies_to_replace(&view, &reports, &[one, two].into()).unwrap();
+        let most = replicas_to_replace(&view, &reports, &[one, two].into()).unwrap();
         assert!(most.into_keys().eq([one, two]));
-        let all = copies_to_replace(&view, &reports, &[one, two, three].into());
+        let all = replicas_to_replace(&view, &reports, &[one, two, three].into());
         assert!(matches!(all, Err(CommandError::Malformed { .. })), "{all:?}");
     }
 }

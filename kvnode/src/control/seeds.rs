@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use kvcore::decisions::bootstrap::SeedInCluster;
 
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::transport::Peers;
 
 /// Seeds that do not respond must not use up the timeout of a bootstrap.
@@ -38,7 +38,7 @@ impl Seeds {
         let deadline = Instant::now() + TIMEOUT;
         let queries = self.addresses.iter().map(async |address| {
             match self.peers.call_address(address, PeerRequest::Identify, deadline).await {
-                Ok((_, PeerAnswer::Identity(identity))) => {
+                Ok((_, PeerResponse::Identity(identity))) => {
                     Some(SeedInCluster { address: address.clone(), cluster: identity.cluster? })
                 }
                 Ok(_) | Err(_) => None,

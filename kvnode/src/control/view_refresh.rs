@@ -18,36 +18,36 @@ use tokio::time::timeout;
 use crate::core_handle::CoreHandle;
 use crate::identity::local::LocalNode;
 use crate::router::Router;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::transport::Peers;
 
 /// Interval for confirming the view.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for querying one node.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Capacity of the hint queue. One hint is enough to fetch the view that all of them announce.
-const SIGHTINGS_MAX: usize = 8;
+const HINTS_MAX: usize = 8;
 
 /// A newer epoch that was seen in a frame header.
 #[derive(Debug)]
-struct Sighting {
+struct EpochHint {
     peer_address: String,
     epoch: Epoch,
 }
 
 /// Notifies the `ViewRefresher` of newer epochs. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct EpochWatch {
-    sightings: mpsc::Sender<Sighting>,
+pub(crate) struct EpochNotifier {
+    hints: mpsc::Sender<EpochHint>,
 }
 
-impl EpochWatch {
+impl EpochNotifier {
     /// Reports that a peer uses a newer epoch.
-    pub fn seen(&self, peer_address: &str, epoch: Epoch) {
+    pub fn notify(&self, peer_address: &str, epoch: Epoch) {
         // If the queue is full, the view is already being fetched.
-        if self.sightings.capacity() > 0 {
+        if self.hints.capacity() > 0 {
             let peer_address = peer_address.to_owned();
-            let _ = self.sightings.try_send(Sighting { peer_address, epoch });
+            let _ = self.hints.try_send(EpochHint { peer_address, epoch });
         }
     }
 }
@@ -65,32 +65,33 @@ pub(crate) struct ViewSource {
 /// The task that keeps the view up to date.
 pub(crate) struct ViewRefresher {
     source: ViewSource,
-    sightings: mpsc::Receiver<Sighting>,
+    hints: mpsc::Receiver<EpochHint>,
 }
 
 /// The receiving end of the hint queue. It is a separate type because the notifier is needed before the refresher can be created.
-pub(crate) struct EpochSightings(mpsc::Receiver<Sighting>);
+pub(crate) struct EpochHints(mpsc::Receiver<EpochHint>);
 
 /// Creates the hint queue.
-pub(crate) fn epoch_watch() -> (EpochWatch, EpochSightings) {
-    let (sender, receiver) = mpsc::channel(SIGHTINGS_MAX);
-    (EpochWatch { sightings: sender }, EpochSightings(receiver))
+pub(crate) fn epoch_channel() -> (EpochNotifier, EpochHints) {
+    let (sender, receiver) = mpsc::channel(HINTS_MAX);
+    (EpochNotifier { hints: sender }, EpochHints(receiver))
 }
 
 impl ViewRefresher {
-    pub fn new(source: ViewSource, sightings: EpochSightings) -> Self {
-        Self { source, sightings: sightings.0 }
+    pub fn new(source: ViewSource, hints: EpochHints) -> Self {
+        Self { source, hints: hints.0 }
     }
 
     pub async fn run(mut self) {
-        join(self.source.ask_all(), self.source.ask_seeds()).await;
-        for turn in 0.. {
-            match timeout(INTERVAL, self.sightings.recv()).await {
-                Ok(Some(sighting)) => self.source.fetch(sighting).await,
+        join(self.source.query_all(), self.source.query_seeds()).await;
+        for round in 0.. {
+            match timeout(INTERVAL, self.hints.recv()).await {
+                Ok(Some(hint)) => self.source.fetch(hint).await,
                 Ok(None) => return,
                 Err(_elapsed) => {
                     self.source.confirm().await;
-                    join(self.source.ask_in_turn(turn), self.source.ask_seed_in_turn(turn)).await;
+                    join(self.source.query_next_node(round), self.source.query_next_seed(round))
+                        .await;
                 }
             }
         }
@@ -99,14 +100,14 @@ impl ViewRefresher {
 
 impl ViewSource {
     /// Queries group 0's leader for a newer view, and waits until that view is published locally. Returns whether the leader responded in time.
-    pub async fn refresh(&self, patience: Duration) -> bool {
-        timeout(patience, self.confirm()).await.unwrap_or(false)
+    pub async fn refresh(&self, max_wait: Duration) -> bool {
+        timeout(max_wait, self.confirm()).await.unwrap_or(false)
     }
 
     /// Fetches the view of a peer that uses a newer epoch.
-    async fn fetch(&self, sighting: Sighting) {
-        if self.local.view().epoch() < sighting.epoch {
-            self.ask_at(&sighting.peer_address).await;
+    async fn fetch(&self, hint: EpochHint) {
+        if self.local.view().epoch() < hint.epoch {
+            self.query_address(&hint.peer_address).await;
         }
     }
 
@@ -121,7 +122,7 @@ impl ViewSource {
         let members = view.state.group0.iter().map(|member| member.node);
         let others = members.filter(|node| Some(*node) != leader && *node != self.local.id());
         for node in leader.into_iter().chain(others) {
-            if self.ask(node, view.state.revision).await {
+            if self.query(node, view.state.revision).await {
                 return true;
             }
         }
@@ -129,29 +130,29 @@ impl ViewSource {
     }
 
     /// Queries all nodes at startup, so that a node that was evicted while down finds out before it takes part in anything.
-    async fn ask_all(&self) {
+    async fn query_all(&self) {
         let Some(view) = self.local.view().load() else { return };
         let others = view.state.nodes.keys().filter(|node| **node != self.local.id());
-        join_all(others.map(|node| self.ask(*node, view.state.revision))).await;
+        join_all(others.map(|node| self.query(*node, view.state.revision))).await;
     }
 
     /// Queries the next node in round-robin order, whichever node leads group 0. If the cluster was recovered without this node, only the nodes that took part have the new view.
-    async fn ask_in_turn(&self, turn: usize) {
+    async fn query_next_node(&self, round: usize) {
         let Some(view) = self.local.view().load() else { return };
         let others = view.state.nodes.keys().filter(|node| **node != self.local.id());
         let others: Vec<NodeId> = others.copied().collect();
-        if let Some(node) = others.get(turn % others.len().max(1)) {
-            self.ask(*node, view.state.revision).await;
+        if let Some(node) = others.get(round % others.len().max(1)) {
+            self.query(*node, view.state.revision).await;
         }
     }
 
     /// Queries all seeds, and returns the nodes that responded. They may have moved to addresses that the local view lacks.
-    pub async fn ask_seeds(&self) -> BTreeSet<NodeId> {
+    pub async fn query_seeds(&self) -> BTreeSet<NodeId> {
         // The first view comes from the bootstrap or the registration.
         if self.local.view().load().is_none() {
             return BTreeSet::new();
         }
-        join_all(self.other_seeds().map(|seed| self.ask_at(seed)))
+        join_all(self.other_seeds().map(|seed| self.query_address(seed)))
             .await
             .into_iter()
             .flatten()
@@ -159,13 +160,13 @@ impl ViewSource {
     }
 
     /// Queries the next seed while any node is missing, because that node may have recovered the cluster at another address.
-    async fn ask_seed_in_turn(&self, turn: usize) {
+    async fn query_next_seed(&self, round: usize) {
         let Some(view) = self.local.view().load() else { return };
-        let is_one_missing = !self.peers.troubles().is_empty()
+        let is_one_missing = !self.peers.unreachable().is_empty()
             || view.state.nodes.values().any(|node| node.health != Health::Up);
         let seeds: Vec<_> = self.other_seeds().collect();
-        if is_one_missing && let Some(seed) = seeds.get(turn % seeds.len().max(1)) {
-            self.ask_at(seed).await;
+        if is_one_missing && let Some(seed) = seeds.get(round % seeds.len().max(1)) {
+            self.query_address(seed).await;
         }
     }
 
@@ -174,25 +175,26 @@ impl ViewSource {
     }
 
     /// Queries the node at an address, and returns its ID. Does nothing until this node belongs to a cluster.
-    async fn ask_at(&self, address: &str) -> Option<NodeId> {
+    async fn query_address(&self, address: &str) -> Option<NodeId> {
         self.local.cluster()?;
         let request = PeerRequest::FetchView { newer_than: self.local.view().revision() };
-        let answer = self.peers.call_address(address, request, Instant::now() + ASK_TIMEOUT).await;
-        let (node, answer) = answer
+        let response =
+            self.peers.call_address(address, request, Instant::now() + QUERY_TIMEOUT).await;
+        let (node, response) = response
             .inspect_err(|error| tracing::debug!(%error, "cannot fetch a newer view"))
             .ok()?;
-        if let PeerAnswer::View { newer: Some(state), confirmed: _ } = answer {
+        if let PeerResponse::View { newer: Some(state), confirmed: _ } = response {
             self.adopt(node, *state).await;
         }
         Some(node)
     }
 
     /// Queries one node. Returns whether that node, as group 0's leader, confirmed the view.
-    async fn ask(&self, node: NodeId, known: Revision) -> bool {
+    async fn query(&self, node: NodeId, known: Revision) -> bool {
         let request = PeerRequest::FetchView { newer_than: known };
-        let deadline = Instant::now() + ASK_TIMEOUT;
+        let deadline = Instant::now() + QUERY_TIMEOUT;
         match self.peers.call(node, request, deadline).await {
-            Ok(PeerAnswer::View { newer, confirmed }) => {
+            Ok(PeerResponse::View { newer, confirmed }) => {
                 match newer {
                     Some(state) => self.adopt(node, *state).await,
                     None if confirmed => self.local.view().note_verified(),
@@ -217,7 +219,7 @@ impl ViewSource {
             self.core.deliver(Event::Peer { from, messages }).await;
             let adopted = self.local.view().wait_until(|view| view.state.revision >= revision);
             // The core may have rejected the view.
-            let _ = timeout(ASK_TIMEOUT, adopted).await;
+            let _ = timeout(QUERY_TIMEOUT, adopted).await;
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::runtime::memory::{Permit, Pool};
 /// Target for the longest time that a command is in flight.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 /// How often the limit is adjusted to the throughput.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const ADJUST_INTERVAL: Duration = Duration::from_millis(250);
 /// Lower bound of the limit, however slow the disk is.
 const BYTES_MIN: usize = 4 << 20;
 /// The initial limit. The limit is at least this high while no write is slow.
@@ -40,13 +40,13 @@ pub struct Budget {
 struct Shared {
     used: AtomicUsize,
     /// Bytes written since the last adjustment.
-    done: AtomicUsize,
+    written: AtomicUsize,
     /// Whether a write completed since the last adjustment took at least half of [`WAIT_MAX`].
     was_slow: AtomicBool,
     allowed: AtomicUsize,
     /// Time of the next adjustment, on the core's clock.
-    look_at: AtomicU64,
-    pace: Mutex<Pace>,
+    adjust_at: AtomicU64,
+    adaptive: Mutex<AdaptiveLimit>,
     pacer: Pacer,
     pool: Pool,
     partitions: Box<[PartitionUse]>,
@@ -75,19 +75,19 @@ impl Budget {
     #[must_use]
     pub fn new(pool: Pool) -> Self {
         let bytes_max = pool.limit();
-        let pace = Pace {
+        let adaptive = AdaptiveLimit {
             allowed: bytes_max.min(BYTES_INITIAL),
             bytes_max,
-            since: clock::now(),
+            updated_at: clock::now(),
             was_full: false,
         };
         let shared = Shared {
             used: AtomicUsize::new(0),
-            done: AtomicUsize::new(0),
+            written: AtomicUsize::new(0),
             was_slow: AtomicBool::new(false),
-            allowed: AtomicUsize::new(pace.allowed),
-            look_at: AtomicU64::new(0),
-            pace: Mutex::new(pace),
+            allowed: AtomicUsize::new(adaptive.allowed),
+            adjust_at: AtomicU64::new(0),
+            adaptive: Mutex::new(adaptive),
             pacer: Pacer::default(),
             pool,
             partitions: (0..PARTITION_SLOTS).map(|_| PartitionUse::default()).collect(),
@@ -110,20 +110,20 @@ impl Budget {
     ) -> Option<Reservation> {
         let shared = &self.shared;
         let since = clock::now();
-        shared.look(since);
+        shared.adjust(since);
         let allowed = shared.allowed.load(Ordering::Relaxed);
         let counted = bytes.min(allowed / 2);
         let slot = partition.as_usize() % PARTITION_SLOTS;
-        let own = &shared.partitions[slot];
-        let held = own.used.load(Ordering::Relaxed);
+        let usage = &shared.partitions[slot];
+        let held = usage.used.load(Ordering::Relaxed);
         if held >= partition_limit(allowed, bytes) {
-            own.was_full.store(true, Ordering::Relaxed);
+            usage.was_full.store(true, Ordering::Relaxed);
             return None;
         }
         let used = shared.used.fetch_add(counted, Ordering::Relaxed);
-        let fits = used.saturating_add(counted) <= room(allowed, bytes, timeout);
+        let fits = used.saturating_add(counted) <= capacity(allowed, bytes, timeout);
         if fits || used == 0 || (held == 0 && bytes <= TINY_BYTES_MAX) {
-            own.used.fetch_add(counted, Ordering::Relaxed);
+            usage.used.fetch_add(counted, Ordering::Relaxed);
             let memory = shared.pool.charge(bytes);
             return Some(Reservation { shared: Arc::clone(shared), slot, memory, counted, since });
         }
@@ -139,36 +139,36 @@ fn partition_limit(allowed: usize, bytes: usize) -> usize {
 }
 
 /// Returns how much of `allowed` a command may fill. Large commands and short timeouts get less.
-fn room(allowed: usize, bytes: usize, timeout: Duration) -> usize {
-    let room = if bytes > SMALL_BYTES_MAX { allowed / 4 * 3 } else { allowed };
+fn capacity(allowed: usize, bytes: usize, timeout: Duration) -> usize {
+    let capacity = if bytes > SMALL_BYTES_MAX { allowed / 4 * 3 } else { allowed };
     if timeout >= WAIT_MAX {
-        return room;
+        return capacity;
     }
     let part = timeout.as_millis() as usize;
-    (room / WAIT_MAX.as_millis() as usize).saturating_mul(part)
+    (capacity / WAIT_MAX.as_millis() as usize).saturating_mul(part)
 }
 
 impl Shared {
     /// Adjusts the limit to the measured throughput, if an adjustment is due.
-    fn look(&self, now: Time) {
-        if now.as_nanos() < self.look_at.load(Ordering::Relaxed) {
+    fn adjust(&self, now: Time) {
+        if now.as_nanos() < self.adjust_at.load(Ordering::Relaxed) {
             return;
         }
-        let mut pace = self.lock();
-        if now.since(pace.since) < LOOK_EVERY {
+        let mut adaptive = self.lock();
+        if now.since(adaptive.updated_at) < ADJUST_INTERVAL {
             return;
         }
-        let done = self.done.swap(0, Ordering::Relaxed);
-        let is_moving = done > 0 || self.used.load(Ordering::Relaxed) == 0;
-        if !self.was_slow.swap(false, Ordering::Relaxed) && is_moving {
-            pace.keeps_up();
+        let written = self.written.swap(0, Ordering::Relaxed);
+        let is_progressing = written > 0 || self.used.load(Ordering::Relaxed) == 0;
+        if !self.was_slow.swap(false, Ordering::Relaxed) && is_progressing {
+            adaptive.restore_initial();
         }
-        self.allowed.store(pace.after(done, now), Ordering::Relaxed);
-        self.look_at.store((now + LOOK_EVERY).as_nanos(), Ordering::Relaxed);
+        self.allowed.store(adaptive.update(written, now), Ordering::Relaxed);
+        self.adjust_at.store((now + ADJUST_INTERVAL).as_nanos(), Ordering::Relaxed);
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Pace> {
-        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> std::sync::MutexGuard<'_, AdaptiveLimit> {
+        self.adaptive.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -176,10 +176,10 @@ impl Reservation {
     /// Records that the command was written, so it counts toward the node's throughput and latency.
     pub(super) fn complete(self) {
         let shared = &self.shared;
-        shared.done.fetch_add(self.memory.bytes(), Ordering::Relaxed);
-        let took = clock::now().since(self.since);
-        shared.pacer.note_write(took);
-        if took >= WAIT_MAX / 2 {
+        shared.written.fetch_add(self.memory.bytes(), Ordering::Relaxed);
+        let elapsed = clock::now().since(self.since);
+        shared.pacer.note_write(elapsed);
+        if elapsed >= WAIT_MAX / 2 {
             shared.was_slow.store(true, Ordering::Relaxed);
         }
         let was_full = &shared.partitions[self.slot].was_full;
@@ -199,25 +199,25 @@ impl Drop for Reservation {
 
 /// The limit on bytes in flight, derived from recent throughput.
 #[derive(Debug)]
-struct Pace {
+struct AdaptiveLimit {
     allowed: usize,
     bytes_max: usize,
-    since: Time,
+    updated_at: Time,
     /// Whether a command was rejected since the last update. Only then was the disk saturated, so that throughput shows its capacity.
     was_full: bool,
 }
 
-impl Pace {
+impl AdaptiveLimit {
     /// Restores at least the initial limit. Called when no write was slow: any rejection was then caused by a burst or by a partition without a majority, not by the disk.
-    fn keeps_up(&mut self) {
+    fn restore_initial(&mut self) {
         self.allowed = self.allowed.max(BYTES_INITIAL);
         self.was_full = false;
     }
 
     /// Updates and returns the limit, given the bytes written since the last update.
-    fn after(&mut self, done: usize, now: Time) -> usize {
-        let millis = now.since(self.since).as_millis().max(1);
-        let within_wait = done as u128 * WAIT_MAX.as_millis() / millis;
+    fn update(&mut self, written: usize, now: Time) -> usize {
+        let millis = now.since(self.updated_at).as_millis().max(1);
+        let within_wait = written as u128 * WAIT_MAX.as_millis() / millis;
         let within_wait = usize::try_from(within_wait).unwrap_or(usize::MAX);
         let next = match self.was_full {
             // Move only halfway, because a single sample may include a disk stall.
@@ -225,7 +225,7 @@ impl Pace {
             false => self.allowed.max(within_wait),
         };
         self.allowed = next.clamp(BYTES_MIN.min(self.bytes_max), self.bytes_max);
-        self.since = now;
+        self.updated_at = now;
         self.was_full = false;
         self.allowed
     }
@@ -240,46 +240,54 @@ mod tests {
     const OTHER: PartitionId = PartitionId::new(2);
 
     /// Returns the limit after sustained overload of a disk with this throughput.
-    fn settled(bytes_per_second: usize) -> usize {
+    fn steady_state_limit(bytes_per_second: usize) -> usize {
         let mut now = Time::from_nanos(1);
-        let mut pace =
-            Pace { allowed: 16 * MIB, bytes_max: 256 * MIB, since: now, was_full: false };
+        let mut adaptive = AdaptiveLimit {
+            allowed: 16 * MIB,
+            bytes_max: 256 * MIB,
+            updated_at: now,
+            was_full: false,
+        };
         for _ in 0..40 {
-            now = now + LOOK_EVERY;
-            pace.was_full = true;
-            pace.after(bytes_per_second / 4, now);
+            now = now + ADJUST_INTERVAL;
+            adaptive.was_full = true;
+            adaptive.update(bytes_per_second / 4, now);
         }
-        pace.allowed
+        adaptive.allowed
     }
 
     #[test]
-    fn as_much_is_allowed_as_is_written_in_half_a_second() {
+    fn the_limit_converges_to_half_a_second_of_throughput() {
         for mib in [16, 40, 200] {
-            let allowed = settled(mib * MIB);
+            let allowed = steady_state_limit(mib * MIB);
             assert!(allowed.abs_diff(mib * MIB / 2) <= MIB, "{mib} MiB/s: {} MiB", allowed / MIB);
         }
-        assert_eq!(settled(0), BYTES_MIN);
-        assert_eq!(settled(1000 * MIB), 256 * MIB);
+        assert_eq!(steady_state_limit(0), BYTES_MIN);
+        assert_eq!(steady_state_limit(1000 * MIB), 256 * MIB);
     }
 
     #[test]
     fn an_idle_time_does_not_make_the_disk_look_slow() {
         let now = Time::from_nanos(1);
-        let mut pace =
-            Pace { allowed: 100 * MIB, bytes_max: 256 * MIB, since: now, was_full: false };
-        assert_eq!(pace.after(10, now + LOOK_EVERY), 100 * MIB);
+        let mut adaptive = AdaptiveLimit {
+            allowed: 100 * MIB,
+            bytes_max: 256 * MIB,
+            updated_at: now,
+            was_full: false,
+        };
+        assert_eq!(adaptive.update(10, now + ADJUST_INTERVAL), 100 * MIB);
     }
 
     #[test]
-    fn the_last_quarter_is_left_to_small_commands_and_impatient_ones_get_less() {
+    fn the_last_quarter_is_reserved_for_small_commands_and_short_timeouts_get_less() {
         let long = Duration::from_secs(5);
-        assert_eq!(room(100 * MIB, MIB, long), 75 * MIB);
-        assert_eq!(room(100 * MIB, 100, long), 100 * MIB);
-        assert!(room(100 * MIB, 100, Duration::from_millis(50)) <= 10 * MIB);
+        assert_eq!(capacity(100 * MIB, MIB, long), 75 * MIB);
+        assert_eq!(capacity(100 * MIB, 100, long), 100 * MIB);
+        assert!(capacity(100 * MIB, 100, Duration::from_millis(50)) <= 10 * MIB);
     }
 
     #[test]
-    fn a_huge_command_passes_beside_small_ones_and_they_beside_it() {
+    fn a_huge_command_and_small_commands_are_admitted_together() {
         let (budget, long) = (Budget::new(Pool::new(16 * MIB)), Duration::from_secs(5));
         let small = budget.reserve(ONE, 100, long).expect("the budget is empty");
         let huge = budget
@@ -296,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_passes_when_nothing_else_is_on_its_way() {
+    fn a_command_is_admitted_when_nothing_else_is_in_flight() {
         let budget = Budget::new(Pool::new(MIB));
         let large = budget
             .reserve(ONE, 16 * MIB, Duration::from_secs(5))
@@ -314,7 +322,7 @@ mod tests {
         assert!(!budget.shared.lock().was_full, "the disk would count as slow");
         assert!(budget.reserve(OTHER, MIB, long).is_some());
         drop(stuck);
-        assert_eq!(budget.shared.done.load(Ordering::Relaxed), 0, "nothing was written");
+        assert_eq!(budget.shared.written.load(Ordering::Relaxed), 0, "nothing was written");
     }
 
     #[test]
@@ -327,16 +335,16 @@ mod tests {
     }
 
     #[test]
-    fn the_budget_recovers_once_writes_that_were_stuck_have_been_given_up() {
+    fn the_budget_recovers_once_stuck_writes_are_abandoned() {
         let (budget, long) = (Budget::new(Pool::new(64 * MIB)), Duration::from_secs(5));
         let shared = &budget.shared;
         let dead = (10..30).map(PartitionId::new);
         let stuck: Vec<_> = dead.filter_map(|it| budget.reserve(it, MIB, long)).collect();
-        let later = clock::now() + LOOK_EVERY;
-        shared.look(later);
+        let later = clock::now() + ADJUST_INTERVAL;
+        shared.adjust(later);
         assert!(shared.allowed.load(Ordering::Relaxed) < BYTES_INITIAL);
         drop(stuck);
-        shared.look(later + LOOK_EVERY);
+        shared.adjust(later + ADJUST_INTERVAL);
         assert_eq!(shared.allowed.load(Ordering::Relaxed), BYTES_INITIAL);
     }
 }

@@ -21,7 +21,7 @@ pub struct Group {
     /// The leader according to the local replica.
     pub leader: Option<NodeId>,
     /// Whether this node is the leader.
-    pub leads_here: bool,
+    pub is_leader: bool,
 }
 
 /// A reader's handle to a local replica.
@@ -52,7 +52,7 @@ pub(crate) struct WaitingForLeader {
 
 impl WaitingForLeader {
     /// Whether other reads were already waiting when this read arrived.
-    pub(crate) fn is_joined(&self) -> bool {
+    pub(crate) fn has_other_waiters(&self) -> bool {
         self.others > 0
     }
 }
@@ -70,7 +70,7 @@ impl LocalReplica {
 
     /// Returns the number of reads served and writes accepted since the replica was created.
     #[must_use]
-    pub fn served(&self) -> (u64, u64) {
+    pub fn request_counts(&self) -> (u64, u64) {
         let Activity { reads, writes, waiting: _ } = &*self.activity;
         (reads.load(Ordering::Relaxed), writes.load(Ordering::Relaxed))
     }
@@ -116,8 +116,8 @@ impl Groups {
 
     /// Returns the number of groups that this node leads.
     #[must_use]
-    pub fn led_here(&self) -> usize {
-        self.groups.iter().filter(|group| group.leads_here).count()
+    pub fn leader_count(&self) -> usize {
+        self.groups.iter().filter(|group| group.is_leader).count()
     }
 
     fn entry(&mut self, group: GroupId) -> &mut Group {
@@ -185,8 +185,13 @@ impl GroupWriter {
         self.change(group, |entry| *entry = Group::default());
     }
 
-    pub(crate) fn leader_changed(&mut self, group: GroupId, leader: Option<NodeId>, here: bool) {
-        self.change(group, |entry| (entry.leader, entry.leads_here) = (leader, here));
+    pub(crate) fn leader_changed(
+        &mut self,
+        group: GroupId,
+        leader: Option<NodeId>,
+        is_leader: bool,
+    ) {
+        self.change(group, |entry| (entry.leader, entry.is_leader) = (leader, is_leader));
     }
 
     pub(crate) fn applied(&self, partition: PartitionId) {

@@ -12,8 +12,8 @@ use super::Input;
 #[derive(Debug, Default)]
 pub struct Inbox {
     state: Mutex<State>,
-    filled: Condvar,
-    emptied: Condvar,
+    not_empty: Condvar,
+    not_full: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ impl Inbox {
         let mut state = self.lock();
         while !state.is_closed && state.inputs.len() >= inputs_max {
             state.blocked += 1;
-            state = self.emptied.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state = self.not_full.wait(state).unwrap_or_else(PoisonError::into_inner);
             state.blocked -= 1;
         }
         if !state.is_closed {
@@ -58,7 +58,7 @@ impl Inbox {
         state.inputs.push_back(input);
         if std::mem::take(&mut state.is_asleep) {
             drop(state);
-            self.filled.notify_one();
+            self.not_empty.notify_one();
         }
     }
 
@@ -71,17 +71,19 @@ impl Inbox {
     pub fn take(&self, until: Instant, count_max: usize, into: &mut Vec<Input>) {
         let mut state = self.lock();
         while state.inputs.is_empty()
-            && let Some(left) = until.checked_duration_since(Instant::now())
+            && let Some(remaining) = until.checked_duration_since(Instant::now())
         {
             state.is_asleep = true;
-            (state, _) =
-                self.filled.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner);
+            (state, _) = self
+                .not_empty
+                .wait_timeout(state, remaining)
+                .unwrap_or_else(PoisonError::into_inner);
         }
         let count = state.inputs.len().min(count_max);
         into.extend(state.inputs.drain(..count));
         state.is_asleep = false;
         if state.blocked > 0 {
-            self.emptied.notify_all();
+            self.not_full.notify_all();
         }
     }
 
@@ -91,7 +93,7 @@ impl Inbox {
         state.is_closed = true;
         let inputs = std::mem::take(&mut state.inputs);
         drop(state);
-        self.emptied.notify_all();
+        self.not_full.notify_all();
         drop(inputs);
     }
 }
@@ -109,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_inbox_rejects_offers_and_holds_up_what_must_arrive() {
+    fn a_full_inbox_rejects_offer_and_blocks_put() {
         let inbox = Inbox::default();
         assert_eq!([(); 3].map(|()| inbox.offer(Input::Stop, 2).is_some()), [false, false, true]);
         std::thread::scope(|scope| {
@@ -123,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_thread_that_has_ended() {
+    fn closing_the_inbox_unblocks_producers() {
         let inbox = Inbox::default();
         inbox.put(Input::Stop, 1);
         std::thread::scope(|scope| {

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvcore::cluster::ClusterCommand;
-use kvcore::group::{CopyState, GroupSummary};
+use kvcore::group::{GroupSummary, TransferState};
 use kvcore::message::PeerMessage;
 use kvcore::partition::Command;
-use kvcore::report::Vitals;
+use kvcore::report::NodeStats;
 use kvcore::shard_message::ShardMessage;
 use kvcore::{Event, GroupId, Incarnation, Rejection, ReplicaId, Reply, ShardId, Shards};
 use metrics::{Counter, counter};
@@ -30,14 +30,14 @@ use crate::runtime::memory::{Memory, Permit, Purpose};
 pub use budget::{Budget, Reservation};
 pub use inbox::Inbox;
 use peer_input::PeerInput;
-pub use reply::{Answered, ReplyTo};
+pub use reply::{ReplyTo, TimedReply};
 
 /// Capacity of a shard's queue.
 const INPUTS_MAX: usize = 16 << 10;
 /// Queue length at which client requests are rejected.
-const INPUTS_BEFORE_CLIENTS_MAX: usize = INPUTS_MAX / 2;
+const CLIENT_INPUTS_MAX: usize = INPUTS_MAX / 2;
 /// Delay between attempts to enqueue an event that must not be lost.
-const RETRY_PAUSE: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// An item in a shard's queue.
 #[derive(Debug)]
@@ -51,9 +51,9 @@ pub enum Input {
     /// A query for the shard's activity.
     Activity(oneshot::Sender<Activity>),
     /// A query for the snapshot transfers of the groups that this node leads.
-    Copies(oneshot::Sender<Vec<(GroupId, ReplicaId, CopyState)>>),
+    Transfers(oneshot::Sender<Vec<(GroupId, ReplicaId, TransferState)>>),
     /// A query for the core's statistics.
-    Vitals(oneshot::Sender<Vitals>),
+    Stats(oneshot::Sender<NodeStats>),
     /// Stops the thread.
     Stop,
 }
@@ -77,7 +77,7 @@ pub struct CoreHandle {
     budget: Budget,
     memory: Memory,
     peer_input: PeerInput,
-    refused: Counter,
+    rejected: Counter,
     dropped: Counter,
 }
 
@@ -90,7 +90,7 @@ impl CoreHandle {
             budget: Budget::new(memory.pool(Purpose::Writes).clone()),
             peer_input: PeerInput::new(memory.pool(Purpose::PeerInput).clone()),
             memory,
-            refused: counter!("ringkv_core_requests_refused_total"),
+            rejected: counter!("ringkv_core_requests_refused_total"),
             dropped: counter!("ringkv_core_messages_dropped_total"),
         }
     }
@@ -157,11 +157,11 @@ impl CoreHandle {
 
     /// Submits any event that has a reply channel. If the queue is full, the channel immediately receives `Overloaded`.
     pub fn request(&self, event: Event<ReplyTo>) {
-        self.offer(event, INPUTS_BEFORE_CLIENTS_MAX, |_, event| {
-            self.refused.increment(1);
+        self.offer(event, CLIENT_INPUTS_MAX, |_, event| {
+            self.rejected.increment(1);
             if let Some(reply) = into_reply(event) {
                 // Only `NotLeader` and `NoReplica` responses carry the epoch.
-                reply.answer(Reply::Refused(Rejection::Overloaded), None);
+                reply.respond(Reply::Rejected(Rejection::Overloaded), None);
             }
         });
     }
@@ -182,12 +182,12 @@ impl CoreHandle {
     }
 
     /// Submits an event on a best-effort basis. Drops it if the queue is full.
-    pub fn hint(&self, event: Event<ReplyTo>) {
+    pub fn try_deliver(&self, event: Event<ReplyTo>) {
         self.offer(event, INPUTS_MAX, |_, _| {});
     }
 
     /// Submits an event that must not be lost. Blocks while the queue is full, so call it only from a dedicated thread.
-    pub fn tell(&self, event: Event<ReplyTo>) {
+    pub fn deliver_blocking(&self, event: Event<ReplyTo>) {
         self.shards
             .route(event, |shard, event| self.inbox(shard).put(Input::Event(event), INPUTS_MAX));
     }
@@ -199,29 +199,29 @@ impl CoreHandle {
         for (shard, event) in waiting {
             let (inbox, mut input) = (self.inbox(shard), Input::Event(event));
             while !inbox.is_closed()
-                && let Some(back) = inbox.offer(input, INPUTS_MAX)
+                && let Some(returned) = inbox.offer(input, INPUTS_MAX)
             {
-                input = back;
-                tokio::time::sleep(RETRY_PAUSE).await;
+                input = returned;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 
     /// Submits a message from another shard, even if the queue is full. Shards must never block on each other, and they send only a few messages per tick.
-    pub(crate) fn post(&self, shard: ShardId, message: ShardMessage) {
+    pub(crate) fn send_to_shard(&self, shard: ShardId, message: ShardMessage) {
         self.inbox(shard).put(Input::Event(Event::ShardMessage { shard, message }), usize::MAX);
     }
 
     /// Returns a summary of each replica. Empty if the core has stopped or is overloaded.
     pub async fn summaries(&self) -> Vec<GroupSummary> {
-        let mut all: Vec<_> = self.ask(Input::Summaries).await.into_iter().flatten().collect();
+        let mut all: Vec<_> = self.query(Input::Summaries).await.into_iter().flatten().collect();
         all.sort_by_key(|summary| summary.group);
         all
     }
 
     /// Returns the activity summed over all shards.
     pub async fn activity(&self) -> Activity {
-        let all = self.ask(Input::Activity).await.into_iter();
+        let all = self.query(Input::Activity).await.into_iter();
         all.fold(Activity::default(), |sum, it| Activity {
             busy_turns: sum.busy_turns + it.busy_turns,
             awake: sum.awake + it.awake,
@@ -230,27 +230,27 @@ impl CoreHandle {
     }
 
     /// Returns the snapshot transfers of the groups that this node leads. Empty if the core has stopped or is overloaded.
-    pub async fn copies(&self) -> Vec<(GroupId, ReplicaId, CopyState)> {
-        let mut all: Vec<_> = self.ask(Input::Copies).await.into_iter().flatten().collect();
+    pub async fn transfers(&self) -> Vec<(GroupId, ReplicaId, TransferState)> {
+        let mut all: Vec<_> = self.query(Input::Transfers).await.into_iter().flatten().collect();
         all.sort_by_key(|(group, ..)| *group);
         all
     }
 
     /// Returns the core's statistics. Empty if the core has stopped or is overloaded.
-    pub async fn vitals(&self) -> Vitals {
-        Vitals::of_shards(self.ask(Input::Vitals).await)
+    pub async fn stats(&self) -> NodeStats {
+        NodeStats::of_shards(self.query(Input::Stats).await)
     }
 
     /// Queries all shards. The result is empty unless every shard responds.
-    async fn ask<T>(&self, input: fn(oneshot::Sender<T>) -> Input) -> Vec<T> {
-        let ask = |inbox: &Inbox| {
+    async fn query<T>(&self, input: fn(oneshot::Sender<T>) -> Input) -> Vec<T> {
+        let query = |inbox: &Inbox| {
             let (sender, receiver) = oneshot::channel();
             // If the queue is full, this drops the sender, so the receiver fails.
             drop(inbox.offer(input(sender), INPUTS_MAX));
             receiver
         };
-        let answers = join_all(self.inboxes.iter().map(ask)).await;
-        answers.into_iter().collect::<Result<_, _>>().unwrap_or_default()
+        let responses = join_all(self.inboxes.iter().map(query)).await;
+        responses.into_iter().collect::<Result<_, _>>().unwrap_or_default()
     }
 
     /// Stops the core threads once they have dequeued all earlier inputs.
@@ -261,20 +261,20 @@ impl CoreHandle {
 
 impl CoreInbox for CoreHandle {
     fn peer_admitted(&self, node: NodeId, incarnation: Incarnation) {
-        self.tell(Event::PeerAdmitted { node, incarnation });
+        self.deliver_blocking(Event::PeerAdmitted { node, incarnation });
     }
 
     fn fence(&self) {
         // Best effort is enough: the process is about to exit anyway.
-        self.hint(Event::Fence);
+        self.try_deliver(Event::Fence);
     }
 }
 
 /// Stops the core threads when dropped, even if the owner never joins them.
 #[derive(Debug)]
-pub(crate) struct EndOnDrop(pub CoreHandle);
+pub(crate) struct StopOnDrop(pub CoreHandle);
 
-impl Drop for EndOnDrop {
+impl Drop for StopOnDrop {
     fn drop(&mut self) {
         self.0.stop();
     }
@@ -295,10 +295,10 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::Prefetched { .. }
         | Event::StorePressure(_)
         | Event::SnapshotBuilt { .. }
-        | Event::SnapshotProgress { .. }
-        | Event::SnapshotTaken { .. }
+        | Event::SnapshotChunkSent { .. }
+        | Event::SnapshotChunkReceived { .. }
         | Event::SnapshotReceived { .. }
-        | Event::RetryCopies
+        | Event::RetryTransfers
         | Event::DigestComputed { .. }
         | Event::ExpiredFound { .. }
         | Event::AdoptView(_)
@@ -306,7 +306,7 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::Fence
         | Event::HandOver
         | Event::Misrouted { .. }
-        | Event::DiskRoom(_)
+        | Event::FreeSpace(_)
         | Event::DiskHeadroom(_)
         | Event::DataUnreadable { .. }
         | Event::ReplaceData { .. }

@@ -4,9 +4,9 @@ use kvcore::Reply;
 use tokio::sync::oneshot;
 
 use super::budget::Reservation;
-use crate::rpc::messages::PeerAnswer;
+use crate::rpc::messages::PeerResponse;
 use crate::rpc::timings::WriteTimings;
-use crate::transport::Answerer;
+use crate::transport::Responder;
 
 /// A reply channel. It enters the core with a request and comes back with the reply.
 #[derive(Debug)]
@@ -18,30 +18,30 @@ pub struct ReplyTo {
 #[derive(Debug)]
 enum Destination {
     /// A task on this node.
-    Task(oneshot::Sender<Answered>),
+    Task(oneshot::Sender<TimedReply>),
     /// Another node. The response is sent without a per-request task.
-    Peer(Answerer),
+    Peer(Responder),
 }
 
 /// The core's reply to a local task, with the timings if it was a slow write.
-pub type Answered = (Reply, Option<WriteTimings>);
+pub type TimedReply = (Reply, Option<WriteTimings>);
 
 impl ReplyTo {
     /// Creates a reply channel for a local task, and the receiver that the task awaits.
     #[must_use]
-    pub fn task(reservation: Option<Reservation>) -> (Self, oneshot::Receiver<Answered>) {
+    pub fn task(reservation: Option<Reservation>) -> (Self, oneshot::Receiver<TimedReply>) {
         let (sender, receiver) = oneshot::channel();
         (Self { destination: Destination::Task(sender), reservation }, receiver)
     }
 
     /// Creates a reply channel for a request from another node.
     #[must_use]
-    pub fn peer(answerer: Answerer, reservation: Reservation) -> Self {
-        Self { destination: Destination::Peer(answerer), reservation: Some(reservation) }
+    pub fn peer(responder: Responder, reservation: Reservation) -> Self {
+        Self { destination: Destination::Peer(responder), reservation: Some(reservation) }
     }
 
     /// Delivers the reply, and releases the request's reservation.
-    pub fn answer(self, reply: Reply, spent: Option<WriteTimings>) {
+    pub fn respond(self, reply: Reply, timings: Option<WriteTimings>) {
         // Release the budget first, because the client may send its next write as soon as it has the reply.
         match self.reservation {
             Some(reservation) if matches!(reply, Reply::Written(_)) => reservation.complete(),
@@ -49,23 +49,23 @@ impl ReplyTo {
         }
         match self.destination {
             // The task may have timed out.
-            Destination::Task(sender) => drop(sender.send((reply, spent))),
-            Destination::Peer(answerer) => answerer.answer(match (reply, spent) {
-                (Reply::Written(outcome), Some(spent)) => {
-                    PeerAnswer::WrittenSlowly { outcome, spent }
+            Destination::Task(sender) => drop(sender.send((reply, timings))),
+            Destination::Peer(responder) => responder.respond(match (reply, timings) {
+                (Reply::Written(outcome), Some(timings)) => {
+                    PeerResponse::WrittenSlowly { outcome, timings }
                 }
-                (reply, _) => peer_answer(reply),
+                (reply, _) => peer_response(reply),
             }),
         }
     }
 }
 
 /// Converts the core's reply to an RPC response.
-fn peer_answer(reply: Reply) -> PeerAnswer {
+fn peer_response(reply: Reply) -> PeerResponse {
     match reply {
-        Reply::Written(outcome) => PeerAnswer::Written(outcome),
-        Reply::Cluster(outcome) => PeerAnswer::Cluster(outcome),
-        Reply::Done => PeerAnswer::Transferred,
-        refused => PeerAnswer::Refused(refused.into_rejection()),
+        Reply::Written(outcome) => PeerResponse::Written(outcome),
+        Reply::Cluster(outcome) => PeerResponse::Cluster(outcome),
+        Reply::Done => PeerResponse::Transferred,
+        rejected => PeerResponse::Rejected(rejected.into_rejection()),
     }
 }

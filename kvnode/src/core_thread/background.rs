@@ -20,7 +20,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
-use kvcore::group::DUE_ROWS_MAX;
+use kvcore::group::EXPIRED_ROWS_MAX;
 use kvcore::partition::PartitionState;
 use kvcore::snapshot::BuiltSnapshot;
 use kvcore::{Event, Generation, GroupId, LogIndex, SnapshotId};
@@ -41,12 +41,12 @@ pub(super) enum Job {
     DropSnapshot { id: SnapshotId },
     SweepGeneration { partition: PartitionId, generation: Generation },
     ReclaimLog { group: GroupId },
-    ComputeDigest(Box<WantedDigest>),
+    ComputeDigest(Box<DigestRequest>),
 }
 
 /// A request for a replica's digest at one applied index, with a read point taken at that index.
 #[derive(Debug)]
-pub(super) struct WantedDigest {
+pub(super) struct DigestRequest {
     pub group: GroupId,
     pub index: LogIndex,
     pub partition: PartitionId,
@@ -56,19 +56,19 @@ pub(super) struct WantedDigest {
     pub bits: Option<PartitionBits>,
     pub point: ReadPoint,
     /// Whether the digest is low priority, because nothing is waiting for it.
-    pub at_leisure: bool,
+    pub is_deferred: bool,
 }
 
 /// The background threads. Dropping this cancels the work that can be canceled, and waits for the rest.
 #[derive(Debug)]
 pub(super) struct Background {
     stopping: Arc<AtomicBool>,
-    log: Lane,
-    bulk: Lane,
-    verify: Lane,
-    scrub: Lane,
+    log: Worker,
+    bulk: Worker,
+    verify: Worker,
+    scrub: Worker,
     /// These workers take no jobs.
-    _compactors: [Lane; 2],
+    _compactors: [Worker; 2],
     database: Database,
     newest_digests: NewestDigests,
 }
@@ -78,7 +78,7 @@ type NewestDigests = Arc<Mutex<HashMap<GroupId, LogIndex>>>;
 
 /// State shared by the background threads.
 #[derive(Clone, Debug)]
-pub(super) struct Workshop {
+pub(super) struct WorkerContext {
     pub node: NodeId,
     pub database: Database,
     pub snapshots: Snapshots,
@@ -89,16 +89,16 @@ pub(super) struct Workshop {
     pub stopping: Arc<AtomicBool>,
     pub newest_digests: NewestDigests,
     /// Deduplicates the log lines of failed snapshot builds.
-    pub builds: LogOnce<()>,
+    pub build_failures: LogOnce<()>,
 }
 
 /// The space of deleted data is reclaimed once the thread has been idle for this long. Partitions that are removed in succession share SST files, so the delay avoids rewriting a file several times.
-const TIDY_AFTER: Duration = Duration::from_secs(2);
+const RECLAIM_AFTER: Duration = Duration::from_secs(2);
 /// The longest that reclamation is delayed.
-const TIDY_WITHIN: Duration = Duration::from_secs(30);
+const RECLAIM_WITHIN: Duration = Duration::from_secs(30);
 /// The same two delays when the disk is low on space, which the next snapshot may need.
-const SHORT_TIDY_AFTER: Duration = Duration::from_millis(200);
-const SHORT_TIDY_WITHIN: Duration = Duration::from_secs(1);
+const LOW_SPACE_RECLAIM_AFTER: Duration = Duration::from_millis(200);
+const LOW_SPACE_RECLAIM_WITHIN: Duration = Duration::from_secs(1);
 
 /// How often to check whether a compaction is due. `IDLE_POLL` applies while the store does not change.
 const COMPACTOR_POLL: Duration = Duration::from_millis(250);
@@ -108,28 +108,28 @@ const IDLE_POLL: Duration = Duration::from_secs(1);
 const CORRUPTED_SUB_RANGE: usize = 7;
 
 #[derive(Debug)]
-struct Lane {
+struct Worker {
     jobs: Option<Sender<Job>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Background {
-    pub fn spawn(workshop: Workshop) -> std::io::Result<Self> {
-        let stopping = Arc::clone(&workshop.stopping);
-        let newest_digests = Arc::clone(&workshop.newest_digests);
-        let readers = workshop.clone();
-        let log = Lane::spawn("log-reader", move |jobs| readers.work(jobs))?;
-        let verifiers = workshop.clone();
-        let verify = Lane::spawn("verify", move |jobs| verifiers.work(jobs))?;
-        let scrubbers = workshop.clone();
-        let scrub = Lane::spawn("scrub", move |jobs| scrubbers.work(jobs))?;
-        let (data, logs) = (workshop.clone(), workshop.clone());
+    pub fn spawn(context: WorkerContext) -> std::io::Result<Self> {
+        let stopping = Arc::clone(&context.stopping);
+        let newest_digests = Arc::clone(&context.newest_digests);
+        let readers = context.clone();
+        let log = Worker::spawn("log-reader", move |jobs| readers.work(jobs))?;
+        let verifiers = context.clone();
+        let verify = Worker::spawn("verify", move |jobs| verifiers.work(jobs))?;
+        let scrubbers = context.clone();
+        let scrub = Worker::spawn("scrub", move |jobs| scrubbers.work(jobs))?;
+        let (data, logs) = (context.clone(), context.clone());
         let _compactors = [
-            Lane::spawn("compactor", move |jobs| data.compact_data(jobs))?,
-            Lane::spawn("log-compactor", move |jobs| logs.compact_logs(jobs))?,
+            Worker::spawn("compactor", move |jobs| data.compact_data(jobs))?,
+            Worker::spawn("log-compactor", move |jobs| logs.compact_logs(jobs))?,
         ];
-        let database = workshop.database.clone();
-        let bulk = Lane::spawn("bulk", move |jobs| workshop.work_and_tidy(jobs))?;
+        let database = context.database.clone();
+        let bulk = Worker::spawn("bulk", move |jobs| context.work_and_reclaim(jobs))?;
         Ok(Self { stopping, log, bulk, verify, scrub, _compactors, database, newest_digests })
     }
 
@@ -139,11 +139,11 @@ impl Background {
             | Job::FindExpired { .. }
             | Job::BuildSnapshot { is_streamed: true, .. }
             | Job::DropSnapshot { .. } => self.log.start(job),
-            Job::ComputeDigest(wanted) => {
+            Job::ComputeDigest(request) => {
                 let mut newest = lock(&self.newest_digests);
-                newest.insert(wanted.group, wanted.index);
+                newest.insert(request.group, request.index);
                 drop(newest);
-                if wanted.at_leisure { &self.scrub } else { &self.verify }.start(job);
+                if request.is_deferred { &self.scrub } else { &self.verify }.start(job);
             }
             Job::BuildSnapshot { is_streamed: false, .. }
             | Job::SweepGeneration { .. }
@@ -163,7 +163,7 @@ impl Drop for Background {
     }
 }
 
-impl Lane {
+impl Worker {
     fn spawn(
         name: &str,
         work: impl FnOnce(&Receiver<Job>) + Send + 'static,
@@ -183,7 +183,7 @@ impl Lane {
     }
 }
 
-impl Drop for Lane {
+impl Drop for Worker {
     fn drop(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
@@ -193,25 +193,25 @@ impl Drop for Lane {
     }
 }
 
-impl Workshop {
+impl WorkerContext {
     fn work(&self, jobs: &Receiver<Job>) {
         for job in jobs {
             if !self.is_stopping() {
-                self.carry_out(job);
+                self.execute(job);
             }
         }
     }
 
     /// Like [`WorkerContext::work`], but also reclaims the space of deleted data.
-    fn work_and_tidy(&self, jobs: &Receiver<Job>) {
+    fn work_and_reclaim(&self, jobs: &Receiver<Job>) {
         let mut deleted_at = None;
         loop {
             if self.database.has_deleted() {
                 deleted_at.get_or_insert_with(Instant::now);
             }
             let (after, within) = match self.database.is_short_of_space() {
-                true => (SHORT_TIDY_AFTER, SHORT_TIDY_WITHIN),
-                false => (TIDY_AFTER, TIDY_WITHIN),
+                true => (LOW_SPACE_RECLAIM_AFTER, LOW_SPACE_RECLAIM_WITHIN),
+                false => (RECLAIM_AFTER, RECLAIM_WITHIN),
             };
             let job = match deleted_at {
                 Some(_) => jobs.recv_timeout(after),
@@ -219,7 +219,7 @@ impl Workshop {
             };
             let is_quiet = matches!(job, Err(RecvTimeoutError::Timeout));
             match job {
-                Ok(job) if !self.is_stopping() => self.carry_out(job),
+                Ok(job) if !self.is_stopping() => self.execute(job),
                 Ok(_) | Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
@@ -227,8 +227,8 @@ impl Workshop {
                 deleted_at = None;
                 let mut is_first = true;
                 self.database.reclaim_deleted(|| {
-                    let has_turn = std::mem::take(&mut is_first) || jobs.is_empty();
-                    has_turn && !self.is_stopping()
+                    let may_continue = std::mem::take(&mut is_first) || jobs.is_empty();
+                    may_continue && !self.is_stopping()
                 });
             }
         }
@@ -239,7 +239,7 @@ impl Workshop {
         self.poll(jobs, || {
             for (partition, reason) in compactor.step(Instant::now()) {
                 let group = GroupId::of_partition(partition);
-                self.core.tell(Event::DataUnreadable { group, reason });
+                self.core.deliver_blocking(Event::DataUnreadable { group, reason });
             }
         });
     }
@@ -251,11 +251,11 @@ impl Workshop {
 
     /// Calls `step` periodically until the queue is closed.
     fn poll(&self, jobs: &Receiver<Job>, mut step: impl FnMut()) {
-        let (mut pause, mut changes) = (COMPACTOR_POLL, 0);
-        while let Err(RecvTimeoutError::Timeout) = jobs.recv_timeout(pause) {
+        let (mut interval, mut changes) = (COMPACTOR_POLL, 0);
+        while let Err(RecvTimeoutError::Timeout) = jobs.recv_timeout(interval) {
             step();
             let is_idle = std::mem::replace(&mut changes, self.database.changes()) == changes;
-            pause = if is_idle { IDLE_POLL } else { COMPACTOR_POLL };
+            interval = if is_idle { IDLE_POLL } else { COMPACTOR_POLL };
         }
     }
 
@@ -263,11 +263,13 @@ impl Workshop {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    fn carry_out(&self, job: Job) {
+    fn execute(&self, job: Job) {
         match job {
             Job::FetchEntries { group, low, high, bytes_max } => {
                 match self.database.fetch_entries(group, low, high, bytes_max) {
-                    Ok(entries) => self.core.tell(Event::EntriesFetched { group, low, entries }),
+                    Ok(entries) => {
+                        self.core.deliver_blocking(Event::EntriesFetched { group, low, entries })
+                    }
                     Err(error) => store_failed(&error),
                 }
             }
@@ -276,10 +278,10 @@ impl Workshop {
             }
             Job::BuildSnapshot { group, is_streamed } => {
                 let snapshot = self.build(group, is_streamed);
-                self.core.tell(Event::SnapshotBuilt { group, snapshot });
+                self.core.deliver_blocking(Event::SnapshotBuilt { group, snapshot });
             }
             Job::DropSnapshot { id } => self.snapshots.discard(id),
-            Job::ComputeDigest(wanted) => self.digest(&wanted),
+            Job::ComputeDigest(request) => self.digest(&request),
             Job::ReclaimLog { group } => self.database.reclaim_log(group),
             Job::SweepGeneration { partition, generation } => {
                 if let Err(error) = self.database.delete_generation(partition, generation) {
@@ -291,46 +293,53 @@ impl Workshop {
 
     fn find_expired(&self, group: GroupId, generation: Generation, times_ms: (u64, u64)) {
         let Some(partition) = group.partition() else { return };
-        match self.database.expired(partition, generation, times_ms, DUE_ROWS_MAX) {
-            Ok((due, next_ms)) => self.core.tell(Event::ExpiredFound { group, due, next_ms }),
-            Err(error) => self.core.tell(Event::DataUnreadable { group, reason: chain(&error) }),
+        match self.database.expired(partition, generation, times_ms, EXPIRED_ROWS_MAX) {
+            Ok((due, next_ms)) => {
+                self.core.deliver_blocking(Event::ExpiredFound { group, due, next_ms })
+            }
+            Err(error) => {
+                self.core.deliver_blocking(Event::DataUnreadable { group, reason: chain(&error) })
+            }
         }
     }
 
     /// Computes a digest. Corrupt data fails this replica's verification but does not stop the node, because a snapshot can repair the replica.
-    fn digest(&self, wanted: &WantedDigest) {
-        let WantedDigest { group, index, partition, generation, ref state, bits, .. } = *wanted;
+    fn digest(&self, request: &DigestRequest) {
+        let DigestRequest { group, index, partition, generation, ref state, bits, .. } = *request;
         let digest = match bits {
             // A newer request has superseded this digest.
-            Some(_) if !self.is_digest_wanted(wanted) => return,
+            Some(_) if !self.is_digest_wanted(request) => return,
             Some(bits) => {
-                let is_wanted = || !self.is_stopping() && self.is_digest_wanted(wanted);
+                let is_wanted = || !self.is_stopping() && self.is_digest_wanted(request);
                 let pace = |bytes: usize| {
-                    match wanted.at_leisure {
+                    match request.is_deferred {
                         true => self.core.pacer().pace_thread(bytes as u64, is_wanted),
                         false => self.core.pacer().pace_digest(bytes as u64, is_wanted),
                     }
                     if is_wanted() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 };
-                match wanted.point.partition_digest(partition, generation, state, bits, pace) {
+                match request.point.partition_digest(partition, generation, state, bits, pace) {
                     Ok(None) => return,
                     Ok(Some(digest)) if self.corrupt_digest => {
                         Some(digest.with_a_difference_in(CORRUPTED_SUB_RANGE))
                     }
                     Ok(digest) => digest,
                     Err(error) => {
-                        self.core.tell(Event::DataUnreadable { group, reason: chain(&error) });
+                        self.core.deliver_blocking(Event::DataUnreadable {
+                            group,
+                            reason: chain(&error),
+                        });
                         None
                     }
                 }
             }
             None => None,
         };
-        self.core.tell(Event::DigestComputed { group, index, digest });
+        self.core.deliver_blocking(Event::DigestComputed { group, index, digest });
     }
 
-    fn is_digest_wanted(&self, wanted: &WantedDigest) -> bool {
-        lock(&self.newest_digests).get(&wanted.group) == Some(&wanted.index)
+    fn is_digest_wanted(&self, request: &DigestRequest) -> bool {
+        lock(&self.newest_digests).get(&request.group) == Some(&request.index)
     }
 
     fn build(&self, group: GroupId, is_streamed: bool) -> Option<BuiltSnapshot> {
@@ -344,7 +353,7 @@ impl Workshop {
         };
         match built {
             Ok(built) => {
-                self.tell_build(group, None);
+                self.log_build_result(group, None);
                 Some(built)
             }
             Err(_) if self.is_stopping() => None,
@@ -352,23 +361,24 @@ impl Workshop {
                 if let BuildError::Storage(error) = &error
                     && !error.is_out_of_space()
                 {
-                    self.core.tell(Event::DataUnreadable { group, reason: chain(error) });
+                    self.core
+                        .deliver_blocking(Event::DataUnreadable { group, reason: chain(error) });
                 }
-                self.tell_build(group, Some(&chain(&error)));
+                self.log_build_result(group, Some(&chain(&error)));
                 None
             }
         }
     }
 
     /// Logs a failed snapshot build, once per distinct reason. `None` records a success.
-    fn tell_build(&self, group: GroupId, trouble: Option<&str>) {
-        let Some(trouble) = trouble else {
-            self.builds.succeeded(&());
+    fn log_build_result(&self, group: GroupId, failure: Option<&str>) {
+        let Some(failure) = failure else {
+            self.build_failures.succeeded(&());
             return;
         };
-        if self.builds.failed((), trouble) {
+        if self.build_failures.failed((), failure) {
             let partition = group.label();
-            tracing::warn!(%partition, "cannot create a snapshot for another node: {trouble}");
+            tracing::warn!(%partition, "cannot create a snapshot for another node: {failure}");
         }
     }
 }

@@ -7,14 +7,14 @@ use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
 
 use kvcore::event::Alarm;
-use kvcore::message::{Implausible, PeerMessage};
+use kvcore::message::{InvalidMessage, PeerMessage};
 use kvcore::{Effect, GroupId, Level, Rejection, Reply};
 use metrics::counter;
 use migration::Plan;
 use placement::NodeId;
 use storage::{Database, StoreHandle, SyncThread};
 
-use super::background::{Background, Job, WantedDigest};
+use super::background::{Background, DigestRequest, Job};
 use super::load::LoadReport;
 use super::prefetch::Prefetcher;
 use super::replies::Replies;
@@ -25,7 +25,7 @@ use crate::observability::alarms::Alarms;
 use crate::observability::log_once::LogOnce;
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::clock;
-use crate::snapshot::{CopyControl, SnapshotReceiver};
+use crate::snapshot::{SnapshotReceiver, TransferControl};
 use crate::transport::Peers;
 use crate::view::ViewHandle;
 
@@ -44,17 +44,17 @@ pub(super) struct Executor {
     pub snapshots: SnapshotReceiver,
     pub alarms: Alarms,
     pub admissions: Admissions,
-    pub copies: CopyControl,
+    pub transfers: TransferControl,
     pub database: Database,
     /// The turn's outgoing messages, batched by recipient. Sending empties the lists but keeps the keys.
     pub outgoing: HashMap<NodeId, Vec<PeerMessage>>,
     /// Deduplicates the log lines of rejected messages, by sender and reason.
-    pub refused: LogOnce<(NodeId, Discriminant<Implausible>)>,
+    pub rejected: LogOnce<(NodeId, Discriminant<InvalidMessage>)>,
 }
 
 impl Executor {
     /// Creates an executor for another shard.
-    pub fn another(&self) -> Self {
+    pub fn for_another_shard(&self) -> Self {
         Self {
             view: self.view.clone(),
             groups: self.groups.clone(),
@@ -65,19 +65,19 @@ impl Executor {
             prefetcher: self.prefetcher.clone(),
             replies: Replies::new(),
             load: None,
-            snapshots: self.snapshots.another(),
+            snapshots: self.snapshots.for_another_shard(),
             alarms: self.alarms.clone(),
             admissions: self.admissions.clone(),
-            copies: self.copies.clone(),
+            transfers: self.transfers.clone(),
             database: self.database.clone(),
             outgoing: HashMap::new(),
-            refused: self.refused.clone(),
+            rejected: self.rejected.clone(),
         }
     }
 
-    pub fn carry_out(&mut self, effects: &mut Vec<Effect<ReplyTo>>, store: &mut StoreHandle) {
+    pub fn execute(&mut self, effects: &mut Vec<Effect<ReplyTo>>, store: &mut StoreHandle) {
         for effect in effects.drain(..) {
-            self.one(effect, store);
+            self.execute_one(effect, store);
         }
         // Publish first, because the recipient of a reply may read the group table immediately.
         self.groups.publish();
@@ -94,18 +94,18 @@ impl Executor {
         self.view.with(|view| view.map_or(Level::INITIAL, |view| view.state.level))
     }
 
-    fn one(&mut self, effect: Effect<ReplyTo>, store: &mut StoreHandle) {
+    fn execute_one(&mut self, effect: Effect<ReplyTo>, store: &mut StoreHandle) {
         match effect {
             Effect::Send { to, message } => self.outgoing.entry(to).or_default().push(message),
-            Effect::ShardMessage { shard, message } => self.core.post(shard, message),
-            Effect::Reply { to, reply, steps } => {
-                if let Reply::Refused(Rejection::Throttled(limit)) = reply {
+            Effect::ShardMessage { shard, message } => self.core.send_to_shard(shard, message),
+            Effect::Reply { to, reply, commit_times } => {
+                if let Reply::Rejected(Rejection::Throttled(limit)) = reply {
                     LoadReport::rejected(limit);
                 }
-                let spent = steps.and_then(|steps| WriteTimings::of(&steps, clock::now()));
+                let timings = commit_times.and_then(|steps| WriteTimings::of(&steps, clock::now()));
                 // Nodes below feature level 2 cannot decode timings.
-                let spent = spent.filter(|_| self.level() >= Level::DETAILED_REPORTS);
-                self.replies.add(to, reply, spent);
+                let timings = timings.filter(|_| self.level() >= Level::DETAILED_REPORTS);
+                self.replies.add(to, reply, timings);
             }
             Effect::Sync { sync } => self.sync.request(sync),
             Effect::FetchEntries { group, low, high, bytes_max } => {
@@ -134,12 +134,18 @@ impl Executor {
                 let times_ms = (from_ms, through_ms);
                 self.background.start(Job::FindExpired { group, generation, times_ms });
             }
-            Effect::ComputeDigest { group, index, generation, state, at_leisure } => {
+            Effect::ComputeDigest {
+                group,
+                index,
+                generation,
+                state,
+                is_background: is_deferred,
+            } => {
                 // Take the read point on this thread, while the store is at exactly this index.
                 let point = self.database.read_point();
                 let bits = self.view.load().map(|view| view.state.ring.partition_bits());
                 let partition = group.partition().expect("group 0 is not verified this way");
-                let wanted = Box::new(WantedDigest {
+                let digest_request = Box::new(DigestRequest {
                     group,
                     index,
                     partition,
@@ -147,9 +153,9 @@ impl Executor {
                     state,
                     bits,
                     point,
-                    at_leisure,
+                    is_deferred,
                 });
-                self.background.start(Job::ComputeDigest(wanted));
+                self.background.start(Job::ComputeDigest(digest_request));
             }
             Effect::ReplicaCreated { group, gate } => {
                 self.groups.replica_created(group, gate);
@@ -158,15 +164,15 @@ impl Executor {
                 self.groups.replica_removed(group);
                 self.background.start(Job::ReclaimLog { group });
             }
-            Effect::LeaderChanged { group, leader, here } => {
-                self.groups.leader_changed(group, leader, here);
+            Effect::LeaderChanged { group, leader, is_local } => {
+                self.groups.leader_changed(group, leader, is_local);
             }
             Effect::ViewChanged(state) => {
-                let mut limits = state.settings.copy;
+                let mut limits = state.settings.transfer;
                 if state.is_paused() {
                     limits.bytes_per_second = 0;
                 }
-                self.copies.set(limits);
+                self.transfers.set(limits);
                 self.core.pacer().set_moving(state.plans.iter().any(Plan::is_moving));
                 self.view.publish(state);
             }
@@ -175,23 +181,25 @@ impl Executor {
                 let partition = group.label();
                 tracing::error!(%partition, "this replica has writes that its leader does not have, and is set aside; see `kvctl status`");
             }
-            Effect::RecoveryIgnored(recovery) => self.admissions.ignored(&recovery, &self.view),
+            Effect::RecoveryIgnored(recovery) => {
+                self.admissions.report_ignored_recovery(&recovery, &self.view)
+            }
             Effect::Fenced(fence) => self.admissions.fence(fence, "a peer", &self.view),
             Effect::Applied { partition } => self.groups.applied(partition),
             Effect::DataReplaced { group } => self.alarms.data_replaced(group),
-            Effect::DifferenceOver { group } => self.alarms.difference_over(group),
+            Effect::DifferenceCleared { group } => self.alarms.clear_replicas_differ(group),
             Effect::Alarm(alarm) => {
                 if let Alarm::UnreadableData { reason, .. } = &alarm {
-                    self.database.note_damage(reason);
+                    self.database.record_damage(reason);
                 }
                 self.alarms.raise(alarm);
             }
-            Effect::MessageRefused { from, group, why } => {
+            Effect::MessageRejected { from, group, reason } => {
                 counter!("ringkv_peer_messages_refused_total").increment(1);
                 // An outdated, faulty or compromised node repeats the message, so log it only once.
-                if self.refused.failed((from, discriminant(&why)), "") {
+                if self.rejected.failed((from, discriminant(&reason)), "") {
                     let (partition, node) = (group.label(), self.peers.name_of(from));
-                    tracing::error!(%node, %partition, "rejected a message from another node: {why}");
+                    tracing::error!(%node, %partition, "rejected a message from another node: {reason}");
                 }
             }
         }

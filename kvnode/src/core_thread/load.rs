@@ -6,7 +6,7 @@ use kvcore::flow::{Limit, Load, Pace};
 use metrics::{counter, gauge};
 
 /// Write pressure fluctuates under heavy load, so it is logged at most this often.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Reports the node's load.
 #[derive(Debug)]
@@ -31,9 +31,10 @@ impl LoadReport {
             gauge!("ringkv_write_pressure_ratio", "limit" => limit.name())
                 .set(f64::from(per_mille) / 1000.0);
         }
-        gauge!("ringkv_refusing_entries").set(u8::from(load.refuses_entries()));
+        gauge!("ringkv_refusing_entries").set(u8::from(load.rejects_entries()));
         let (logged, at) = self.logged;
-        let (limit, is_due) = (load.pressure.limit, at.is_none_or(|at| at.elapsed() >= LOG_EVERY));
+        let (limit, is_due) =
+            (load.pressure.limit, at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL));
         match (logged, load.pace) {
             (Pace::KeepsUp | Pace::Strained, Pace::Behind) => {
                 tracing::warn!(

@@ -25,10 +25,10 @@ use crate::identity::admission::Admissions;
 use crate::observability::alarms::Alarms;
 use crate::observability::log_once::LogOnce;
 use crate::runtime::threads::Threads;
-use crate::snapshot::{CopyControl, ReceiverParts, SnapshotReceiver};
+use crate::snapshot::{ReceiverParts, SnapshotReceiver, TransferControl};
 use crate::transport::Peers;
 use crate::view::ViewHandle;
-use background::{Background, Workshop};
+use background::{Background, WorkerContext};
 use effects::Executor;
 use load::LoadReport;
 use prefetch::Prefetcher;
@@ -47,8 +47,8 @@ pub(crate) struct CoreThread {
     pub alarms: Alarms,
     pub admissions: Admissions,
     pub disk: Arc<DiskGuard>,
-    pub copies: CopyControl,
-    pub copy_threads: Threads,
+    pub transfers: TransferControl,
+    pub transfer_threads: Threads,
     pub snapshots: Snapshots,
 }
 
@@ -69,25 +69,25 @@ impl CoreThread {
     /// If a thread cannot be spawned, or the accepted view cannot be read.
     pub fn spawn(self) -> std::io::Result<Started> {
         let Self { config, boot, database, handle, view, groups, peers, alarms, .. } = self;
-        let Self { disk, copies, copy_threads: threads, admissions, snapshots, .. } = self;
+        let Self { disk, transfers, transfer_threads: threads, admissions, snapshots, .. } = self;
         // A node that stopped between accepting a bootstrap and creating its replicas has an accepted view but no current view. Submit the accepted view to the core again, before any message.
         let accepted = match &boot.view {
             Some(_) => None,
             None => database.accepted_view().map_err(std::io::Error::other)?,
         };
-        let (note_sync, synced) = watch::channel(());
+        let (synced_sender, synced) = watch::channel(());
         let sync = SyncThread::spawn(database.clone(), handle.shards(), {
             let handle = handle.clone();
             move |sync| {
-                handle.tell(Event::Synced { sync });
-                note_sync.send_replace(());
+                handle.deliver_blocking(Event::Synced { sync });
+                synced_sender.send_replace(());
             }
         })?;
         let syncs = sync.watch();
         let mut executor = Executor {
             view: view.clone(),
             groups: GroupWriter::new(groups),
-            background: Arc::new(Background::spawn(Workshop {
+            background: Arc::new(Background::spawn(WorkerContext {
                 node: config.node,
                 database: database.clone(),
                 snapshots,
@@ -96,7 +96,7 @@ impl CoreThread {
                 corrupt_digest: config.faults.corrupt_digest(),
                 stopping: Arc::default(),
                 newest_digests: Arc::default(),
-                builds: LogOnce::default(),
+                build_failures: LogOnce::default(),
             })?),
             prefetcher: Prefetcher::new(database.clone(), handle.clone())?,
             replies: Replies::new(),
@@ -111,30 +111,30 @@ impl CoreThread {
                     threads,
                     disk,
                 },
-                copies.watch(),
+                transfers.watch(),
             ),
             peers,
             core: handle.clone(),
             sync: Arc::new(sync),
             alarms,
             admissions,
-            copies,
+            transfers,
             database: database.clone(),
             outgoing: HashMap::new(),
-            refused: LogOnce::default(),
+            rejected: LogOnce::default(),
         };
         let mut effects = Vec::new();
         let cores = Core::boot_shards(&config, handle.shards(), boot, &mut effects);
-        executor.carry_out(&mut effects, &mut StoreHandle::new(database));
+        executor.execute(&mut effects, &mut StoreHandle::new(database));
         if let Some(view) = accepted {
-            handle.tell(Event::AdoptView(view));
+            handle.deliver_blocking(Event::AdoptView(view));
         }
-        let (tell_booted, booted) = oneshot::channel();
-        let mut tell_booted = Some(tell_booted);
-        let others: Vec<_> = cores.iter().skip(1).map(|_| executor.another()).collect();
+        let (booted_sender, booted) = oneshot::channel();
+        let mut booted_sender = Some(booted_sender);
+        let others: Vec<_> = cores.iter().skip(1).map(|_| executor.for_another_shard()).collect();
         let shards = handle.shards().all().zip(cores).zip([executor].into_iter().chain(others));
         let spawn = |((shard, core), executor)| {
-            Runner { shard, core, executor, booted: tell_booted.take() }.spawn()
+            Runner { shard, core, executor, booted: booted_sender.take() }.spawn()
         };
         let threads = shards.map(spawn).collect::<Result<_, _>>().inspect_err(|_| handle.stop())?;
         Ok(Started { threads, booted, syncs, synced })

@@ -35,7 +35,7 @@ pub(super) struct Prefetcher {
     core: CoreHandle,
     warming: Arc<Mutex<Warming>>,
     /// Whether the current turn has queued rows to warm.
-    has_news: bool,
+    has_new_rows: bool,
     requests: Counter,
     rows: Counter,
 }
@@ -75,7 +75,7 @@ impl Prefetcher {
             database,
             core,
             warming: Arc::default(),
-            has_news: false,
+            has_new_rows: false,
             requests: counter!("ringkv_prefetches_total"),
             rows: counter!("ringkv_prefetched_rows_total"),
         })
@@ -113,13 +113,14 @@ impl Prefetcher {
             self.rows.increment(rows.len() as u64);
             let read = |it: RowRead| store.warm(partition, generation.of(it.kind), it.key, it.need);
             warming.rows.extend(rows.into_iter().map(read));
-            self.has_news = true;
+            self.has_new_rows = true;
         }
     }
 
     /// Wakes as many warming threads as the queued rows need.
     pub fn end_turn(&mut self) {
-        let (true, Some(threads)) = (std::mem::take(&mut self.has_news), &self.threads.0) else {
+        let (true, Some(threads)) = (std::mem::take(&mut self.has_new_rows), &self.threads.0)
+        else {
             return;
         };
         let mut warming = lock(&self.warming);
@@ -153,24 +154,24 @@ impl Job {
     /// Reads rows until none is left. The last thread to finish sends the result to the core.
     fn work(&self) {
         let _abort = AbortOnPanic("a prefetch thread");
-        let places = std::iter::repeat_with(|| self.next.fetch_add(1, Ordering::Relaxed));
-        let places = places.take_while(|place| *place < self.request.rows.len());
-        let fetched: Vec<FetchedRow> = places.filter_map(|place| self.read(place)).collect();
+        let indexes = std::iter::repeat_with(|| self.next.fetch_add(1, Ordering::Relaxed));
+        let indexes = indexes.take_while(|index| *index < self.request.rows.len());
+        let fetched: Vec<FetchedRow> = indexes.filter_map(|index| self.read(index)).collect();
         let mut done = lock(&self.done);
         let (rows, readers) = &mut *done;
         rows.extend(fetched);
         *readers -= 1;
         if *readers == 0 {
             let (ticket, rows) = (self.request.ticket, std::mem::take(rows));
-            self.core.tell(Event::Prefetched { ticket, rows });
+            self.core.deliver_blocking(Event::Prefetched { ticket, rows });
         }
     }
 
     /// Reads one row. Returns `None` if it would exceed the request's byte limit.
-    fn read(&self, place: usize) -> Option<FetchedRow> {
+    fn read(&self, index: usize) -> Option<FetchedRow> {
         let Prefetch { ticket, rows, bytes_max } = &self.request;
-        let wanted = &rows[place];
-        let is_bounded = wanted.need == Need::Whole && place > 0;
+        let wanted = &rows[index];
+        let is_bounded = wanted.need == Need::Whole && index > 0;
         if is_bounded && self.bytes.load(Ordering::Relaxed) > *bytes_max {
             return None;
         }

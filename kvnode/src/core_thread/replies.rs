@@ -20,18 +20,18 @@ impl Replies {
         Self { runtime: Handle::current(), waiting: Vec::new() }
     }
 
-    pub fn add(&mut self, to: ReplyTo, reply: Reply, spent: Option<WriteTimings>) {
-        self.waiting.push((to, reply, spent));
+    pub fn add(&mut self, to: ReplyTo, reply: Reply, timings: Option<WriteTimings>) {
+        self.waiting.push((to, reply, timings));
     }
 
     /// Sends the replies.
     pub fn end_turn(&mut self) {
-        let answer = |(to, reply, spent): (ReplyTo, _, _)| to.answer(reply, spent);
+        let respond = |(to, reply, timings): (ReplyTo, _, _)| to.respond(reply, timings);
         if self.waiting.len() <= 1 {
-            return self.waiting.drain(..).for_each(answer);
+            return self.waiting.drain(..).for_each(respond);
         }
-        let room = Vec::with_capacity(self.waiting.len());
-        let replies = std::mem::replace(&mut self.waiting, room);
-        self.runtime.spawn(async move { replies.into_iter().for_each(answer) });
+        let empty = Vec::with_capacity(self.waiting.len());
+        let replies = std::mem::replace(&mut self.waiting, empty);
+        self.runtime.spawn(async move { replies.into_iter().for_each(respond) });
     }
 }

@@ -17,7 +17,7 @@ use crate::runtime::memory::{Permit, Purpose};
 /// Maximum inputs per turn: enough for many writes to share a sync, but few enough to keep turns short.
 const INPUTS_PER_TURN_MAX: usize = 4096;
 /// The wall clock is read at most this often. Until a backward step is noticed, new absolute expiry times are wrong.
-const READ_CLOCK_EVERY: Duration = Duration::from_millis(50);
+const WALL_CLOCK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The state owned by a shard's thread.
 pub(super) struct Runner {
@@ -49,7 +49,7 @@ impl Runner {
             let began = clock::now();
             turn_events.record(events.len() as f64);
             if self.shard == 0 && began >= next_clock_reading {
-                next_clock_reading = began + READ_CLOCK_EVERY;
+                next_clock_reading = began + WALL_CLOCK_INTERVAL;
                 events.push(Event::WallClock { unix_ms: clock::wall_ms() });
             }
             let has_synced = events.iter().any(|event| matches!(event, Event::Synced { .. }));
@@ -61,7 +61,7 @@ impl Runner {
                 permits.clear();
             }
             log_memory.resize(usize::try_from(self.core.log_memory_bytes()).unwrap_or(usize::MAX));
-            self.executor.carry_out(&mut effects, &mut store);
+            self.executor.execute(&mut effects, &mut store);
             if has_synced {
                 self.executor.sync.check_in(self.shard);
             }
@@ -100,8 +100,8 @@ impl Runner {
                     awake: core.awake(),
                     retained_log_bytes: core.retained_log_bytes(),
                 })),
-                Input::Copies(reply) => drop(reply.send(core.copies())),
-                Input::Vitals(reply) => drop(reply.send(core.vitals(clock::now()))),
+                Input::Transfers(reply) => drop(reply.send(core.transfers())),
+                Input::Stats(reply) => drop(reply.send(core.node_stats(clock::now()))),
                 Input::Stop => return false,
             }
         }

@@ -6,7 +6,7 @@ use kvapi::ProblemCode;
 use kvapi::token::Token;
 use kvcore::cluster::{AccessToken, AccessTokenId};
 
-use super::rejection::{ApiError, refuse};
+use super::rejection::{ApiError, reject};
 use super::state::Frontend;
 use crate::tls::Credentials;
 use crate::view::View;
@@ -16,22 +16,22 @@ use crate::view::View;
 pub enum Caller {
     /// A client without a token, on a node that requires one for most requests.
     #[default]
-    Nobody,
+    Anonymous,
     /// Any client of a node without credentials. Everything is allowed.
-    Anybody,
+    Unrestricted,
     /// An operator who holds the CA's key, or who sent the initial admin token before the cluster has imported it.
     Operator,
     /// A client with a token, which is stored in the view under this ID.
-    Holder(Arc<View>, AccessTokenId),
+    TokenHolder(Arc<View>, AccessTokenId),
 }
 
 /// The permission that a request requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need<'a> {
+pub enum Permission<'a> {
     /// No token is required.
-    Nothing,
+    Public,
     /// Any valid token.
-    Token,
+    AnyToken,
     /// Read access to all keys with this prefix.
     Read(&'a [u8]),
     /// Write access to all keys with this prefix.
@@ -50,17 +50,17 @@ impl Caller {
     /// # Errors
     /// 401 if the token is unknown, revoked or expired.
     pub async fn of_token(frontend: &Frontend, token: &Token) -> Result<Self, ApiError> {
-        match Self::known(frontend, token)? {
+        match Self::lookup_local(frontend, token)? {
             Some(caller) => Ok(caller),
             // Boxed to keep the future small: nearly all tokens are in the local view.
-            None => Box::pin(Self::found_later(frontend, token)).await,
+            None => Box::pin(Self::lookup_after_refresh(frontend, token)).await,
         }
     }
 
     /// Refreshes the view and looks the token up again, because the token may have just been created.
-    async fn found_later(frontend: &Frontend, token: &Token) -> Result<Self, ApiError> {
-        frontend.catch_up().await;
-        Self::known(frontend, token)?
+    async fn lookup_after_refresh(frontend: &Frontend, token: &Token) -> Result<Self, ApiError> {
+        frontend.refresh_view().await;
+        Self::lookup_local(frontend, token)?
             .ok_or_else(|| unauthenticated("the token is unknown or was revoked"))
     }
 
@@ -68,17 +68,17 @@ impl Caller {
     ///
     /// # Errors
     /// 401 if the token has expired.
-    pub fn known(frontend: &Frontend, token: &Token) -> Result<Option<Self>, ApiError> {
+    pub fn lookup_local(frontend: &Frontend, token: &Token) -> Result<Option<Self>, ApiError> {
         let (id, hash) = (AccessTokenId(token.id), token.hash());
         let view = frontend.service().view();
         if let Some(view) = view.as_ref()
-            && let Some(known) = view.state.access_tokens.by_id.get(&id)
-            && known.hash == hash
+            && let Some(stored) = view.state.access_tokens.by_id.get(&id)
+            && stored.hash == hash
         {
-            if known.is_expired(frontend.service().clock_ms()) {
-                return Err(unauthenticated(&format!("the token {} has expired", known.name)));
+            if stored.is_expired(frontend.service().clock_ms()) {
+                return Err(unauthenticated(&format!("the token {} has expired", stored.name)));
             }
-            return Ok(Some(Self::Holder(Arc::clone(view), id)));
+            return Ok(Some(Self::TokenHolder(Arc::clone(view), id)));
         }
         let is_set_up = view.is_some_and(|view| view.state.access_tokens.is_set_up);
         let first = frontend.credentials().and_then(Credentials::first_token);
@@ -89,62 +89,62 @@ impl Caller {
     ///
     /// # Errors
     /// 401 if the caller has no token, and 403 if the token lacks the scope.
-    pub fn require(&self, need: Need<'_>) -> Result<(), ApiError> {
+    pub fn require(&self, permission: Permission<'_>) -> Result<(), ApiError> {
         let scopes = match self {
-            Self::Anybody | Self::Operator => return Ok(()),
-            Self::Nobody if need == Need::Nothing => return Ok(()),
-            Self::Nobody => {
+            Self::Unrestricted | Self::Operator => return Ok(()),
+            Self::Anonymous if permission == Permission::Public => return Ok(()),
+            Self::Anonymous => {
                 return Err(unauthenticated("missing token: send `Authorization: Bearer rk_...`"));
             }
-            Self::Holder(view, id) => match view.state.access_tokens.by_id.get(id) {
+            Self::TokenHolder(view, id) => match view.state.access_tokens.by_id.get(id) {
                 Some(token) => &token.scopes,
                 None => return Err(unauthenticated("the token was revoked")),
             },
         };
-        let (is_allowed, wanted) = match need {
-            Need::Nothing | Need::Token => return Ok(()),
-            Need::Read(keys) => (scopes.may_read(keys), "read access to these keys"),
-            Need::Write(keys) => (scopes.may_write(keys), "write access to these keys"),
-            Need::Metrics => (scopes.metrics || scopes.admin, "the `metrics` scope"),
-            Need::View => (scopes.view || scopes.admin, "the `view` scope"),
-            Need::Admin => (scopes.admin, "the `admin` scope"),
+        let (is_allowed, required) = match permission {
+            Permission::Public | Permission::AnyToken => return Ok(()),
+            Permission::Read(keys) => (scopes.may_read(keys), "read access to these keys"),
+            Permission::Write(keys) => (scopes.may_write(keys), "write access to these keys"),
+            Permission::Metrics => (scopes.metrics || scopes.admin, "the `metrics` scope"),
+            Permission::View => (scopes.view || scopes.admin, "the `view` scope"),
+            Permission::Admin => (scopes.admin, "the `admin` scope"),
         };
         if is_allowed {
             return Ok(());
         }
-        Err(refuse(
+        Err(reject(
             ProblemCode::Forbidden,
-            format!("the token does not allow this request: it lacks {wanted}"),
+            format!("the token does not allow this request: it lacks {required}"),
         ))
     }
 
     /// Checks a permission again against the current view. The token may have been revoked or have expired since the request started.
-    pub fn may_still(&self, frontend: &Frontend, need: Need<'_>) -> bool {
-        let Self::Holder(_, id) = self else { return true };
+    pub fn is_still_allowed(&self, frontend: &Frontend, permission: Permission<'_>) -> bool {
+        let Self::TokenHolder(_, id) = self else { return true };
         let Some(view) = frontend.service().view() else { return false };
         let token = view.state.access_tokens.by_id.get(id);
         let is_valid = token.is_some_and(|it| !it.is_expired(frontend.service().clock_ms()));
-        is_valid && Self::Holder(view, *id).require(need).is_ok()
+        is_valid && Self::TokenHolder(view, *id).require(permission).is_ok()
     }
 
     /// Returns the ID of the caller's token, if the cluster stores that token.
     pub fn token_id(&self) -> Option<AccessTokenId> {
         match self {
-            Self::Holder(_, id) => Some(*id),
-            Self::Nobody | Self::Anybody | Self::Operator => None,
+            Self::TokenHolder(_, id) => Some(*id),
+            Self::Anonymous | Self::Unrestricted | Self::Operator => None,
         }
     }
 
     /// Returns the caller's token, if the cluster stores that token.
     pub fn token(&self) -> Option<(AccessTokenId, &AccessToken)> {
         match self {
-            Self::Holder(view, id) => Some((*id, view.state.access_tokens.by_id.get(id)?)),
-            Self::Nobody | Self::Anybody | Self::Operator => None,
+            Self::TokenHolder(view, id) => Some((*id, view.state.access_tokens.by_id.get(id)?)),
+            Self::Anonymous | Self::Unrestricted | Self::Operator => None,
         }
     }
 }
 
 /// Returns the 401 rejection for a request without a valid token.
 pub fn unauthenticated(detail: &str) -> ApiError {
-    refuse(ProblemCode::Unauthenticated, detail)
+    reject(ProblemCode::Unauthenticated, detail)
 }

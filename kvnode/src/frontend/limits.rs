@@ -19,10 +19,10 @@ pub const POLL_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent requests on one HTTP/2 connection.
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 256;
 /// Maximum number of connections over the limit that are being sent an error at the same time. Further connections are closed without a response.
-pub const REFUSALS_AT_ONCE_MAX: usize = 64;
+pub const CONCURRENT_REJECTIONS_MAX: usize = 64;
 
 /// How long a stopping node keeps accepting requests. Each response in this period closes its connection, so busy clients disconnect without losing a request in flight. A client that has been silent for this long has no request in flight.
-pub const FAREWELL: Duration = Duration::from_millis(500);
+pub const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
 /// The configurable limits on clients.
 #[derive(Clone, Debug)]
@@ -30,13 +30,13 @@ pub struct ClientLimits {
     /// Maximum size of a value.
     pub value_bytes_max: usize,
     /// Maximum total size of the request bodies in memory.
-    pub bodies_bytes_max: usize,
+    pub request_buffer_bytes: usize,
     /// Maximum total size of the large values that clients have yet to read.
-    pub answers_bytes_max: usize,
+    pub response_buffer_bytes: usize,
     /// Maximum number of open client connections.
     pub connections_max: usize,
     /// Maximum number of concurrent long polls.
-    pub waiters_max: usize,
+    pub long_polls_max: usize,
     /// Maximum number of concurrent watches. Detecting that a watcher has disconnected takes a few seconds.
     pub watchers_max: usize,
     /// Maximum time from receiving a complete request to its response.
@@ -59,10 +59,10 @@ impl Default for ClientLimits {
     fn default() -> Self {
         Self {
             value_bytes_max: VALUE_BYTES_MAX_DEFAULT,
-            bodies_bytes_max: 256 << 20,
-            answers_bytes_max: 256 << 20,
+            request_buffer_bytes: 256 << 20,
+            response_buffer_bytes: 256 << 20,
             connections_max: 4096,
-            waiters_max: 1024,
+            long_polls_max: 1024,
             watchers_max: 4096,
             request_timeout: Duration::from_secs(5),
             slow_request: Duration::from_secs(1),
@@ -76,4 +76,4 @@ impl Default for ClientLimits {
 }
 
 /// Values of at least this size count against the response buffer. Smaller values are bounded by the number of connections, and are not worth tracking.
-pub const LARGE_ANSWER_BYTES: usize = 32 << 10;
+pub const LARGE_RESPONSE_BYTES: usize = 32 << 10;

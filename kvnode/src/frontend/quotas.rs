@@ -14,12 +14,12 @@ use kvcore::cluster::AccessTokenId;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
-use super::limits::{ClientLimits, LARGE_ANSWER_BYTES};
+use super::limits::{ClientLimits, LARGE_RESPONSE_BYTES};
 
 /// A token gets the node's quota divided by this, so that a single client cannot starve the others.
-const PART_OF_TOKEN: usize = 2;
+const TOKEN_DIVISOR: usize = 2;
 /// A connection gets the node's quota divided by this.
-const PART_OF_CONNECTION: usize = 8;
+const CONNECTION_DIVISOR: usize = 8;
 
 /// A limit on the concurrent use of a resource, such as bytes of memory or slots for watches.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub struct Quota {
     read_ahead: AtomicUsize,
     max: usize,
     /// The enclosing quota, which is also charged for everything used here.
-    whole: Option<Arc<Quota>>,
+    parent: Option<Arc<Quota>>,
     /// The number of requests in the queue.
     waiting: AtomicUsize,
     /// Held by the request at the head of the queue. The mutex is fair.
@@ -54,7 +54,7 @@ enum Admission {
 
 impl Admission {
     fn unless_small(self, bytes: usize) -> Self {
-        if bytes < LARGE_ANSWER_BYTES { Self::Small } else { self }
+        if bytes < LARGE_RESPONSE_BYTES { Self::Small } else { self }
     }
 }
 
@@ -69,32 +69,32 @@ pub struct Share {
 impl Quota {
     #[must_use]
     pub fn new(max: usize) -> Arc<Self> {
-        Self::within(None, max)
+        Self::with_parent(None, max)
     }
 
     /// Creates a quota nested in this one.
-    fn part(self: &Arc<Self>, max: usize) -> Arc<Self> {
-        Self::within(Some(Arc::clone(self)), max)
+    fn child(self: &Arc<Self>, max: usize) -> Arc<Self> {
+        Self::with_parent(Some(Arc::clone(self)), max)
     }
 
-    fn within(whole: Option<Arc<Self>>, max: usize) -> Arc<Self> {
+    fn with_parent(parent: Option<Arc<Self>>, max: usize) -> Arc<Self> {
         let (used, read_ahead, waiting, queue, released) = Default::default();
-        Arc::new(Self { used, read_ahead, max, whole, waiting, queue, released })
+        Arc::new(Self { used, read_ahead, max, parent, waiting, queue, released })
     }
 
     fn add(&self, count: usize, admission: Admission) -> bool {
-        if !self.add_here(count, admission) {
+        if !self.add_local(count, admission) {
             return false;
         }
-        let fits_whole = self.whole.as_ref().is_none_or(|whole| whole.add(count, admission));
-        if !fits_whole {
-            self.subtract_here(count);
+        let fits_parent = self.parent.as_ref().is_none_or(|parent| parent.add(count, admission));
+        if !fits_parent {
+            self.subtract_local(count);
         }
-        fits_whole
+        fits_parent
     }
 
-    fn add_here(&self, count: usize, admission: Admission) -> bool {
-        let (max, little) = (self.max, self.max / 16);
+    fn add_local(&self, count: usize, admission: Admission) -> bool {
+        let (max, slack) = (self.max, self.max / 16);
         let read_ahead = self.read_ahead.load(Ordering::SeqCst);
         let fits = |used: usize| {
             let sum = used.checked_add(count)?;
@@ -102,9 +102,9 @@ impl Quota {
             let fits = match admission {
                 Admission::Strict => excess == 0,
                 Admission::InOrder if self.waiting.load(Ordering::SeqCst) > 0 => false,
-                Admission::InOrder | Admission::Head => excess == 0 || used <= little,
-                Admission::Overdraft => excess <= max / 2 || used <= little,
-                Admission::Small => excess <= max / 2 + little,
+                Admission::InOrder | Admission::Head => excess == 0 || used <= slack,
+                Admission::Overdraft => excess <= max / 2 || used <= slack,
+                Admission::Small => excess <= max / 2 + slack,
             };
             fits.then_some(sum)
         };
@@ -112,13 +112,13 @@ impl Quota {
     }
 
     fn subtract(&self, count: usize) {
-        self.subtract_here(count);
-        if let Some(whole) = &self.whole {
-            whole.subtract(count);
+        self.subtract_local(count);
+        if let Some(parent) = &self.parent {
+            parent.subtract(count);
         }
     }
 
-    fn subtract_here(&self, count: usize) {
+    fn subtract_local(&self, count: usize) {
         self.used.fetch_sub(count, Ordering::SeqCst);
         self.notify_waiting();
     }
@@ -133,7 +133,7 @@ impl Quota {
     #[must_use]
     pub fn is_contended(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
-            || self.whole.as_ref().is_some_and(|whole| whole.is_contended())
+            || self.parent.as_ref().is_some_and(|parent| parent.is_contended())
     }
 
     /// Returns the amount in use, including read-ahead.
@@ -177,9 +177,9 @@ impl Quota {
         let mut partials = Vec::new();
         let mut next: Option<&Self> = Some(&**self);
         while let Some(quota) = next {
-            quota.wait_here(bytes).await;
+            quota.wait_local(bytes).await;
             partials.push(Partial { quota, bytes });
-            next = quota.whole.as_deref();
+            next = quota.parent.as_deref();
         }
         // The share owns the bytes from here on.
         for partial in &mut partials {
@@ -188,13 +188,13 @@ impl Quota {
         Share { quota: Arc::clone(self), count: bytes }
     }
 
-    async fn wait_here(&self, bytes: usize) {
+    async fn wait_local(&self, bytes: usize) {
         self.waiting.fetch_add(1, Ordering::SeqCst);
         let _waiting = Waiting(self);
         let _head = self.queue.lock().await;
         loop {
             let released = self.released.notified();
-            if self.add_here(bytes, Admission::Head) {
+            if self.add_local(bytes, Admission::Head) {
                 return;
             }
             released.await;
@@ -219,7 +219,7 @@ struct Partial<'a> {
 
 impl Drop for Partial<'_> {
     fn drop(&mut self) {
-        self.quota.subtract_here(self.bytes);
+        self.quota.subtract_local(self.bytes);
     }
 }
 
@@ -308,7 +308,7 @@ impl ReadAhead {
     }
 
     fn quotas(&self) -> impl Iterator<Item = &Quota> {
-        std::iter::successors(Some(&*self.quota), |quota| quota.whole.as_deref())
+        std::iter::successors(Some(&*self.quota), |quota| quota.parent.as_deref())
     }
 }
 
@@ -324,9 +324,9 @@ pub struct Quotas {
     /// Bytes of request bodies in memory.
     pub bodies: Arc<Quota>,
     /// Bytes of values that clients have yet to read.
-    pub answers: Arc<Quota>,
+    pub responses: Arc<Quota>,
     /// Long polls in progress.
-    pub waiters: Arc<Quota>,
+    pub long_polls: Arc<Quota>,
     /// Open watches.
     pub watchers: Arc<Quota>,
 }
@@ -334,28 +334,28 @@ pub struct Quotas {
 impl Quotas {
     fn of_node(limits: &ClientLimits) -> Arc<Self> {
         Arc::new(Self {
-            bodies: Quota::new(limits.bodies_bytes_max),
-            answers: Quota::new(limits.answers_bytes_max),
-            waiters: Quota::new(limits.waiters_max),
+            bodies: Quota::new(limits.request_buffer_bytes),
+            responses: Quota::new(limits.response_buffer_bytes),
+            long_polls: Quota::new(limits.long_polls_max),
             watchers: Quota::new(limits.watchers_max),
         })
     }
 
     /// Creates child quotas of `1 / divisor` of the node's limits. They always fit at least the largest request.
-    fn part(&self, limits: &ClientLimits, parts: usize) -> Arc<Self> {
-        let bytes = |max: usize| (max / parts).max(BATCH_BYTES_MAX);
-        let places = |max: usize| (max / parts).max(1);
+    fn child(&self, limits: &ClientLimits, divisor: usize) -> Arc<Self> {
+        let bytes = |max: usize| (max / divisor).max(BATCH_BYTES_MAX);
+        let slots = |max: usize| (max / divisor).max(1);
         Arc::new(Self {
-            bodies: self.bodies.part(bytes(limits.bodies_bytes_max)),
-            answers: self.answers.part(bytes(limits.answers_bytes_max)),
-            waiters: self.waiters.part(places(limits.waiters_max)),
-            watchers: self.watchers.part(places(limits.watchers_max)),
+            bodies: self.bodies.child(bytes(limits.request_buffer_bytes)),
+            responses: self.responses.child(bytes(limits.response_buffer_bytes)),
+            long_polls: self.long_polls.child(slots(limits.long_polls_max)),
+            watchers: self.watchers.child(slots(limits.watchers_max)),
         })
     }
 
     /// Returns whether anything else holds these quotas, a child of them, or a share.
     fn are_in_use(self: &Arc<Self>) -> bool {
-        let quotas = [&self.bodies, &self.answers, &self.waiters, &self.watchers];
+        let quotas = [&self.bodies, &self.responses, &self.long_polls, &self.watchers];
         Arc::strong_count(self) > 1 || quotas.iter().any(|quota| Arc::strong_count(quota) > 1)
     }
 }
@@ -374,7 +374,7 @@ impl ConnectionQuotas {
     /// Returns the response bytes that count against the connection's own quota.
     #[must_use]
     pub fn response_bytes(&self) -> usize {
-        self.get().map_or(0, |quotas| quotas.answers.used())
+        self.get().map_or(0, |quotas| quotas.responses.used())
     }
 }
 
@@ -382,20 +382,24 @@ impl ConnectionQuotas {
 #[derive(Debug)]
 pub struct ClientQuotas {
     limits: ClientLimits,
-    whole: Arc<Quotas>,
+    node_wide: Arc<Quotas>,
     by_token: Mutex<HashMap<AccessTokenId, Arc<Quotas>>>,
 }
 
 impl ClientQuotas {
     #[must_use]
     pub fn new(limits: &ClientLimits) -> Self {
-        Self { limits: limits.clone(), whole: Quotas::of_node(limits), by_token: Mutex::default() }
+        Self {
+            limits: limits.clone(),
+            node_wide: Quotas::of_node(limits),
+            by_token: Mutex::default(),
+        }
     }
 
     /// Returns the quotas that all clients share.
     #[must_use]
-    pub fn whole(&self) -> &Arc<Quotas> {
-        &self.whole
+    pub fn node_wide(&self) -> &Arc<Quotas> {
+        &self.node_wide
     }
 
     /// Returns the quotas for a request: the connection's if `token` was the first one used on it, otherwise the token's.
@@ -404,20 +408,20 @@ impl ClientQuotas {
         connection: &ConnectionQuotas,
         token: Option<AccessTokenId>,
     ) -> Arc<Quotas> {
-        let first = || (token, self.of_token(token).part(&self.limits, PART_OF_CONNECTION));
-        let (owner, part) = connection.0.get_or_init(first);
-        if *owner == token { Arc::clone(part) } else { self.of_token(token) }
+        let first = || (token, self.of_token(token).child(&self.limits, CONNECTION_DIVISOR));
+        let (owner, child) = connection.0.get_or_init(first);
+        if *owner == token { Arc::clone(child) } else { self.of_token(token) }
     }
 
     /// Returns the quotas that all connections with this token share. Without a token, returns the node's quotas.
     pub fn of_token(&self, token: Option<AccessTokenId>) -> Arc<Quotas> {
-        let Some(token) = token else { return Arc::clone(&self.whole) };
+        let Some(token) = token else { return Arc::clone(&self.node_wide) };
         let mut by_token = self.by_token.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = by_token.get(&token) {
-            return Arc::clone(known);
+        if let Some(existing) = by_token.get(&token) {
+            return Arc::clone(existing);
         }
         by_token.retain(|_, quotas| quotas.are_in_use());
-        let new = self.whole.part(&self.limits, PART_OF_TOKEN);
+        let new = self.node_wide.child(&self.limits, TOKEN_DIVISOR);
         by_token.insert(token, Arc::clone(&new));
         new
     }

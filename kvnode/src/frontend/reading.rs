@@ -26,7 +26,7 @@ pub enum BodyError {
     TooSlow,
     /// The connection closed before the end of the body, or the framing is invalid.
     #[error("the request body is truncated or malformed")]
-    Broken,
+    Malformed,
 }
 
 /// Detects a transfer that has almost stopped. Such a transfer loses its memory if other requests wait for memory.
@@ -56,7 +56,7 @@ impl Progress {
 
 /// Enforces the time limits on a body that arrives in chunks.
 #[derive(Debug)]
-pub struct Pieces {
+pub struct ChunkTimer {
     started: Instant,
     pause_max: Duration,
     deadline: Instant,
@@ -65,7 +65,7 @@ pub struct Pieces {
     check_at: Instant,
 }
 
-impl Pieces {
+impl ChunkTimer {
     /// Starts the timer.
     pub fn new(limits: &ClientLimits) -> Self {
         let started = Instant::now();
@@ -81,21 +81,21 @@ impl Pieces {
 
     /// Returns the deadline for the next chunk. It grows with the bytes received, so that a body that only trickles in times out.
     fn due_at(&self) -> Instant {
-        let earned = Duration::from_millis(self.bytes * 1000 / BYTES_PER_SECOND_MIN);
-        self.deadline.min(self.started + self.pause_max + earned)
+        let allowance = Duration::from_millis(self.bytes * 1000 / BYTES_PER_SECOND_MIN);
+        self.deadline.min(self.started + self.pause_max + allowance)
     }
 
     /// Waits for the next chunk. Returns `None` if the chunk is late, or if the transfer has stalled while other requests wait for its `memory`.
-    pub async fn next_piece<T>(
+    pub async fn next_chunk<T>(
         &mut self,
-        piece: impl Future<Output = T>,
+        chunk: impl Future<Output = T>,
         memory: Option<&Share>,
     ) -> Option<T> {
-        let mut piece = pin!(piece);
+        let mut chunk = pin!(chunk);
         let due_at = self.due_at().min(Instant::now() + self.pause_max);
         loop {
-            if let Ok(piece) = timeout_at(due_at.min(self.check_at).into(), &mut piece).await {
-                return Some(piece);
+            if let Ok(chunk) = timeout_at(due_at.min(self.check_at).into(), &mut chunk).await {
+                return Some(chunk);
             }
             let (now, is_stalled) = (Instant::now(), self.progress.is_stalled(self.bytes));
             if now >= due_at || (is_stalled && memory.is_some_and(Share::is_contended)) {
@@ -106,7 +106,7 @@ impl Pieces {
     }
 
     /// Records the arrival of a chunk.
-    pub fn note(&mut self, bytes: usize) {
+    pub fn record_chunk(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
     }
 }

@@ -38,7 +38,7 @@ impl Deref for ApiError {
 
 /// Returns a rejection with the default status, outcome and retry advice of `code`.
 #[must_use]
-pub fn refuse(code: ProblemCode, detail: impl Into<String>) -> ApiError {
+pub fn reject(code: ProblemCode, detail: impl Into<String>) -> ApiError {
     Problem::new(code, detail).into()
 }
 
@@ -54,7 +54,7 @@ pub fn not_initialised() -> ApiError {
 
 /// Maps an error of a data request. The view resolves node IDs to names and addresses.
 #[must_use]
-pub fn of_request(error: RequestError, view: Option<&View>) -> ApiError {
+pub fn request_rejection(error: RequestError, view: Option<&View>) -> ApiError {
     let detail = error.to_string();
     let problem = |code| Problem::new(code, detail.clone());
     ApiError::from(match error {
@@ -71,7 +71,7 @@ pub fn of_request(error: RequestError, view: Option<&View>) -> ApiError {
             problem(ProblemCode::NoLeader).with_partition(partition).with_hint("kvctl status")
         }
         RequestError::NoClusterLeader => {
-            let voters = view.map(plans::managers).unwrap_or_default();
+            let voters = view.map(plans::group0_voter_names).unwrap_or_default();
             let detail = format!("{detail}{voters}");
             Problem::new(ProblemCode::NoLeader, detail).with_hint("kvctl status")
         }
@@ -99,28 +99,28 @@ pub fn of_request(error: RequestError, view: Option<&View>) -> ApiError {
 
 /// Maps an error from reading a request body.
 #[must_use]
-pub fn of_body(error: BodyError) -> ApiError {
+pub fn body_rejection(error: BodyError) -> ApiError {
     let code = match error {
         BodyError::TooLarge { bytes_max: _ } => ProblemCode::ValueTooLarge,
         BodyError::Overloaded => ProblemCode::Overloaded,
         BodyError::TooSlow => ProblemCode::RequestTimeout,
-        BodyError::Broken => ProblemCode::MalformedRequest,
+        BodyError::Malformed => ProblemCode::MalformedRequest,
     };
-    refuse(code, error.to_string())
+    reject(code, error.to_string())
 }
 
 /// Returns the rejection for a response that does not fit in the response buffer.
 #[must_use]
-pub fn too_many() -> ApiError {
+pub fn response_buffer_full() -> ApiError {
     let detail = "the response buffer is full (response_buffer_bytes): retry later";
-    refuse(ProblemCode::Overloaded, detail)
+    reject(ProblemCode::Overloaded, detail)
 }
 
 /// Formats an error and its sources as one line.
 #[must_use]
-pub fn chain(error: &dyn std::error::Error) -> String {
+pub fn error_chain(error: &dyn std::error::Error) -> String {
     match error.source() {
-        Some(source) => format!("{error}: {}", chain(source)),
+        Some(source) => format!("{error}: {}", error_chain(source)),
         None => error.to_string(),
     }
 }

@@ -12,7 +12,7 @@ use kvapi::batch::BATCH_BYTES_MAX;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
-use super::limits::{ClientLimits, LARGE_ANSWER_BYTES};
+use super::limits::{ClientLimits, LARGE_RESPONSE_BYTES};
 use super::quotas::{Quota, Share};
 
 /// Maximum number of retries of a read when another node has no memory to send the value.
@@ -132,7 +132,7 @@ impl<'a> ResponseMemory<'a> {
     fn try_add(&self, bytes: usize) -> bool {
         let mut state = self.lock();
         let total = state.bytes + bytes;
-        if total >= LARGE_ANSWER_BYTES {
+        if total >= LARGE_RESPONSE_BYTES {
             if state.share.is_none() {
                 state.share = self.quota.try_reserve(self.estimate(&state, bytes));
             }
@@ -188,7 +188,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    fn later() -> Instant {
+    fn far_deadline() -> Instant {
         Instant::now() + Duration::from_secs(60)
     }
 
@@ -196,7 +196,7 @@ mod tests {
     async fn a_value_that_does_not_fit_is_dropped_and_read_again() {
         let (quota, value) = (Quota::new(4 * MIB), Arc::new(()));
         let full = quota.take(4 * MIB).unwrap();
-        let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 3, later());
+        let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 3, far_deadline());
         let read = || std::future::ready(Arc::clone(&value));
         let mut reading = Box::pin(memory.read(read, |_| Some(MIB)));
         assert!(reading.as_mut().now_or_never().is_none());
@@ -210,9 +210,9 @@ mod tests {
     #[tokio::test]
     async fn a_stalled_read_is_abandoned_while_another_request_waits() {
         let quota = Quota::new(4 * MIB);
-        let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 2, later());
+        let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 2, far_deadline());
         assert!(memory.read(|| std::future::ready(()), |_| Some(2 * MIB)).await.is_some());
-        let mut other = Box::pin(quota.reserve(MIB, later()));
+        let mut other = Box::pin(quota.reserve(MIB, far_deadline()));
         assert!(other.as_mut().now_or_never().is_none());
         assert!(memory.read(pending::<()>, |_| Some(0)).await.is_none());
         drop(memory);
@@ -222,7 +222,7 @@ mod tests {
     #[tokio::test]
     async fn an_overloaded_read_is_retried_a_few_times() {
         let (quota, reads) = (Quota::new(4 * MIB), Cell::new(0));
-        let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 1, later());
+        let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 1, far_deadline());
         let read = || std::future::ready(reads.replace(reads.get() + 1));
         assert_eq!(memory.read(read, |_| None).await, Some(RETRIES_MAX));
     }

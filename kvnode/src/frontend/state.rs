@@ -27,7 +27,7 @@ pub struct Frontend {
     stopping: watch::Receiver<bool>,
     credentials: Option<Credentials>,
     /// When an unknown token last caused a refresh of the view.
-    asked_at: Mutex<Option<Instant>>,
+    view_refreshed_at: Mutex<Option<Instant>>,
 }
 
 impl Frontend {
@@ -38,9 +38,18 @@ impl Frontend {
         metrics: Arc<Metrics>,
         stopping: watch::Receiver<bool>,
     ) -> Self {
-        let (quotas, asked_at) = (ClientQuotas::new(&limits), Mutex::default());
+        let (quotas, view_refreshed_at) = (ClientQuotas::new(&limits), Mutex::default());
         let memory = Memory::default();
-        Self { service, limits, metrics, quotas, memory, stopping, credentials: None, asked_at }
+        Self {
+            service,
+            limits,
+            metrics,
+            quotas,
+            memory,
+            stopping,
+            credentials: None,
+            view_refreshed_at,
+        }
     }
 
     /// Sets the node's memory pools.
@@ -61,12 +70,12 @@ impl Frontend {
     }
 
     /// Refreshes the view from group 0's leader. Rate-limited, so that clients with invalid tokens cannot overload the cluster.
-    pub async fn catch_up(&self) {
-        const EVERY: Duration = Duration::from_millis(100);
-        let mut asked_at = self.asked_at.lock().await;
-        if asked_at.is_none_or(|at| at.elapsed() >= EVERY) {
+    pub async fn refresh_view(&self) {
+        const INTERVAL_MIN: Duration = Duration::from_millis(100);
+        let mut view_refreshed_at = self.view_refreshed_at.lock().await;
+        if view_refreshed_at.is_none_or(|at| at.elapsed() >= INTERVAL_MIN) {
             self.service.newest_view().await;
-            *asked_at = Some(Instant::now());
+            *view_refreshed_at = Some(Instant::now());
         }
     }
 
@@ -88,7 +97,7 @@ impl Frontend {
 
     /// Returns the quotas that all clients share.
     pub fn quotas(&self) -> &Quotas {
-        self.quotas.whole()
+        self.quotas.node_wide()
     }
 
     /// Returns the quotas for a request with this token on this connection.
@@ -114,13 +123,13 @@ impl Frontend {
     ///
     /// # Errors
     /// `not-implemented` if it has not.
-    pub fn require_level(&self, needed: Level, what: &str) -> Result<(), ApiError> {
+    pub fn require_level(&self, needed: Level, feature: &str) -> Result<(), ApiError> {
         let level = self.service().view().map_or(Level::NEWEST, |view| view.state.level);
         if level >= needed {
             return Ok(());
         }
         let detail =
-            format!("{what} needs feature level {needed}, but the cluster is at level {level}");
+            format!("{feature} needs feature level {needed}, but the cluster is at level {level}");
         let problem = Problem::new(ProblemCode::NotImplemented, detail);
         Err(problem.with_hint("kvctl upgrade finish").into())
     }

@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use kvcore::cluster::RecoveryName;
+use kvcore::cluster::RecoveryInfo;
 use kvcore::identity::{
-    Decisions, Fence, Incarnation, Introduction, Lineage, Provenance, has_majority,
+    Fence, IdentityState, Incarnation, Introduction, Lineage, OperatorDecisions, has_majority,
 };
 use placement::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use storage::Note;
+use storage::SidecarFile;
 use tokio::sync::{OnceCell, oneshot, watch};
 
 pub use super::fenced::{Fenced, describe_recovery};
@@ -24,7 +24,7 @@ use crate::observability::alarms::{Alarms, Notice};
 use crate::view::{View, ViewHandle};
 
 /// How long a dial that timed out counts as a failed probe. This lasts until the next dial has ended.
-const SILENCE_COUNTS: Duration = Duration::from_secs(2);
+const DIAL_TIMEOUT_TTL: Duration = Duration::from_secs(2);
 
 /// Notifies the core of admissions and fences.
 pub(crate) trait CoreInbox: std::fmt::Debug + Send + Sync {
@@ -39,7 +39,7 @@ pub(crate) trait CoreInbox: std::fmt::Debug + Send + Sync {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Starts {
     pub lineage: Lineage,
-    pub decisions: Decisions,
+    pub decisions: OperatorDecisions,
 }
 
 /// A peer's entry in the file `PEERS`.
@@ -57,7 +57,7 @@ pub struct Admissions(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     /// `None` in tests of the transport alone.
-    home: Option<Home>,
+    backing: Option<Backing>,
     starts: Starts,
     incarnation: Incarnation,
     is_durable: OnceCell<()>,
@@ -71,7 +71,7 @@ struct Shared {
 }
 
 #[derive(Debug)]
-struct Home {
+struct Backing {
     directory: PathBuf,
     core: Box<dyn CoreInbox>,
 }
@@ -82,14 +82,14 @@ struct Peers {
     /// Every open connection has a receiver, and closes when its sender is dropped.
     connections: BTreeMap<NodeId, watch::Sender<()>>,
     /// When a dial to the admitted incarnation last timed out.
-    silent: BTreeMap<NodeId, Instant>,
+    dial_timeouts: BTreeMap<NodeId, Instant>,
 }
 
 /// Allows one connection to stay open until the permit is revoked.
 #[derive(Debug)]
-pub(crate) struct Pass(watch::Receiver<()>);
+pub(crate) struct AdmissionPermit(watch::Receiver<()>);
 
-impl Pass {
+impl AdmissionPermit {
     /// Waits until another incarnation of the peer is admitted.
     pub async fn revoked(&mut self) {
         // Nothing is ever sent.
@@ -99,7 +99,7 @@ impl Pass {
 
 /// Reads a note file. Peers reject a node that has lost its `STARTS`, so a corrupt file can be treated as missing.
 pub(crate) fn read_note<T: DeserializeOwned + Default>(
-    note: Note,
+    note: SidecarFile,
     directory: &Path,
 ) -> io::Result<T> {
     match note.read(directory) {
@@ -126,9 +126,9 @@ impl Admissions {
         alarms: Alarms,
     ) -> io::Result<Self> {
         let (starts, admitted) =
-            (read_note(Note::Starts, directory)?, read_note(Note::Peers, directory)?);
+            (read_note(SidecarFile::Starts, directory)?, read_note(SidecarFile::Peers, directory)?);
         Ok(Self::new(
-            Some(Home { directory: directory.to_owned(), core }),
+            Some(Backing { directory: directory.to_owned(), core }),
             starts,
             admitted,
             alarms,
@@ -136,13 +136,13 @@ impl Admissions {
     }
 
     fn new(
-        home: Option<Home>,
+        backing: Option<Backing>,
         mut starts: Starts,
         admitted: BTreeMap<NodeId, Admitted>,
         alarms: Alarms,
     ) -> Self {
         Self(Arc::new(Shared {
-            home,
+            backing,
             incarnation: starts.lineage.start(rand::random()),
             starts,
             is_durable: OnceCell::new(),
@@ -155,10 +155,10 @@ impl Admissions {
     }
 
     /// Returns the incarnations and operator decisions that the core starts with.
-    pub(crate) fn provenance(&self) -> Provenance {
+    pub(crate) fn provenance(&self) -> IdentityState {
         let admitted =
             self.peers().admitted.iter().map(|(node, it)| (*node, it.incarnation)).collect();
-        Provenance {
+        IdentityState {
             incarnation: self.0.incarnation,
             admitted,
             decisions: self.0.starts.decisions.clone(),
@@ -168,8 +168,8 @@ impl Admissions {
     /// Persists this incarnation, at most once. This must complete before the incarnation is sent to any peer.
     pub(crate) async fn make_durable(&self) -> io::Result<()> {
         let shared = Arc::clone(&self.0);
-        let write = move || match &shared.home {
-            Some(home) => Note::Starts.write(&home.directory, &shared.starts),
+        let write = move || match &shared.backing {
+            Some(backing) => SidecarFile::Starts.write(&backing.directory, &shared.starts),
             None => Ok(()),
         };
         // Detached, because the connection that waits for the write may be dropped while the file is being written.
@@ -196,7 +196,7 @@ impl Admissions {
             incarnation: self.0.incarnation,
             admitted: admitted.as_ref().map(|it| it.incarnation),
             has_majority: view.is_some_and(|view| has_majority(&view.state, here, is_connected)),
-            recoveries: view.map(|view| view.state.refoundings()).unwrap_or_default(),
+            recoveries: view.map(|view| view.state.group0_recoveries()).unwrap_or_default(),
             decisions: self.0.starts.decisions.for_peers(),
         };
         (introduction, admitted)
@@ -214,22 +214,23 @@ impl Admissions {
         before: Option<Admitted>,
         peer: Admitted,
         view: &ViewHandle,
-    ) -> Option<Pass> {
-        let (this, view, (admitted, pass)) = (self.clone(), view.load(), oneshot::channel());
+    ) -> Option<AdmissionPermit> {
+        let (this, view, (admitted, permit)) = (self.clone(), view.load(), oneshot::channel());
         // A blocking task cannot be canceled. The core must be notified of every recorded admission, even if the connection is dropped.
         tokio::task::spawn_blocking(move || {
-            let alone = this.0.admitting.lock();
+            let guard = this.0.admitting.lock();
             let incarnation = peer.incarnation;
-            let Some(is_news) = this.record(node, before.as_ref(), peer, view.as_deref()) else {
+            let Some(has_changed) = this.record(node, before.as_ref(), peer, view.as_deref())
+            else {
                 return;
             };
-            let home = this.0.home.as_ref().filter(|_| is_news);
-            home.inspect(|home| home.core.peer_admitted(node, incarnation));
-            let _ = admitted.send(this.pass(node));
-            drop(alone);
-            home.inspect(|home| this.save(&home.directory));
+            let backing = this.0.backing.as_ref().filter(|_| has_changed);
+            backing.inspect(|backing| backing.core.peer_admitted(node, incarnation));
+            let _ = admitted.send(this.permit(node));
+            drop(guard);
+            backing.inspect(|backing| this.save(&backing.directory));
         });
-        pass.await.ok()
+        permit.await.ok()
     }
 
     /// Records the peer's incarnation. Returns whether the record has changed, or `None` if it does not match `before`.
@@ -241,7 +242,7 @@ impl Admissions {
         view: Option<&View>,
     ) -> Option<bool> {
         let mut peers = self.peers();
-        peers.silent.remove(&node);
+        peers.dial_timeouts.remove(&node);
         let current = peers.admitted.get(&node);
         if current == Some(&peer) {
             return Some(false);
@@ -255,7 +256,7 @@ impl Admissions {
         // Unknown nodes are not stored. A node is recorded once it is registered, when this node dials it.
         let Some(state) = view.map(|view| &view.state) else { return Some(false) };
         peers.admitted.insert(node, peer);
-        peers.admitted.retain(|node, _| state.nodes.contains_key(node) || state.is_barred(*node));
+        peers.admitted.retain(|node, _| state.nodes.contains_key(node) || state.is_evicted(*node));
         Some(peers.admitted.contains_key(&node))
     }
 
@@ -267,40 +268,40 @@ impl Admissions {
         if admitted == *saved {
             return;
         }
-        match Note::Peers.write(directory, &admitted) {
+        match SidecarFile::Peers.write(directory, &admitted) {
             Ok(()) => *saved = admitted,
             Err(error) => tracing::debug!(%error, "cannot record the incarnations of peers"),
         }
     }
 
     /// Issues a permit for a connection to a peer.
-    pub(crate) fn pass(&self, node: NodeId) -> Pass {
+    pub(crate) fn permit(&self, node: NodeId) -> AdmissionPermit {
         let connections = &mut self.peers().connections;
         connections.retain(|_, open| !open.is_closed());
-        Pass(connections.entry(node).or_default().subscribe())
+        AdmissionPermit(connections.entry(node).or_default().subscribe())
     }
 
     /// Records that a dial to a peer at this address has timed out.
-    pub(crate) fn note_silence(&self, node: NodeId, address: &str) {
+    pub(crate) fn note_dial_timeout(&self, node: NodeId, address: &str) {
         let mut peers = self.peers();
         if peers.admitted.get(&node).is_some_and(|admitted| admitted.address == address) {
-            peers.silent.insert(node, Instant::now());
+            peers.dial_timeouts.insert(node, Instant::now());
         }
     }
 
     /// Returns whether a dial to the admitted incarnation has just timed out. A node that has moved then need not wait for a probe.
-    pub(crate) fn is_silent(&self, node: NodeId) -> bool {
-        self.peers().silent.get(&node).is_some_and(|at| at.elapsed() < SILENCE_COUNTS)
+    pub(crate) fn has_recent_dial_timeout(&self, node: NodeId) -> bool {
+        self.peers().dial_timeouts.get(&node).is_some_and(|at| at.elapsed() < DIAL_TIMEOUT_TTL)
     }
 
     /// Raises the alarm about a peer that must stop.
-    pub(crate) fn rejected(&self, fence: &Fence, peer: &str, view: &ViewHandle) {
-        let (notice, detail) = super::fenced::of_peer(fence, peer, view);
+    pub(crate) fn report_rejected(&self, fence: &Fence, peer: &str, view: &ViewHandle) {
+        let (notice, detail) = super::fenced::peer_alarm(fence, peer, view);
         self.0.alarms.notice(notice, detail);
     }
 
     /// Raises the alarm about another process with this node's own identity.
-    pub(crate) fn met_twin(&self, peer: &str) {
+    pub(crate) fn report_duplicate(&self, peer: &str) {
         let detail = format!(
             "{peer} has this node's identity: one of the two runs from a copied data directory"
         );
@@ -310,17 +311,17 @@ impl Admissions {
     /// Handles a peer's notice that it was fenced. This node is fenced too if it belongs to the same rival history.
     pub(crate) fn peer_fenced(&self, fence: Fence, peer: &str, view: &ViewHandle) {
         let Some(state) = view.load().map(|view| Arc::clone(&view.state)) else { return };
-        if self.0.starts.decisions.shares(&fence, &state.refoundings()) {
+        if self.0.starts.decisions.shares_fence(&fence, &state.group0_recoveries()) {
             self.fence(fence, peer, view);
         } else if let Fence::LeftOut { recovery, .. } = &fence
             && state.recoveries.iter().any(|it| it.id() == recovery.id)
         {
-            self.rejected(&fence, peer, view);
+            self.report_rejected(&fence, peer, view);
         }
     }
 
     /// Raises the alarm about a recovery that this node does not follow.
-    pub(crate) fn ignored(&self, recovery: &RecoveryName, view: &ViewHandle) {
+    pub(crate) fn report_ignored_recovery(&self, recovery: &RecoveryInfo, view: &ViewHandle) {
         let recovery = describe_recovery(recovery, view);
         let detail = format!(
             "{recovery} is ignored: it was made on a copy of a data directory, or an operator overruled it"
@@ -330,8 +331,8 @@ impl Admissions {
 
     /// Fences this node. `peer` names the node that revealed the reason.
     pub(crate) fn fence(&self, fence: Fence, peer: &str, view: &ViewHandle) {
-        if let Some(home) = &self.0.home {
-            home.core.fence();
+        if let Some(backing) = &self.0.backing {
+            backing.core.fence();
         }
         self.0.fence.send_if_modified(|known| {
             let is_first = known.is_none();

@@ -4,13 +4,13 @@ use std::io;
 use std::path::Path;
 
 use kvapi::moment::utc;
-use kvcore::cluster::RecoveryName;
+use kvcore::cluster::RecoveryInfo;
 use kvcore::identity::{Fence, IdentityConflict, Incarnation};
 use placement::PartitionId;
 use serde::{Deserialize, Serialize};
-use storage::Note;
+use storage::SidecarFile;
 
-use crate::observability::alarms::{Notice, numbered};
+use crate::observability::alarms::{Notice, format_partitions};
 use crate::view::ViewHandle;
 
 /// The contents of the file `FENCED`.
@@ -25,18 +25,18 @@ impl Fenced {
     pub(crate) fn new(fence: Fence, peer: &str, view: &ViewHandle) -> Self {
         let recovery = |recovery| describe_recovery(recovery, view);
         let reason = match &fence {
-            Fence::Rejected { why: IdentityConflict::Twin, .. } => {
+            Fence::Rejected { reason: IdentityConflict::Duplicate, .. } => {
                 format!(
                     "The data directory is a copy of a node that is still running, so {peer} rejected it"
                 )
             }
-            Fence::Rejected { why: IdentityConflict::Outdated, .. } => format!(
+            Fence::Rejected { reason: IdentityConflict::Outdated, .. } => format!(
                 "The data directory is an old copy, or a copy of it has taken its place: {peer} has admitted another start of this node"
             ),
-            Fence::Rejected { why: IdentityConflict::Outvoted, .. } => {
+            Fence::Rejected { reason: IdentityConflict::Outvoted, .. } => {
                 format!("This node and {peer} belong to different copies of the cluster")
             }
-            Fence::Barred { recovery: it } => {
+            Fence::Evicted { recovery: it } => {
                 format!(
                     "This node was evicted by {}, and may have writes that the recovery lost",
                     recovery(it)
@@ -49,8 +49,8 @@ impl Fenced {
                     recovery(it)
                 )
             }
-            Fence::Rival { parting, overruled_ms } => {
-                let side = |it: &Option<RecoveryName>| match it {
+            Fence::Rival { divergence, overruled_ms } => {
+                let side = |it: &Option<RecoveryInfo>| match it {
                     Some(it) => format!("continues {}", describe_recovery(it, view)),
                     None => "has no such recovery".to_owned(),
                 };
@@ -60,8 +60,8 @@ impl Fenced {
                 };
                 format!(
                     "The cluster has two histories: this node's {}, and the other {}{chosen}",
-                    side(&parting.ours),
-                    side(&parting.theirs)
+                    side(&divergence.local),
+                    side(&divergence.remote)
                 )
             }
         };
@@ -70,10 +70,10 @@ impl Fenced {
 
     /// Reads the fence of a data directory, if it has one. A corrupt record still fences the directory.
     pub fn read(directory: &Path) -> io::Result<Option<Self>> {
-        match Note::Fenced.read(directory) {
+        match SidecarFile::Fenced.read(directory) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 let fence = Fence::Rejected {
-                    why: IdentityConflict::Outdated,
+                    reason: IdentityConflict::Outdated,
                     admitted: Incarnation::default(),
                 };
                 Ok(Some(Self { fence, reason: format!("The reason is unknown, because {error}") }))
@@ -95,11 +95,12 @@ impl Fenced {
         let rejoin = "To rejoin the cluster as a new node, keep this directory and start with a new, empty data directory";
         let advice = match &self.fence {
             Fence::Rejected {
-                why: IdentityConflict::Twin | IdentityConflict::Outvoted, ..
+                reason: IdentityConflict::Duplicate | IdentityConflict::Outvoted,
+                ..
             } => format!(
                 "To run copied directories as a separate cluster, see `kvnode new-cluster-id --help`. If you are restoring all nodes from snapshots, or this directory is the right one, stop any other copy of it and run {unfence}"
             ),
-            Fence::Rejected { why: IdentityConflict::Outdated, .. } => format!(
+            Fence::Rejected { reason: IdentityConflict::Outdated, .. } => format!(
                 "If you are restoring all nodes from snapshots, or this directory is the right one, run {unfence}. {rejoin}, then run `kvctl replace`"
             ),
             Fence::LeftOut { recovery, .. } if recovery.survivor.is_none() => {
@@ -108,7 +109,7 @@ impl Fenced {
             Fence::LeftOut { .. } => {
                 format!("{save}. If the recovery was a mistake, run {unfence}. {discard}")
             }
-            Fence::Barred { .. } => {
+            Fence::Evicted { .. } => {
                 format!(
                     "{save}. If the recovery was a mistake, or ran on a copy of a node, run {unfence}. {rejoin}"
                 )
@@ -123,7 +124,7 @@ impl Fenced {
 
 /// Describes a recovery for operators.
 #[must_use]
-pub fn describe_recovery(recovery: &RecoveryName, view: &ViewHandle) -> String {
+pub fn describe_recovery(recovery: &RecoveryInfo, view: &ViewHandle) -> String {
     let name = |node| {
         let view = view.load()?;
         view.name_of(node).or(view.state.departed.get(&node).map(|it| &it.name)).cloned()
@@ -133,16 +134,16 @@ pub fn describe_recovery(recovery: &RecoveryName, view: &ViewHandle) -> String {
 }
 
 /// Builds the alarm about a peer that must stop.
-pub(crate) fn of_peer(fence: &Fence, peer: &str, view: &ViewHandle) -> (Notice, String) {
+pub(crate) fn peer_alarm(fence: &Fence, peer: &str, view: &ViewHandle) -> (Notice, String) {
     let duplicate = |why| (Notice::DuplicateNode, format!("rejected {peer}: {why}"));
     match fence {
-        Fence::Rejected { why: IdentityConflict::Twin, .. } => {
+        Fence::Rejected { reason: IdentityConflict::Duplicate, .. } => {
             duplicate("it runs from a copy of a running node's data directory")
         }
-        Fence::Rejected { why: IdentityConflict::Outdated, .. } => {
+        Fence::Rejected { reason: IdentityConflict::Outdated, .. } => {
             duplicate("its data directory is an old copy, or a copy of it has taken its place")
         }
-        Fence::Rejected { why: IdentityConflict::Outvoted, .. } => {
+        Fence::Rejected { reason: IdentityConflict::Outvoted, .. } => {
             duplicate("it belongs to a copy of this cluster")
         }
         Fence::LeftOut { recovery, partitions, .. } => {
@@ -152,7 +153,7 @@ pub(crate) fn of_peer(fence: &Fence, peer: &str, view: &ViewHandle) -> (Notice, 
             );
             (Notice::DataLeftOut, detail)
         }
-        Fence::Barred { .. } | Fence::Rival { .. } => (
+        Fence::Evicted { .. } | Fence::Rival { .. } => (
             Notice::RecoveryIgnored,
             format!("rejected {peer}: an operator has overruled its history"),
         ),
@@ -161,5 +162,5 @@ pub(crate) fn of_peer(fence: &Fence, peer: &str, view: &ViewHandle) -> (Notice, 
 
 fn replicas(partitions: &[PartitionId]) -> String {
     let noun = if partitions.len() == 1 { "replica" } else { "replicas" };
-    format!("{} {noun} ({})", partitions.len(), numbered(partitions))
+    format!("{} {noun} ({})", partitions.len(), format_partitions(partitions))
 }

@@ -30,15 +30,15 @@ struct Shared {
     /// The addresses that members have announced in their handshakes.
     claimed: Mutex<BTreeMap<NodeId, String>>,
     /// Changes when a peer connects to this node. Only peers that this node dials have an entry.
-    greetings: Mutex<BTreeMap<NodeId, watch::Sender<()>>>,
+    handshakes: Mutex<BTreeMap<NodeId, watch::Sender<()>>>,
 }
 
 impl LocalNode {
     /// Creates the node at startup. `cluster` is the cluster ID on its disk.
     #[must_use]
     pub fn new(registration: Registration, cluster: Option<ClusterId>, view: ViewHandle) -> Self {
-        let (claimed, greetings) = Default::default();
-        let shared = Shared { registration, cluster: OnceLock::new(), claimed, greetings };
+        let (claimed, handshakes) = Default::default();
+        let shared = Shared { registration, cluster: OnceLock::new(), claimed, handshakes };
         let local = Self {
             shared: Arc::new(shared),
             view,
@@ -47,7 +47,7 @@ impl LocalNode {
             memory: Memory::default(),
         };
         if let Some(cluster) = cluster {
-            local.belongs_to(cluster);
+            local.set_cluster(cluster);
         }
         local
     }
@@ -101,9 +101,9 @@ impl LocalNode {
     }
 
     /// Sets the cluster ID. The caller has already persisted it.
-    pub(crate) fn belongs_to(&self, cluster: ClusterId) {
-        let noted = self.shared.cluster.get_or_init(|| cluster);
-        assert_eq!(*noted, cluster, "a node accepts only one cluster");
+    pub(crate) fn set_cluster(&self, cluster: ClusterId) {
+        let stored = self.shared.cluster.get_or_init(|| cluster);
+        assert_eq!(*stored, cluster, "a node accepts only one cluster");
     }
 
     /// Records the address that a member has announced. The cluster state cannot be updated while a majority of group 0 has moved.
@@ -122,18 +122,18 @@ impl LocalNode {
     }
 
     /// Records that a peer has connected to this node.
-    pub(crate) fn note_greeting(&self, node: NodeId) {
-        let greetings = self.shared.greetings.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(greeting) = greetings.get(&node) {
-            greeting.send_replace(());
+    pub(crate) fn note_handshake(&self, node: NodeId) {
+        let handshakes = self.shared.handshakes.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(sender) = handshakes.get(&node) {
+            sender.send_replace(());
         }
     }
 
     /// Subscribes to a peer's future connections to this node.
-    pub(crate) fn greetings_of(&self, node: NodeId) -> watch::Receiver<()> {
-        let mut greetings = self.shared.greetings.lock().unwrap_or_else(PoisonError::into_inner);
-        greetings.retain(|_, greeting| !greeting.is_closed());
-        greetings.entry(node).or_default().subscribe()
+    pub(crate) fn subscribe_handshakes(&self, node: NodeId) -> watch::Receiver<()> {
+        let mut handshakes = self.shared.handshakes.lock().unwrap_or_else(PoisonError::into_inner);
+        handshakes.retain(|_, sender| !sender.is_closed());
+        handshakes.entry(node).or_default().subscribe()
     }
 
     #[must_use]

@@ -6,7 +6,7 @@ use placement::NodeId;
 
 use super::Node;
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 
 impl Node {
     /// Executes a compaction call on `node`, which may be this node. The caller has checked the feature level.
@@ -23,8 +23,8 @@ impl Node {
             return Ok(call.execute(&self.database));
         }
         match self.peers.call(node, PeerRequest::Compaction(call), deadline).await {
-            Ok(PeerAnswer::Compaction(report)) => Ok(report),
-            Ok(other) => Err(other.into_refusal().to_string()),
+            Ok(PeerResponse::Compaction(report)) => Ok(report),
+            Ok(other) => Err(other.into_rejection().to_string()),
             Err(error) => Err(error.to_string()),
         }
     }

@@ -8,13 +8,13 @@ use kvcore::cluster::{AccessToken, ClusterCommand, Scopes};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::observability::alarms::{Alarms, Standing};
+use crate::observability::alarms::{AlarmCondition, Alarms};
 use crate::router::Router;
 use crate::tls::Credentials;
 use crate::view::{View, ViewHandle};
 
 /// Interval for checking the files.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// An alarm is raised when the certificate expires within this time.
 const EXPIRY_WARNING: Duration = Duration::from_secs(60 * 24 * 3600);
 /// Timeout for storing the initial admin token in group 0.
@@ -25,36 +25,36 @@ const SET_UP_PAUSE: Duration = Duration::from_secs(1);
 const FIRST_TOKEN_NAME: &str = "admin";
 
 /// Reloads the credentials and sets up the admin token. Runs until the node stops.
-pub(super) async fn keep_credentials(
+pub(super) async fn maintain_credentials(
     credentials: Credentials,
     alarms: Alarms,
     view: ViewHandle,
     router: Arc<Router>,
 ) {
-    tokio::join!(renew(&credentials, &alarms), set_up_tokens(&credentials, &view, &router));
+    tokio::join!(reload(&credentials, &alarms), set_up_tokens(&credentials, &view, &router));
 }
 
 /// Reloads the files periodically and on SIGHUP.
-async fn renew(credentials: &Credentials, alarms: &Alarms) {
+async fn reload(credentials: &Credentials, alarms: &Alarms) {
     if credentials.is_optional() {
         let reason = "this node accepts plaintext connections: once all nodes and clients have \
             credentials, restart it without --tls-optional";
-        alarms.set_standing(Standing::TlsOptional, Some(reason.to_owned()));
+        alarms.set_condition(AlarmCondition::TlsOptional, Some(reason.to_owned()));
         tracing::warn!("{reason}");
     }
-    let mut ticks = interval(LOOK_EVERY);
+    let mut ticks = interval(RELOAD_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut hangups = signal(SignalKind::hangup()).ok();
     let mut has_failed = false;
     loop {
-        let is_asked = tokio::select! {
+        let is_sighup = tokio::select! {
             _ = ticks.tick() => false,
             Some(()) = async { hangups.as_mut()?.recv().await } => true,
         };
-        match credentials.renew() {
+        match credentials.reload() {
             Ok(is_new) => {
                 has_failed = false;
-                alarms.set_standing(Standing::CredentialsUnusable, None);
+                alarms.set_condition(AlarmCondition::CredentialsUnusable, None);
                 if is_new {
                     let days = credentials.expires_in().as_secs() / (24 * 3600);
                     tracing::info!(
@@ -63,10 +63,10 @@ async fn renew(credentials: &Credentials, alarms: &Alarms) {
                 }
             }
             // The files are replaced one at a time, so they may not match yet.
-            Err(_) if !has_failed && !is_asked => has_failed = true,
+            Err(_) if !has_failed && !is_sighup => has_failed = true,
             Err(error) => {
                 let reason = format!("the previous credentials stay in use: {error}");
-                if alarms.set_standing(Standing::CredentialsUnusable, Some(reason.clone())) {
+                if alarms.set_condition(AlarmCondition::CredentialsUnusable, Some(reason.clone())) {
                     tracing::error!("new credentials cannot be used; {reason}");
                 }
             }
@@ -81,7 +81,7 @@ fn warn_of_expiry(credentials: &Credentials, alarms: &Alarms) {
     let reason = (left < EXPIRY_WARNING).then(|| {
         format!("this node's certificate expires in {days} days: renew it with `kvctl credentials renew`")
     });
-    if alarms.set_standing(Standing::CertificateExpiring, reason.clone())
+    if alarms.set_condition(AlarmCondition::CertificateExpiring, reason.clone())
         && let Some(reason) = reason
     {
         tracing::warn!("{reason}");

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use kvcore::Level;
 use kvcore::cluster::{ClusterState, Registration};
 use kvcore::identity::Fence;
-use storage::{Note, OpenError};
+use storage::{OpenError, SidecarFile};
 
 use super::{Node, StartError};
 use crate::core_handle::CoreHandle;
@@ -17,7 +17,7 @@ use crate::observability::alarms::{Alarms, Notice};
 use crate::rpc::messages::PeerRequest;
 
 /// Timeout for notifying other nodes that this node is fenced.
-const FAREWELL_TIMEOUT: Duration = Duration::from_secs(2);
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn unreadable(directory: &Path) -> impl FnOnce(std::io::Error) -> StartError {
     let path = directory.to_owned();
@@ -74,7 +74,7 @@ impl Node {
     /// Persists the fence, so that the data directory does not start again, and notifies the affected nodes.
     pub async fn record_fence(&self, fenced: &Fenced) {
         self.router.close();
-        if let Err(error) = Note::Fenced.write(self.database.path(), fenced) {
+        if let Err(error) = SidecarFile::Fenced.write(self.database.path(), fenced) {
             tracing::error!(%error, "cannot mark the data directory as fenced");
         }
         if !matches!(fenced.fence, Fence::Rival { .. } | Fence::LeftOut { .. }) {
@@ -88,7 +88,7 @@ impl Node {
             addresses.filter(|it| **it != own.peer_address).collect();
         let sender = format!("{} at {}", own.name, own.peer_address);
         let request = PeerRequest::Fenced { fence: fenced.fence.clone(), sender };
-        let deadline = Instant::now() + FAREWELL_TIMEOUT;
+        let deadline = Instant::now() + NOTIFY_TIMEOUT;
         join_all(
             addresses.into_iter().map(|it| self.peers.call_address(it, request.clone(), deadline)),
         )

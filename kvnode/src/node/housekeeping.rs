@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use kvcore::Event;
 use kvcore::flow::Pressure;
 use kvcore::flow::log_space::DiskHeadroom;
-use kvcore::message::DiskRoom;
+use kvcore::message::FreeSpace;
 use metrics::{counter, gauge};
 use storage::snapshot::Snapshots;
 use storage::{Database, DiskGuard, WriteMeter};
@@ -22,7 +22,7 @@ use crate::snapshot::SnapshotSource;
 use crate::status::node_report::{Reporter, ReporterParts};
 
 /// Interval for checking the store and the replicas.
-const HOUSEKEEPING: Duration = Duration::from_secs(1);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 /// While all replicas are idle, they are summarized only this often. A node may have thousands.
 const SUMMARIES_AGE_MAX: Duration = Duration::from_secs(10);
 /// Interval for checking the free disk space. A fast disk writes 100 MiB in this time.
@@ -33,7 +33,7 @@ const HEADROOM_STEP_ONE_IN: u64 = 32;
 /// Polls readiness, so that the node records when it first becomes ready even if no probe arrives.
 pub(super) async fn await_readiness(router: Arc<Router>) {
     while router.ready().is_err() {
-        tokio::time::sleep(HOUSEKEEPING).await;
+        tokio::time::sleep(HOUSEKEEPING_INTERVAL).await;
     }
 }
 
@@ -41,38 +41,38 @@ pub(super) async fn await_readiness(router: Arc<Router>) {
 pub(super) async fn watch_disk(
     disk: Arc<DiskGuard>,
     database: Database,
-    offers: Snapshots,
+    snapshots: Snapshots,
     core: CoreHandle,
     mut synced: watch::Receiver<()>,
 ) {
     let checks = LogOnce::default();
-    let mut told = DiskRoom::Enough;
-    let mut told_spare = None;
+    let mut reported = FreeSpace::Enough;
+    let mut reported_spare = None;
     loop {
-        let (disk, database, offers) = (Arc::clone(&disk), database.clone(), offers.clone());
-        let look = move || {
+        let (disk, database, snapshots) = (Arc::clone(&disk), database.clone(), snapshots.clone());
+        let check = move || {
             let unflushed = database.unflushed_bytes();
-            let (room, headroom) = (disk.check(unflushed)?, disk.headroom(unflushed)?);
+            let (free_space, headroom) = (disk.check(unflushed)?, disk.headroom(unflushed)?);
             if database.is_short_of_space() {
-                drop_idle_snapshots(&offers, room, headroom);
+                drop_idle_snapshots(&snapshots, free_space, headroom);
             }
-            if room != DiskRoom::Enough {
+            if free_space != FreeSpace::Enough {
                 database.free_log_files(disk.reserve() / 8, disk.space()?.available);
             } else {
                 database.flush_early(headroom.wal_budget());
             }
-            Ok::<_, std::io::Error>((room, headroom))
+            Ok::<_, std::io::Error>((free_space, headroom))
         };
-        match tokio::task::spawn_blocking(look).await {
-            Ok(Ok((room, headroom))) => {
+        match tokio::task::spawn_blocking(check).await {
+            Ok(Ok((free_space, headroom))) => {
                 checks.succeeded(&());
-                report_headroom(headroom, &mut told_spare, &core).await;
-                if room != told {
-                    core.deliver(Event::DiskRoom(room)).await;
-                    if room < told {
-                        core.deliver(Event::RetryCopies).await;
+                report_headroom(headroom, &mut reported_spare, &core).await;
+                if free_space != reported {
+                    core.deliver(Event::FreeSpace(free_space)).await;
+                    if free_space < reported {
+                        core.deliver(Event::RetryTransfers).await;
                     }
-                    told = room;
+                    reported = free_space;
                 }
             }
             Ok(Err(error)) if checks.failed((), &error.to_string()) => {
@@ -81,14 +81,14 @@ pub(super) async fn watch_disk(
             Ok(Err(_known)) => {}
             Err(_interrupted) => return,
         }
-        pause(&mut synced, told == DiskRoom::Enough).await;
+        pause(&mut synced, reported == FreeSpace::Enough).await;
     }
 }
 
-fn drop_idle_snapshots(offers: &Snapshots, room: DiskRoom, headroom: DiskHeadroom) {
-    let mut dropped = offers.discard_idle(headroom.idle_snapshot_budget(), Instant::now());
-    if room != DiskRoom::Enough {
-        dropped += offers.discard_abandoned(Instant::now());
+fn drop_idle_snapshots(snapshots: &Snapshots, free_space: FreeSpace, headroom: DiskHeadroom) {
+    let mut dropped = snapshots.discard_idle(headroom.idle_snapshot_budget(), Instant::now());
+    if free_space != FreeSpace::Enough {
+        dropped += snapshots.discard_abandoned(Instant::now());
     }
     if dropped > 0 {
         counter!("ringkv_snapshots_dropped_total").increment(dropped as u64);
@@ -115,35 +115,35 @@ pub(super) async fn watch_pressure(
     core: CoreHandle,
     mut synced: watch::Receiver<()>,
 ) {
-    let mut told = Pressure::default();
+    let mut reported = Pressure::default();
     let mut writes = WriteMeter::default();
     loop {
         let is_heavy = writes.sample(&database, Instant::now());
         let (database, disk) = (database.clone(), Arc::clone(&disk));
-        let may_wait = told == Pressure::default() && disk.room() == DiskRoom::Enough;
+        let may_wait = reported == Pressure::default() && disk.free_space() == FreeSpace::Enough;
         let rate = core.pacer().share().filter(|_| may_wait);
-        let look = move || {
+        let check = move || {
             // `watch_disk` reports errors.
             let headroom = is_heavy.then(|| disk.headroom(database.unflushed_bytes()).ok());
             let of_disk = headroom.flatten().map(DiskHeadroom::write_pressure);
-            let pressure = database.pressure().if_felt().max(of_disk.unwrap_or_default());
+            let pressure = database.pressure().if_significant().max(of_disk.unwrap_or_default());
             (pressure, database.pace_reclaiming(rate))
         };
-        let Ok((pressure, paced)) = tokio::task::spawn_blocking(look).await else { return };
+        let Ok((pressure, paced)) = tokio::task::spawn_blocking(check).await else { return };
         if paced > 0 {
             // The store has already throttled itself.
             let _ = core.pacer().charge(paced);
         }
-        if std::mem::replace(&mut told, pressure) != pressure {
+        if std::mem::replace(&mut reported, pressure) != pressure {
             core.deliver(Event::StorePressure(pressure)).await;
         }
-        pause(&mut synced, told == Pressure::default() && paced == 0).await;
+        pause(&mut synced, reported == Pressure::default() && paced == 0).await;
     }
 }
 
 /// Waits until the next check of the store: up to a second while the store is healthy and nothing is written.
-async fn pause(synced: &mut watch::Receiver<()>, is_well: bool) {
-    if is_well && synced.has_changed().is_ok_and(|has_changed| !has_changed) {
+async fn pause(synced: &mut watch::Receiver<()>, is_healthy: bool) {
+    if is_healthy && synced.has_changed().is_ok_and(|has_changed| !has_changed) {
         tokio::select! {
             () = next_second() => return,
             _ = synced.changed() => {}
@@ -154,9 +154,13 @@ async fn pause(synced: &mut watch::Receiver<()>, is_well: bool) {
 }
 
 /// Publishes metrics, refreshes replica summaries and expires idle transfers and listings, once a second.
-pub(super) async fn keep_house(router: Arc<Router>, reporter: Reporter, snapshots: SnapshotSource) {
+pub(super) async fn run_housekeeping(
+    router: Arc<Router>,
+    reporter: Reporter,
+    snapshots: SnapshotSource,
+) {
     let ReporterParts { core, database, .. } = reporter.parts().clone();
-    let mut noted = (None, Instant::now());
+    let mut last_summary = (None, Instant::now());
     loop {
         let store = database.clone();
         if tokio::task::spawn_blocking(move || store.publish_stats()).await.is_err() {
@@ -166,14 +170,14 @@ pub(super) async fn keep_house(router: Arc<Router>, reporter: Reporter, snapshot
         gauge!("ringkv_log_retained_bytes").set(retained_log_bytes as f64);
         publish_memory(core.memory());
         gauge!("ringkv_replicas_awake").set(awake as f64);
-        if noted.0 != Some(busy_turns) || noted.1.elapsed() >= SUMMARIES_AGE_MAX {
-            noted = (Some(busy_turns), Instant::now());
+        if last_summary.0 != Some(busy_turns) || last_summary.1.elapsed() >= SUMMARIES_AGE_MAX {
+            last_summary = (Some(busy_turns), Instant::now());
             reporter.note_summaries(core.summaries().await);
         }
         reporter.note_requests();
-        snapshots.tidy();
-        router.store().listings.tidy();
-        core.hint(Event::Misrouted { per_mille: router.take_misrouted_per_mille() });
+        snapshots.expire_idle();
+        router.store().scans.remove_expired_cursors();
+        core.try_deliver(Event::Misrouted { per_mille: router.take_misrouted_per_mille() });
         next_second().await;
     }
 }
@@ -190,13 +194,14 @@ fn publish_memory(memory: &Memory) {
 pub(super) async fn share_rate_limits(limiter: Limiter, router: Arc<Router>) {
     loop {
         if let Some(view) = router.view() {
-            limiter.take_over(&view.state.rate_limits, view.state.nodes.len());
+            limiter.set_limits(&view.state.rate_limits, view.state.nodes.len());
         }
         next_second().await;
-        let Some(asked) = limiter.asked() else { continue };
+        let Some(demand) = limiter.demand() else { continue };
         // Without a response, the previous shares stay in effect.
-        if let Ok(shares) = router.rate_shares(asked, Instant::now() + HOUSEKEEPING).await {
-            limiter.take_shares(&shares);
+        if let Ok(shares) = router.rate_shares(demand, Instant::now() + HOUSEKEEPING_INTERVAL).await
+        {
+            limiter.set_shares(&shares);
         }
     }
 }
@@ -211,7 +216,7 @@ pub(super) async fn follow_hold(core: CoreHandle, file: std::path::PathBuf) {
     let mut last = None;
     loop {
         let text = tokio::fs::read_to_string(&file).await.unwrap_or_default();
-        let hold = kvcore::faults::Hold::named(text.trim());
+        let hold = kvcore::faults::Hold::from_name(text.trim());
         if hold != last {
             core.deliver(Event::Hold(hold)).await;
             last = hold;

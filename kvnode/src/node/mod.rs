@@ -19,8 +19,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use kvcore::cluster::Registration;
-use kvcore::decisions::bootstrap::Founded;
-use kvcore::decisions::bootstrap::{FoundingOptions, InitError, SeedInCluster};
+use kvcore::decisions::bootstrap::BootstrapSummary;
+use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
 use kvcore::event::Alarm;
 use kvcore::group::GroupSummary;
 use kvcore::report::NodeReport;
@@ -36,18 +36,18 @@ use crate::control::bootstrap::Acceptor;
 use crate::control::eviction::Evictor;
 use crate::control::registration::{Registrar, RegistrationState};
 use crate::control::seeds::Seeds;
-use crate::control::view_refresh::{ViewRefresher, ViewSource, epoch_watch};
+use crate::control::view_refresh::{ViewRefresher, ViewSource, epoch_channel};
 use crate::core_handle::groups::GroupTable;
-use crate::core_handle::{CoreHandle, EndOnDrop};
+use crate::core_handle::{CoreHandle, StopOnDrop};
 use crate::core_thread::{CoreThread, Started};
 use crate::identity::local::LocalNode;
-use crate::observability::alarms::{Alarms, Standing};
+use crate::observability::alarms::{AlarmCondition, Alarms};
 use crate::observability::hot_keys::HotKeys;
 use crate::observability::log_once::LogOnce;
 use crate::observability::logging;
 use crate::observability::traffic::Traffic;
 use crate::rate_limits::Limiter;
-use crate::replica::scan::Listings;
+use crate::replica::scan::Scans;
 use crate::replica::scripts::Scripts;
 use crate::replica::store::LocalStore;
 use crate::replica::transactions::TransactionQueues;
@@ -55,23 +55,23 @@ use crate::router::Router;
 use crate::runtime::memory::{Memory, Purpose};
 use crate::runtime::{clock, listen};
 use crate::snapshot;
-use crate::snapshot::{ChunkFault, CopyControl, SnapshotSource};
-use crate::status::changes::{Observer, Observing};
+use crate::snapshot::{ChunkFault, SnapshotSource, TransferControl};
+use crate::status::changes::{Observer, ObserverHandle};
 use crate::status::node_report::{Reporter, ReporterParts};
 use crate::transport::{Listener, Peers};
 use crate::view::ViewHandle;
 use crate::watch::Watches;
-use credentials::keep_credentials;
-use housekeeping::{keep_house, share_rate_limits, watch_disk, watch_pressure};
-use peer_service::PeerCalls;
+use credentials::maintain_credentials;
+use housekeeping::{run_housekeeping, share_rate_limits, watch_disk, watch_pressure};
+use peer_service::PeerHandler;
 pub use start::{NodeConfig, StartError};
 
 /// Timeout for transferring leaderships. The node then stops regardless.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the core threads and their helper threads to exit.
-const END_TIMEOUT: Duration = Duration::from_secs(4);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for other tasks to release the store after the core threads have exited.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval for checking whether all leaderships have been transferred.
 const HAND_OVER_POLL: Duration = Duration::from_millis(20);
 
@@ -106,14 +106,14 @@ pub struct Node {
     database: Database,
     disk: Arc<DiskGuard>,
     alarms: Alarms,
-    copies: CopyControl,
+    transfers: TransferControl,
     registration: watch::Receiver<RegistrationState>,
     reporter: Reporter,
     listener: Listener,
     tasks: Tasks,
-    observing: Observing,
+    observing: ObserverHandle,
     threads: Vec<JoinHandle<()>>,
-    _end: EndOnDrop,
+    _end: StopOnDrop,
 }
 
 /// Tasks that are aborted when the node is dropped.
@@ -142,8 +142,8 @@ impl Node {
     pub async fn start(config: NodeConfig) -> Result<Self, StartError> {
         let address = config.peer_listen;
         let listen_failed = |source| StartError::Listen { address, source };
-        let socket = listen::take(address).map_err(listen_failed)?;
-        let listened = socket.local_addr().map_err(listen_failed)?;
+        let socket = listen::bind(address).map_err(listen_failed)?;
+        let bound_address = socket.local_addr().map_err(listen_failed)?;
 
         fence::check(&config.data_dir)?;
         let storage = StorageSettings {
@@ -154,7 +154,7 @@ impl Node {
         let open = move || Database::open(&data_dir, storage);
         let step = "opening the store, which replays the write-ahead log and needs free disk space";
         let (database, boot, identity) =
-            start::reporting(step, tokio::task::spawn_blocking(open)).await??;
+            start::log_if_slow(step, tokio::task::spawn_blocking(open)).await??;
         // Replaying the write-ahead log has filled memtables, which are flushed now.
         crate::runtime::allocator::trim();
 
@@ -164,7 +164,7 @@ impl Node {
             zone: config.zone,
             weight: config.weight,
             client_address: config.client_advertised,
-            peer_address: config.peer_advertised.unwrap_or_else(|| listened.to_string()),
+            peer_address: config.peer_advertised.unwrap_or_else(|| bound_address.to_string()),
         };
         let view = ViewHandle::new();
         let alarms = Alarms::default();
@@ -173,7 +173,7 @@ impl Node {
         let admissions = fence::admissions(&config.data_dir, &core, &alarms)?;
         let announced =
             fence::announce_start(&admissions, boot.view.as_deref(), &registration, &alarms);
-        start::reporting("recording this start on disk", announced).await;
+        start::log_if_slow("recording this start on disk", announced).await;
         let local = LocalNode::new(registration, identity.cluster, view.clone())
             .with_credentials(config.credentials)
             .with_memory(memory.clone())
@@ -181,8 +181,8 @@ impl Node {
         let peers = Peers::new(local.clone());
         let groups = GroupTable::default();
         let disk = Arc::new(DiskGuard::new(database.path(), config.disk_reserve_bytes));
-        let copies = CopyControl::new(core.clone());
-        let copy_threads = snapshot::threads().map_err(StartError::Thread)?;
+        let transfers = TransferControl::new(core.clone());
+        let transfer_threads = snapshot::threads().map_err(StartError::Thread)?;
 
         let (lease, disk_stall) =
             (config.settings.lease(Duration::ZERO), config.settings.disk_stall);
@@ -206,13 +206,13 @@ impl Node {
             transactions: TransactionQueues::new(memory.pool(Purpose::Transactions).clone()),
             scripts: Scripts::new(memory.pool(Purpose::Transactions)),
             event_reads: Default::default(),
-            listings: Listings::new().map_err(StartError::Thread)?,
+            scans: Scans::new().map_err(StartError::Thread)?,
             closing: Arc::default(),
         };
         let router = Arc::new(Router::new(local.clone(), store, peers.clone()));
         let seeds = Seeds::new(&config.seeds, &local.registration().peer_address, peers.clone());
         let acceptor = Acceptor::new(local.clone(), database.clone(), core.clone(), seeds.clone());
-        let (epochs, sightings) = epoch_watch();
+        let (epochs, epoch_hints) = epoch_channel();
         let reporter = Reporter::new(ReporterParts {
             local: local.clone(),
             peers: peers.clone(),
@@ -222,17 +222,17 @@ impl Node {
             disk: Arc::clone(&disk),
             alarms: alarms.clone(),
         });
-        let offers = Snapshots::new(database.clone());
+        let snapshot_store = Snapshots::new(database.clone());
         let snapshots = SnapshotSource::new(
-            offers.clone(),
+            snapshot_store.clone(),
             core.clone(),
-            copy_threads.clone(),
+            transfer_threads.clone(),
             view.clone(),
-            copies.watch(),
+            transfers.watch(),
             ChunkFault::new(config.faults.corrupt_chunks()),
         );
         let traffic = Traffic::default();
-        let service = PeerCalls {
+        let service = PeerHandler {
             local: local.clone(),
             router: Arc::clone(&router),
             acceptor: acceptor.clone(),
@@ -245,7 +245,7 @@ impl Node {
         let Started { threads, booted, syncs, synced } = CoreThread {
             config: CoreConfig {
                 node: identity.node,
-                provenance: admissions.provenance(),
+                identity: admissions.provenance(),
                 settings: config.settings,
                 faults: config.faults,
                 now: clock::now(),
@@ -262,9 +262,9 @@ impl Node {
             alarms: alarms.clone(),
             admissions,
             disk: Arc::clone(&disk),
-            copies: copies.clone(),
-            copy_threads,
-            snapshots: offers.clone(),
+            transfers: transfers.clone(),
+            transfer_threads,
+            snapshots: snapshot_store.clone(),
         }
         .spawn()
         .map_err(StartError::Thread)?;
@@ -292,34 +292,34 @@ impl Node {
             router: Arc::clone(&router),
             core: core.clone(),
         };
-        let keeper = ViewRefresher::new(views.clone(), sightings);
+        let refresher = ViewRefresher::new(views.clone(), epoch_hints);
         let mut tasks = Tasks::default();
         tasks.spawn(registrar.run());
-        tasks.spawn(keeper.run());
+        tasks.spawn(refresher.run());
         tasks.spawn(core.pacer().clone().run());
         tasks.spawn(watch_disk(
             Arc::clone(&disk),
             database.clone(),
-            offers,
+            snapshot_store,
             core.clone(),
             synced.clone(),
         ));
         tasks.spawn(watch_pressure(Arc::clone(&disk), database.clone(), core.clone(), synced));
-        let repairer = Evictor {
+        let evictor = Evictor {
             view: local.view().clone(),
             groups: groups.clone(),
             reporter: reporter.clone(),
             router: Arc::clone(&router),
             alarms: alarms.clone(),
         };
-        tasks.spawn(repairer.run());
+        tasks.spawn(evictor.run());
         if let Some(credentials) = local.credentials() {
             let (view, router) = (local.view().clone(), Arc::clone(&router));
-            tasks.spawn(keep_credentials(credentials.clone(), alarms.clone(), view, router));
+            tasks.spawn(maintain_credentials(credentials.clone(), alarms.clone(), view, router));
         }
         tasks.spawn(share_rate_limits(limiter.clone(), Arc::clone(&router)));
         tasks.spawn(housekeeping::await_readiness(Arc::clone(&router)));
-        tasks.spawn(keep_house(Arc::clone(&router), reporter.clone(), snapshots));
+        tasks.spawn(run_housekeeping(Arc::clone(&router), reporter.clone(), snapshots));
         #[cfg(feature = "faults")]
         if let Some(file) = config.hold_file {
             tasks.spawn(housekeeping::follow_hold(core.clone(), file));
@@ -344,13 +344,13 @@ impl Node {
             router,
             views,
             seeds,
-            _end: EndOnDrop(core.clone()),
+            _end: StopOnDrop(core.clone()),
             core,
             groups,
             database,
             disk,
             alarms,
-            copies,
+            transfers,
             registration,
             reporter,
             listener,
@@ -366,9 +366,9 @@ impl Node {
     }
 
     /// Reclaims the disk space of deleted data.
-    pub async fn give_space_back(&self) {
+    pub async fn reclaim_space(&self) {
         let database = self.database.clone();
-        let reclaimed = tokio::task::spawn_blocking(move || database.give_all_space_back());
+        let reclaimed = tokio::task::spawn_blocking(move || database.reclaim_all_space());
         // A panic in that task has already aborted the process.
         let _ = reclaimed.await;
     }
@@ -391,14 +391,14 @@ impl Node {
             registration_state: self.registration.borrow().clone(),
             view_age: self.local.view().age(),
             alarms: self.alarms.list(),
-            unreachable: self.peers.troubles(),
+            unreachable: self.peers.unreachable(),
         }
     }
 
     /// Returns the reason why the cluster rejects this node's registration, if it does.
     #[must_use]
-    pub fn refusal(&self) -> Option<String> {
-        self.alarms.standing().remove(&Standing::RegistrationRefused)
+    pub fn registration_rejection(&self) -> Option<String> {
+        self.alarms.conditions().remove(&AlarmCondition::RegistrationRejected)
     }
 
     /// Returns cached summaries of the local replicas, at most a second or two out of date.
@@ -461,13 +461,13 @@ impl Node {
     }
 
     /// Queries group 0's leader for a newer view. Returns whether the leader responded in time.
-    pub async fn refresh_view(&self, patience: Duration) -> bool {
-        self.views.refresh(patience).await
+    pub async fn refresh_view(&self, timeout: Duration) -> bool {
+        self.views.refresh(timeout).await
     }
 
     /// Returns the nodes that respond at the seed addresses.
     pub async fn nodes_at_seeds(&self) -> BTreeSet<NodeId> {
-        self.views.ask_seeds().await
+        self.views.query_seeds().await
     }
 
     /// Returns a seed that belonged to a cluster when this node last tried to register.
@@ -482,8 +482,8 @@ impl Node {
 
     /// Returns the handle that sets the limits of snapshot transfers.
     #[must_use]
-    pub fn copies(&self) -> &CopyControl {
-        &self.copies
+    pub fn transfers(&self) -> &TransferControl {
+        &self.transfers
     }
 
     /// Returns the core's handle, for events that are not client requests.
@@ -498,20 +498,20 @@ impl Node {
     /// Nothing was changed, unless the [`InitError`] states otherwise.
     pub async fn init(
         &self,
-        founders: Vec<String>,
-        options: FoundingOptions,
-    ) -> Result<Founded, InitError> {
-        bootstrap::init(&self.local, &self.peers, &self.seeds, founders, options).await
+        initial_nodes: Vec<String>,
+        options: BootstrapOptions,
+    ) -> Result<BootstrapSummary, InitError> {
+        bootstrap::init(&self.local, &self.peers, &self.seeds, initial_nodes, options).await
     }
 
     /// Transfers all leaderships, syncs the store and stops, within ten seconds.
     pub async fn stop(self) {
         self.core.deliver(Event::HandOver).await;
-        let give_up = Instant::now() + HAND_OVER_TIMEOUT;
-        while self.leads_what_others_could() && Instant::now() < give_up {
+        let deadline = Instant::now() + HAND_OVER_TIMEOUT;
+        while self.has_transferable_leadership() && Instant::now() < deadline {
             tokio::time::sleep(HAND_OVER_POLL).await;
         }
-        let left = self.groups.load().led_here();
+        let left = self.groups.load().leader_count();
         if left > 0 {
             tracing::info!("stopping with {left} leaderships that could not be transferred");
         }
@@ -530,21 +530,21 @@ impl Node {
                 tracing::error!(%error, "the final sync failed");
             }
             // Aborted tasks release the store shortly afterward.
-            if !database.close(CLOSE_PATIENCE) {
+            if !database.close(CLOSE_TIMEOUT) {
                 tracing::warn!("the store is still in use");
             }
         });
-        if tokio::time::timeout(END_TIMEOUT, end).await.is_err() {
+        if tokio::time::timeout(JOIN_TIMEOUT, end).await.is_err() {
             tracing::error!("the core thread did not stop in time");
         }
     }
 
     /// Returns whether this node leads a group that has other members.
-    fn leads_what_others_could(&self) -> bool {
+    fn has_transferable_leadership(&self) -> bool {
         let Some(view) = self.local.view().load() else { return false };
         let groups = self.groups.load();
         groups
             .local()
-            .any(|(group, known, _)| known.leads_here && view.state.members(group).len() > 1)
+            .any(|(group, known, _)| known.is_leader && view.state.members(group).len() > 1)
     }
 }

@@ -10,9 +10,9 @@ use placement::{NodeId, PartitionId};
 
 use super::Node;
 use crate::observability::hot_keys::HottestKeys;
-use crate::observability::traffic::Lately;
+use crate::observability::traffic::RecentTraffic;
 use crate::rpc::error::RequestError;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::clock;
 use crate::transport::CallError;
 
@@ -34,68 +34,71 @@ impl Node {
             .load()
             .filter(|view| others && view.state.level >= Level::HOT_KEY_REPORTS);
         let Some(view) = view else { return BTreeMap::from([own]) };
-        let ask = async |node: NodeId| match self
+        let query = async |node: NodeId| match self
             .peers
             .call(node, PeerRequest::HotKeys, deadline)
             .await
         {
-            Ok(PeerAnswer::HotKeys(keys)) => Some((node, keys)),
+            Ok(PeerResponse::HotKeys(keys)) => Some((node, keys)),
             Ok(_) | Err(_) => None,
         };
         let nodes = view.state.nodes.keys().copied().filter(|node| *node != self.id());
-        let answers = join_all(nodes.map(ask)).await;
-        answers.into_iter().flatten().chain([own]).collect()
+        let responses = join_all(nodes.map(query)).await;
+        responses.into_iter().flatten().chain([own]).collect()
     }
 
     /// Sums the recent request counts of all nodes. For a node that does not respond in time, uses the counts that it reported earlier.
-    pub async fn answered_lately(&self, deadline: Instant) -> Lately {
+    pub async fn recent_traffic(&self, deadline: Instant) -> RecentTraffic {
         let view = self.local.view().load();
         let nodes = view.iter().flat_map(|view| view.state.nodes.keys().copied());
         let others = nodes.filter(|node| *node != self.id());
-        let is_known = view.as_ref().is_some_and(|view| view.state.level >= Level::TRAFFIC_REPORTS);
-        let is_silent = async |node: NodeId| {
-            let after = self.traffic.known_of(node);
+        let is_supported =
+            view.as_ref().is_some_and(|view| view.state.level >= Level::TRAFFIC_REPORTS);
+        let query_traffic = async |node: NodeId| {
+            let after = self.traffic.last_step_of(node);
             let request = PeerRequest::Traffic { after };
             match self.peers.call(node, request, deadline).await {
-                Ok(PeerAnswer::Traffic(history)) => self.traffic.learn(node, history),
+                Ok(PeerResponse::Traffic(history)) => self.traffic.record_peer(node, history),
                 Ok(_) | Err(_) => return Some(node),
             }
             None
         };
-        let silent = match is_known {
-            true => join_all(others.map(is_silent)).await.into_iter().flatten().collect(),
+        let unresponsive = match is_supported {
+            true => join_all(others.map(query_traffic)).await.into_iter().flatten().collect(),
             false => others.collect(),
         };
-        Lately { steps: self.traffic.add_up(clock::wall_ms()), silent }
+        RecentTraffic { steps: self.traffic.aggregate(clock::wall_ms()), unresponsive }
     }
 
     /// Collects the newest feature level that each node supports, from the nodes that respond in time.
     pub async fn supported_levels(&self, deadline: Instant) -> BTreeMap<NodeId, Level> {
         let Some(view) = self.local.view().load() else { return BTreeMap::new() };
-        let ask = async |node: NodeId| {
+        let query = async |node: NodeId| {
             if node == self.id() {
                 return Some((node, Level::NEWEST));
             }
-            let answer = self.peers.call(node, PeerRequest::SupportedLevel, deadline).await;
-            Some((node, answer.ok()?.supported_level()))
+            let response = self.peers.call(node, PeerRequest::SupportedLevel, deadline).await;
+            Some((node, response.ok()?.supported_level()))
         };
-        let answers = join_all(view.state.nodes.keys().map(|node| ask(*node))).await;
-        answers.into_iter().flatten().collect()
+        let responses = join_all(view.state.nodes.keys().map(|node| query(*node))).await;
+        responses.into_iter().flatten().collect()
     }
 
     /// Recovers group 0, which has lost its majority, from the replica on `node` alone.
     pub(crate) async fn recover_group0(
         &self,
         node: NodeId,
-        gone: BTreeSet<NodeId>,
+        lost_nodes: BTreeSet<NodeId>,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        let refused = if node == self.id() {
-            self.router.store().recover_group0(gone, deadline).await.err()
+        let rejected = if node == self.id() {
+            self.router.store().recover_group0(lost_nodes, deadline).await.err()
         } else {
-            self.order(node, PeerRequest::RecoverGroup0 { gone }, deadline).await.err()
+            self.execute_on(node, PeerRequest::RecoverGroup0 { evicted: lost_nodes }, deadline)
+                .await
+                .err()
         };
-        match refused {
+        match rejected {
             None => Ok(()),
             Some(Rejection::OutcomeUnknown) => Err(RequestError::OutcomeUnknown),
             Some(_) => Err(RequestError::NoClusterLeader),
@@ -114,20 +117,20 @@ impl Node {
             return Ok(());
         }
         // Executing the request twice is harmless.
-        let ordered = self.order(node, PeerRequest::ReplaceData { partitions }, deadline).await;
-        ordered.map_err(|_| RequestError::OutcomeUnknown)
+        let result = self.execute_on(node, PeerRequest::ReplaceData { partitions }, deadline).await;
+        result.map_err(|_| RequestError::OutcomeUnknown)
     }
 
     /// Sends a request whose only successful response is `Done`.
-    async fn order(
+    async fn execute_on(
         &self,
         node: NodeId,
         request: PeerRequest,
         deadline: Instant,
     ) -> Result<(), Rejection> {
         match self.peers.call(node, request, deadline).await {
-            Ok(PeerAnswer::Done) => Ok(()),
-            Ok(other) => Err(other.into_refusal()),
+            Ok(PeerResponse::Done) => Ok(()),
+            Ok(other) => Err(other.into_rejection()),
             Err(CallError::NotSent(_)) => Err(Rejection::NotNow),
             Err(CallError::Lost | CallError::Deadline) => Err(Rejection::OutcomeUnknown),
         }

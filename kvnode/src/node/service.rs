@@ -9,9 +9,9 @@ use futures_util::future::BoxFuture;
 use kvapi::admin::{NodeInfo, NodeStage};
 use kvapi::scan::ScanOrder;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
-use kvcore::decisions::bootstrap::Founded;
-use kvcore::decisions::bootstrap::{FoundingOptions, InitError, SeedInCluster};
-use kvcore::partition::{Command, Record, Restored, WriteOutcome};
+use kvcore::decisions::bootstrap::BootstrapSummary;
+use kvcore::decisions::bootstrap::{BootstrapOptions, InitError, SeedInCluster};
+use kvcore::partition::{Command, Record, RestoredRecord, WriteOutcome};
 use kvcore::report::NodeReport;
 use kvcore::{Level, Version};
 use placement::{NodeId, NodeName, PartitionId};
@@ -20,18 +20,18 @@ use super::Node;
 use crate::control::registration::RegistrationState;
 use crate::node;
 use crate::observability::hot_keys::HottestKeys;
-use crate::observability::traffic::Lately;
-use crate::rate_limits::Use;
-use crate::router::contents::{Contents, ContentsWanted};
+use crate::observability::traffic::RecentTraffic;
+use crate::rate_limits::Access;
+use crate::router::contents::{Contents, ContentsRequest};
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
-use crate::rpc::listing::KeyRange;
+use crate::rpc::scan::KeyRange;
 use crate::service::{AdminService, KeyService, TransferError};
 use crate::status::nodes as describe;
-use crate::status::nodes::Reporting;
+use crate::status::nodes::ReportingNode;
 use crate::view::{View, ViewHandle};
-use crate::watch::{Interest, Position, WatchError, Watching};
+use crate::watch::{Position, Subscription, WatchError, WatchHandle};
 
 /// Timeout for fetching the newest view from group 0's leader. It is short because an operator is waiting. Without a leader, the local view is used.
 const NEWEST_VIEW_TIMEOUT: Duration = Duration::from_millis(500);
@@ -86,7 +86,7 @@ impl KeyService for NodeService {
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>> {
         Box::pin(async move {
-            self.node.limiter().admit([(&key[..], Use::Read)].into_iter())?;
+            self.node.limiter().admit([(&key[..], Access::Read)].into_iter())?;
             self.node.router().read(key, consistency, options).await
         })
     }
@@ -101,8 +101,8 @@ impl KeyService for NodeService {
         Box::pin(async move {
             // Each page counts against the limits of its prefix, and each key against any further limits that match it.
             let (limiter, prefix) = (self.node.limiter(), range.prefix.clone());
-            limiter.admit([(&prefix[..], Use::Read)].into_iter())?;
-            let page = self.node.router().list(range, order, &skipped, deadline).await?;
+            limiter.admit([(&prefix[..], Access::Read)].into_iter())?;
+            let page = self.node.router().scan(range, order, &skipped, deadline).await?;
             let keys = page.records.iter().map(|(key, _)| &key[..]);
             limiter.admit_listed(&prefix, keys)?;
             Ok(page)
@@ -111,11 +111,11 @@ impl KeyService for NodeService {
 
     fn watch(
         &self,
-        interest: Interest,
+        interest: Subscription,
         from: Option<Position>,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Watching, WatchError>> {
-        Box::pin(async move { self.node.watches().begin(interest, from, deadline).await })
+    ) -> BoxFuture<'_, Result<WatchHandle, WatchError>> {
+        Box::pin(async move { self.node.watches().open(interest, from, deadline).await })
     }
 
     fn newest_view(&self) -> BoxFuture<'_, Option<Arc<View>>> {
@@ -137,8 +137,8 @@ impl AdminService for NodeService {
 
     fn ready(&self) -> Result<(), Vec<String>> {
         let is_known = |view: Arc<View>| view.node(self.node.id()).is_some();
-        match self.node.refusal() {
-            Some(refusal) if !self.view().is_some_and(is_known) => Err(vec![refusal]),
+        match self.node.registration_rejection() {
+            Some(rejection) if !self.view().is_some_and(is_known) => Err(vec![rejection]),
             _ => self.node.router().ready(),
         }
     }
@@ -159,8 +159,8 @@ impl AdminService for NodeService {
         Box::pin(async move { self.node.hot_keys(others, deadline).await })
     }
 
-    fn answered_lately(&self, deadline: Instant) -> BoxFuture<'_, Lately> {
-        Box::pin(async move { self.node.answered_lately(deadline).await })
+    fn recent_traffic(&self, deadline: Instant) -> BoxFuture<'_, RecentTraffic> {
+        Box::pin(async move { self.node.recent_traffic(deadline).await })
     }
 
     fn supported_levels(&self, deadline: Instant) -> BoxFuture<'_, BTreeMap<NodeId, Level>> {
@@ -186,10 +186,10 @@ impl AdminService for NodeService {
     fn recover_group0(
         &self,
         node: NodeId,
-        gone: BTreeSet<NodeId>,
+        lost_nodes: BTreeSet<NodeId>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>> {
-        Box::pin(async move { self.node.recover_group0(node, gone, deadline).await })
+        Box::pin(async move { self.node.recover_group0(node, lost_nodes, deadline).await })
     }
 
     fn replace_data(
@@ -212,7 +212,7 @@ impl AdminService for NodeService {
 
     fn contents(
         &self,
-        wanted: ContentsWanted,
+        wanted: ContentsRequest,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Contents, RequestError>> {
         Box::pin(async move { self.node.router().contents(wanted, deadline).await })
@@ -221,7 +221,7 @@ impl AdminService for NodeService {
     fn restore(
         &self,
         above: Version,
-        records: Vec<Restored>,
+        records: Vec<RestoredRecord>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(async move { self.node.router().restore(above, records, deadline).await })
@@ -240,7 +240,7 @@ impl AdminService for NodeService {
             let info = self.node.info();
             let view = self.view();
             let report = self.node.own_report().await;
-            let reporting = Reporting {
+            let reporting = ReportingNode {
                 registration: &info.registration,
                 cluster: info.cluster,
                 stage: stage(&info, view.as_deref()),
@@ -252,10 +252,10 @@ impl AdminService for NodeService {
 
     fn init(
         &self,
-        founders: Vec<String>,
-        options: FoundingOptions,
-    ) -> BoxFuture<'_, Result<Founded, InitError>> {
-        Box::pin(async move { self.node.init(founders, options).await })
+        initial_nodes: Vec<String>,
+        options: BootstrapOptions,
+    ) -> BoxFuture<'_, Result<BootstrapSummary, InitError>> {
+        Box::pin(async move { self.node.init(initial_nodes, options).await })
     }
 
     fn transfer(
@@ -275,7 +275,7 @@ impl AdminService for NodeService {
             if members.iter().all(|member| member.node != node) {
                 return Err(TransferError::NotAnOwner { name: to, partition });
             }
-            Ok(self.node.router().transfer(partition, node, deadline).await?)
+            Ok(self.node.router().transfer_leadership(partition, node, deadline).await?)
         })
     }
 }
@@ -293,8 +293,8 @@ fn stage(info: &node::NodeInfo, view: Option<&View>) -> NodeStage {
         RegistrationState::Registered { epoch: _ } => NodeStage::Spare,
         RegistrationState::Waiting if info.cluster.is_none() => NodeStage::Uninitialised,
         RegistrationState::Waiting
-        | RegistrationState::Asking
+        | RegistrationState::Registering
         | RegistrationState::Departed { .. }
-        | RegistrationState::Refused(_) => NodeStage::Registering,
+        | RegistrationState::Rejected(_) => NodeStage::Registering,
     }
 }

@@ -17,7 +17,7 @@ const REPORT_AFTER: Duration = Duration::from_secs(2);
 const REPORT_EVERY_MAX: Duration = Duration::from_secs(30);
 
 /// Awaits a startup step, and logs at growing intervals that it is still running.
-pub(super) async fn reporting<T>(step: &str, work: impl Future<Output = T>) -> T {
+pub(super) async fn log_if_slow<T>(step: &str, work: impl Future<Output = T>) -> T {
     let (mut work, began, mut pause) = (pin!(work), Instant::now(), REPORT_AFTER);
     loop {
         if let Ok(done) = tokio::time::timeout(pause, &mut work).await {

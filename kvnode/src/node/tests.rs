@@ -1,16 +1,16 @@
 //! Tests of complete nodes in one process, with loopback sockets and real directories.
 
-mod copies;
 mod plans;
 mod reads;
+mod transfers;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvcore::decisions::bootstrap::FoundingStart;
-use kvcore::decisions::bootstrap::{FoundingOptions, InitError};
+use kvcore::decisions::bootstrap::BootstrapStart;
+use kvcore::decisions::bootstrap::{BootstrapOptions, InitError};
 use kvcore::group::GroupSummary;
 use kvcore::partition::{Command, Condition, WriteOutcome};
 use kvcore::{Faults, GroupId, Level, LogIndex, Settings};
@@ -22,21 +22,21 @@ use super::{Node, NodeConfig};
 use crate::control::registration::RegistrationState;
 use crate::router::{Consistency, RequestOptions};
 use crate::rpc::error::RequestError;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::clock;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Polls until `check` succeeds. On timeout, panics with the last error.
 async fn wait_for<T, E: std::fmt::Debug>(
     what: &str,
     mut check: impl AsyncFnMut() -> Result<T, E>,
 ) -> T {
-    let give_up = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match check().await {
             Ok(value) => return value,
-            Err(last) if Instant::now() >= give_up => panic!("{what}: {last:?}"),
+            Err(last) if Instant::now() >= deadline => panic!("{what}: {last:?}"),
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     }
@@ -70,8 +70,8 @@ fn config(name: &str, dir: &Path) -> NodeConfig {
     }
 }
 
-fn options() -> FoundingOptions {
-    FoundingOptions {
+fn options() -> BootstrapOptions {
+    BootstrapOptions {
         partition_bits: PartitionBits::new(4).unwrap(),
         replication_factor: ReplicationFactor::new(3).unwrap(),
         vnodes_per_node: 16,
@@ -108,10 +108,10 @@ async fn cluster_with(settings: &Settings, faults: Faults) -> Cluster {
         let config = NodeConfig { settings: settings.clone(), faults, ..config(name, dir.path()) };
         nodes.push(Node::start(config).await.unwrap());
     }
-    let founders = nodes.iter().map(address).collect();
-    let founded = nodes[0].init(founders, options()).await.unwrap();
-    assert_eq!(founded.start, FoundingStart::Fresh);
-    assert_eq!(founded.zones.len(), 3);
+    let initial_nodes = nodes.iter().map(address).collect();
+    let bootstrapped = nodes[0].init(initial_nodes, options()).await.unwrap();
+    assert_eq!(bootstrapped.start, BootstrapStart::Fresh);
+    assert_eq!(bootstrapped.zones.len(), 3);
     ready(&nodes.iter().collect::<Vec<_>>()).await;
     Cluster { dir, nodes }
 }
@@ -135,12 +135,12 @@ fn put(key: &str, value: &[u8]) -> Command {
 }
 
 async fn write(node: &Node, key: &str, value: &[u8]) -> WriteOutcome {
-    node.router().write(put(key, value), within(PATIENCE)).await.unwrap().value
+    node.router().write(put(key, value), within(TIMEOUT)).await.unwrap().value
 }
 
 async fn read(node: &Node, key: &str) -> Option<Bytes> {
     let key = Bytes::copy_from_slice(key.as_bytes());
-    let served = node.router().read(key, Consistency::Linearizable, within(PATIENCE)).await;
+    let served = node.router().read(key, Consistency::Linearizable, within(TIMEOUT)).await;
     served.unwrap().value.map(|record| record.value)
 }
 
@@ -167,7 +167,7 @@ async fn each_of_three_nodes_serves_what_the_others_wrote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_node_that_restarts_has_what_it_missed() {
+async fn a_restarted_node_catches_up() {
     let mut cluster = cluster_of_three(&Settings::default()).await;
     write(&cluster.nodes[0], "before", b"1").await;
     let stopped = cluster.nodes.pop().unwrap();
@@ -187,7 +187,7 @@ async fn a_node_that_restarts_has_what_it_missed() {
     wait_for("stale reads find everything", async || {
         for key in 0..50 {
             let name = Bytes::from(format!("missed-{key}"));
-            let options = RequestOptions { direct: true, ..within(PATIENCE) };
+            let options = RequestOptions { direct: true, ..within(TIMEOUT) };
             let served = restarted.router().read(name, Consistency::Stale, options).await;
             if !served.is_ok_and(|it| it.value.is_some() && it.staleness_ms.is_some()) {
                 return Err(key);
@@ -200,7 +200,7 @@ async fn a_node_that_restarts_has_what_it_missed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_restarted_node_that_hears_no_leader_cannot_say_how_old_its_data_is() {
+async fn a_restarted_node_without_a_leader_rejects_stale_reads() {
     let mut cluster = cluster_of_three(&Settings::default()).await;
     write(&cluster.nodes[0], "k", b"1").await;
     for node in cluster.nodes.drain(..) {
@@ -212,8 +212,8 @@ async fn a_restarted_node_that_hears_no_leader_cannot_say_how_old_its_data_is() 
         Consistency::Stale,
         within(Duration::from_millis(500)),
     );
-    let refused = stale.await.unwrap_err();
-    assert!(matches!(refused, RequestError::NoLeader { .. }), "{refused:?}");
+    let rejected = stale.await.unwrap_err();
+    assert!(matches!(rejected, RequestError::NoLeader { .. }), "{rejected:?}");
     alone.stop().await;
 }
 
@@ -224,7 +224,7 @@ async fn a_stopping_node_leaves_no_group_without_a_leader_for_long() {
         write(&cluster.nodes[0], &format!("k{key}"), b"1").await;
     }
     let leaving = cluster.nodes.remove(0);
-    wait_for("it leads some groups", async || match leaving.groups().load().led_here() {
+    wait_for("it leads some groups", async || match leaving.groups().load().leader_count() {
         0 => Err(0),
         _ => Ok(()),
     })
@@ -248,10 +248,10 @@ async fn a_stopping_node_leaves_no_group_without_a_leader_for_long() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn before_the_founding_every_request_is_refused() {
+async fn before_the_bootstrap_every_request_is_rejected() {
     let dir = TempDir::new().unwrap();
     let node = Node::start(config("n1", dir.path())).await.unwrap();
-    let written = node.router().write(put("k", b"v"), within(PATIENCE)).await;
+    let written = node.router().write(put("k", b"v"), within(TIMEOUT)).await;
     assert_eq!(written.unwrap_err(), RequestError::NotInitialised);
     assert_eq!(node.router().ready().unwrap_err(), ["the cluster is not initialised"]);
     assert_eq!(node.info().registration_state, RegistrationState::Waiting);
@@ -259,34 +259,34 @@ async fn before_the_founding_every_request_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_founding_is_resumed_and_never_made_twice() {
+async fn a_bootstrap_is_resumed_and_never_runs_twice() {
     let dir = TempDir::new().unwrap();
     let first = Node::start(config("n1", dir.path())).await.unwrap();
     let second = Node::start(config("n2", dir.path())).await.unwrap();
-    let stranger = Node::start(config("n3", dir.path())).await.unwrap();
-    let founders = vec![address(&first), address(&second)];
+    let outsider = Node::start(config("n3", dir.path())).await.unwrap();
+    let initial_nodes = vec![address(&first), address(&second)];
 
     // Nothing changes while an initial node does not respond.
     let absent = vec![address(&first), "127.0.0.1:1".to_owned()];
-    let refused = first.init(absent, options()).await.unwrap_err();
-    assert!(matches!(refused, InitError::Unreachable { .. }), "{refused}");
+    let rejected = first.init(absent, options()).await.unwrap_err();
+    assert!(matches!(rejected, InitError::Unreachable { .. }), "{rejected}");
     assert_eq!(first.info().cluster, None);
     let doubled = vec![address(&first), address(&first)];
-    let refused = first.init(doubled, options()).await.unwrap_err();
-    assert!(matches!(refused, InitError::SameNode { .. }), "{refused}");
+    let rejected = first.init(doubled, options()).await.unwrap_err();
+    assert!(matches!(rejected, InitError::SameNode { .. }), "{rejected}");
 
-    let founded = first.init(founders.clone(), options()).await.unwrap();
-    let again = second.init(founders, options()).await.unwrap();
-    assert_eq!(again.start, FoundingStart::Complete);
-    assert_eq!(again.cluster, founded.cluster);
+    let bootstrapped = first.init(initial_nodes.clone(), options()).await.unwrap();
+    let again = second.init(initial_nodes, options()).await.unwrap();
+    assert_eq!(again.start, BootstrapStart::Complete);
+    assert_eq!(again.cluster, bootstrapped.cluster);
 
-    let with_stranger = vec![address(&first), address(&stranger)];
-    let refused = first.init(with_stranger.clone(), options()).await.unwrap_err();
-    assert!(matches!(refused, InitError::Stranger { .. }), "{refused}");
-    let refused = stranger.init(with_stranger, options()).await.unwrap_err();
-    assert!(matches!(refused, InitError::NotAFounder { .. }), "{refused}");
-    assert_eq!(stranger.info().cluster, None);
-    stop_all([first, second, stranger]).await;
+    let with_outsider = vec![address(&first), address(&outsider)];
+    let rejected = first.init(with_outsider.clone(), options()).await.unwrap_err();
+    assert!(matches!(rejected, InitError::UnknownAddress { .. }), "{rejected}");
+    let rejected = outsider.init(with_outsider, options()).await.unwrap_err();
+    assert!(matches!(rejected, InitError::NotAnInitialNode { .. }), "{rejected}");
+    assert_eq!(outsider.info().cluster, None);
+    stop_all([first, second, outsider]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -311,7 +311,7 @@ async fn a_node_with_seeds_registers_as_a_spare_and_serves_by_forwarding() {
 
     // A bootstrap that lists the spare changes nothing, and does not require it to be added.
     let all = cluster.nodes.iter().chain([&spare]).map(address).collect();
-    assert_eq!(spare.init(all, options()).await.unwrap().start, FoundingStart::Complete);
+    assert_eq!(spare.init(all, options()).await.unwrap().start, BootstrapStart::Complete);
     let alone = spare.init(vec![address(&spare)], options()).await.unwrap_err();
     assert!(matches!(alone, InitError::AllJoined { .. }), "{alone}");
 
@@ -320,7 +320,7 @@ async fn a_node_with_seeds_registers_as_a_spare_and_serves_by_forwarding() {
     twin_config.data_dir = cluster.dir.path().join("twin");
     let twin = Node::start(twin_config).await.unwrap();
     wait_for("the twin is refused", async || match twin.info().registration_state {
-        RegistrationState::Refused(refusal) => Ok(refusal),
+        RegistrationState::Rejected(rejection) => Ok(rejection),
         other => Err(other),
     })
     .await;
@@ -331,7 +331,7 @@ async fn a_node_with_seeds_registers_as_a_spare_and_serves_by_forwarding() {
 async fn a_direct_request_names_the_leader_instead_of_forwarding() {
     let cluster = cluster_of_three(&Settings::default()).await;
     write(&cluster.nodes[0], "k", b"v").await;
-    let direct = RequestOptions { direct: true, deadline: Instant::now() + PATIENCE };
+    let direct = RequestOptions { direct: true, deadline: Instant::now() + TIMEOUT };
     let mut served = 0;
     for node in &cluster.nodes {
         match node.router().write(put("k", b"w"), direct).await {
@@ -347,7 +347,7 @@ async fn a_direct_request_names_the_leader_instead_of_forwarding() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_wiped_node_at_a_known_address_is_refused_and_named() {
+async fn a_wiped_node_at_a_known_address_is_rejected_and_named() {
     let mut cluster = cluster_of_three(&Settings::default()).await;
     let lost = cluster.nodes.pop().unwrap();
     let (lost_id, listen) = (lost.id(), lost.peer_address());
@@ -359,15 +359,15 @@ async fn a_wiped_node_at_a_known_address_is_refused_and_named() {
     let wiped = Node::start(wiped_config).await.unwrap();
     assert_ne!(wiped.id(), lost_id);
     wait_for("the others see that it is another node", async || {
-        let trouble = cluster.nodes[0].info().unreachable.get(&lost_id).cloned();
-        match trouble {
-            Some(trouble) if trouble.starts_with("a different node") => Ok(()),
+        let reason = cluster.nodes[0].info().unreachable.get(&lost_id).cloned();
+        match reason {
+            Some(reason) if reason.starts_with("a different node") => Ok(()),
             other => Err(other),
         }
     })
     .await;
     wait_for("its name is taken", async || match wiped.info().registration_state {
-        RegistrationState::Refused(_) => Ok(()),
+        RegistrationState::Rejected(_) => Ok(()),
         other => Err(other),
     })
     .await;
@@ -376,7 +376,7 @@ async fn a_wiped_node_at_a_known_address_is_refused_and_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_node_whose_log_is_gone_elsewhere_comes_back_by_snapshot() {
+async fn a_node_behind_the_truncated_log_catches_up_by_snapshot() {
     let settings = Settings {
         log_cache_bytes: 4 << 10,
         log_truncate_bytes: 16 << 10,
@@ -386,7 +386,7 @@ async fn a_node_whose_log_is_gone_elsewhere_comes_back_by_snapshot() {
     let mut cluster = cluster_of_three(&settings).await;
     let stopped = cluster.nodes.pop().unwrap();
     let listen = stopped.peer_address();
-    let had: BTreeMap<GroupId, LogIndex> =
+    let last_indexes: BTreeMap<GroupId, LogIndex> =
         stopped.fresh_summaries().await.iter().map(|it| (it.group, it.last)).collect();
     stopped.stop().await;
     let value = vec![7; 32 << 10];
@@ -398,8 +398,8 @@ async fn a_node_whose_log_is_gone_elsewhere_comes_back_by_snapshot() {
     wait_for("a log begins after what the stopped node has", async || {
         let summaries = cluster.nodes[0].fresh_summaries().await;
         let partitions = summaries.iter().filter(|summary| summary.group != GroupId::CLUSTER);
-        let is_gone = |it: &GroupSummary| it.first > had[&it.group].next();
-        if partitions.clone().any(is_gone) { Ok(()) } else { Err(partitions.count()) }
+        let is_truncated = |it: &GroupSummary| it.first > last_indexes[&it.group].next();
+        if partitions.clone().any(is_truncated) { Ok(()) } else { Err(partitions.count()) }
     })
     .await;
     let back = NodeConfig {
@@ -411,7 +411,7 @@ async fn a_node_whose_log_is_gone_elsewhere_comes_back_by_snapshot() {
     wait_for("the transfers are complete", async || {
         for key in 0..48 {
             let name = Bytes::from(format!("large-{key}"));
-            let options = RequestOptions { direct: true, ..within(PATIENCE) };
+            let options = RequestOptions { direct: true, ..within(TIMEOUT) };
             let served = back.router().read(name, Consistency::Stale, options).await;
             if served.is_ok_and(|it| it.value.is_some_and(|record| record.value == value)) {
                 continue;
@@ -429,17 +429,17 @@ async fn a_node_whose_log_is_gone_elsewhere_comes_back_by_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_founder_that_was_missed_is_made_one_later() {
+async fn a_resumed_bootstrap_adds_the_initial_node_that_was_missed() {
     let dir = TempDir::new().unwrap();
     let mut nodes = Vec::new();
     for name in ["n1", "n2", "n3"] {
         nodes.push(Node::start(config(name, dir.path())).await.unwrap());
     }
     // A bootstrap is interrupted before it reaches the last node. The others continue without that node.
-    let founders: Vec<_> = nodes.iter().map(|node| node.info().registration).collect();
-    let founding = kvcore::cluster::found(&kvcore::cluster::Founding {
+    let initial_nodes: Vec<_> = nodes.iter().map(|node| node.info().registration).collect();
+    let initial_state = kvcore::cluster::bootstrap_state(&kvcore::cluster::BootstrapSpec {
         cluster: kvcore::ClusterId(77),
-        founders,
+        initial_nodes,
         partition_bits: options().partition_bits,
         replication_factor: options().replication_factor,
         vnodes_per_node: 16,
@@ -449,10 +449,10 @@ async fn a_founder_that_was_missed_is_made_one_later() {
     })
     .unwrap();
     for node in &nodes[..2] {
-        let request = PeerRequest::AcceptFounding(Box::new(founding.clone()));
-        let deadline = Instant::now() + PATIENCE;
+        let request = PeerRequest::AcceptBootstrap(Box::new(initial_state.clone()));
+        let deadline = Instant::now() + TIMEOUT;
         let accepted = nodes[2].peers.call_address(&address(node), request, deadline).await;
-        assert_eq!(accepted.unwrap().1, PeerAnswer::FoundingAccepted);
+        assert_eq!(accepted.unwrap().1, PeerResponse::BootstrapAccepted);
     }
     write(&nodes[0], "early", b"1").await;
     wait_for("the cluster notes that the third is down", async || {
@@ -462,13 +462,13 @@ async fn a_founder_that_was_missed_is_made_one_later() {
     })
     .await;
 
-    let founded = nodes[2].init(nodes.iter().map(address).collect(), options()).await.unwrap();
-    assert_eq!(founded.start, FoundingStart::Resumed);
-    assert_eq!(founded.cluster, founding.cluster);
+    let bootstrapped = nodes[2].init(nodes.iter().map(address).collect(), options()).await.unwrap();
+    assert_eq!(bootstrapped.start, BootstrapStart::Resumed);
+    assert_eq!(bootstrapped.cluster, initial_state.cluster);
     ready(&nodes.iter().collect::<Vec<_>>()).await;
     assert_eq!(read(&nodes[2], "early").await.as_deref(), Some(&b"1"[..]));
     wait_for("the third has what it missed", async || {
-        let options = within(PATIENCE);
+        let options = within(TIMEOUT);
         let key = Bytes::from_static(b"early");
         nodes[2].router().read(key, Consistency::Stale, options).await.unwrap().value.ok_or(())
     })
@@ -477,16 +477,16 @@ async fn a_founder_that_was_missed_is_made_one_later() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_founder_that_stopped_before_its_replicas_were_made_makes_them_at_the_next_start() {
+async fn an_initial_node_that_stopped_after_accepting_creates_its_replicas_on_restart() {
     let dir = TempDir::new().unwrap();
     let own_config = config("n1", dir.path());
     let first = Node::start(own_config.clone()).await.unwrap();
     let registration = first.info().registration;
     let listen = first.peer_address();
     first.stop().await;
-    let founding = kvcore::cluster::found(&kvcore::cluster::Founding {
+    let initial_state = kvcore::cluster::bootstrap_state(&kvcore::cluster::BootstrapSpec {
         cluster: kvcore::ClusterId(78),
-        founders: vec![registration],
+        initial_nodes: vec![registration],
         partition_bits: options().partition_bits,
         replication_factor: options().replication_factor,
         vnodes_per_node: 16,
@@ -498,7 +498,7 @@ async fn a_founder_that_stopped_before_its_replicas_were_made_makes_them_at_the_
     // Simulate a stop immediately after the node accepted the state.
     let (database, _, _) =
         storage::Database::open(&own_config.data_dir, own_config.storage.clone()).unwrap();
-    database.accept_cluster(founding.cluster, &std::sync::Arc::new(founding)).unwrap();
+    database.accept_cluster(initial_state.cluster, &std::sync::Arc::new(initial_state)).unwrap();
     drop(database);
 
     let again = Node::start(NodeConfig { peer_listen: listen, ..own_config }).await.unwrap();

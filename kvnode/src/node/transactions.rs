@@ -2,18 +2,18 @@
 
 use futures_util::future::BoxFuture;
 use kvredis::Reply;
+use kvredis::multi_key::KeysRead;
 use kvredis::script::{Script, ScriptId};
-use kvredis::several::KeysRead;
 use kvredis::transaction::{Transaction, Verdict};
 
 use super::Node;
-use crate::rate_limits::Use;
+use crate::rate_limits::Access;
 use crate::router::RequestOptions;
 use crate::rpc::error::RequestError;
 use crate::service::TransactionService;
 
 impl TransactionService for Node {
-    fn admit(&self, uses: &[(&[u8], Use)]) -> Result<(), RequestError> {
+    fn admit(&self, uses: &[(&[u8], Access)]) -> Result<(), RequestError> {
         Ok(self.limiter().admit(uses.iter().copied())?)
     }
 
@@ -31,7 +31,7 @@ impl TransactionService for Node {
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Option<Vec<Reply>>, RequestError>> {
         Box::pin(async move {
-            self.limiter().admit(read.keys.iter().map(|key| (&key[..], Use::Read)))?;
+            self.limiter().admit(read.keys.iter().map(|key| (&key[..], Access::Read)))?;
             self.router().read_keys(read, options).await
         })
     }

@@ -29,18 +29,18 @@ pub struct History(BTreeMap<StepNumber, Totals>);
 
 /// Recent traffic of the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Lately {
+pub struct RecentTraffic {
     /// The steps of the last 15 minutes, newest last. A step that no node reported is `None`.
     pub steps: Vec<Option<Totals>>,
     /// Nodes that did not respond.
-    pub silent: Vec<NodeId>,
+    pub unresponsive: Vec<NodeId>,
 }
 
 /// This node's history and the histories that peers have reported. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Traffic {
     own: Arc<Mutex<History>>,
-    told: Arc<Mutex<BTreeMap<NodeId, History>>>,
+    reported: Arc<Mutex<BTreeMap<NodeId, History>>>,
 }
 
 impl History {
@@ -51,7 +51,7 @@ impl History {
     }
 
     /// Adds steps, then drops the steps that are too old or in the future.
-    fn learn(&mut self, steps: impl IntoIterator<Item = (StepNumber, Totals)>, now: StepNumber) {
+    fn merge(&mut self, steps: impl IntoIterator<Item = (StepNumber, Totals)>, now: StepNumber) {
         self.0.extend(steps);
         self.0.retain(|step, _| *step <= now && *step + STEPS_MAX >= now);
     }
@@ -59,24 +59,24 @@ impl History {
 
 impl Traffic {
     /// Records each step's traffic when the step ends. Runs forever.
-    pub async fn keep(self, metrics: Arc<Metrics>) {
-        let mut begun: Option<(StepNumber, Totals)> = None;
+    pub async fn run(self, metrics: Arc<Metrics>) {
+        let mut started: Option<(StepNumber, Totals)> = None;
         loop {
             // Skip the first, partial step.
             let into = clock::wall_ms() % STEP_MS;
             tokio::time::sleep(Duration::from_millis(STEP_MS - into)).await;
             let now = step_at(clock::wall_ms());
-            if begun.is_some_and(|(step, _)| step == now) {
+            if started.is_some_and(|(step, _)| step == now) {
                 continue;
             }
             let totals = metrics.totals();
             // If the process was paused or the clock was set, the requests cannot be attributed to a step.
-            if let Some((step, before)) = begun
+            if let Some((step, before)) = started
                 && step + 1 == now
             {
-                lock(&self.own).learn([(step, totals.since(&before))], now);
+                lock(&self.own).merge([(step, totals.since(&before))], now);
             }
-            begun = Some((now, totals));
+            started = Some((now, totals));
         }
     }
 
@@ -88,28 +88,28 @@ impl Traffic {
     }
 
     /// Returns the last step that `node` has reported, or 0.
-    pub(crate) fn known_of(&self, node: NodeId) -> StepNumber {
-        let told = lock(&self.told);
-        told.get(&node).and_then(|history| history.0.keys().next_back()).copied().unwrap_or(0)
+    pub(crate) fn last_step_of(&self, node: NodeId) -> StepNumber {
+        let reported = lock(&self.reported);
+        reported.get(&node).and_then(|history| history.0.keys().next_back()).copied().unwrap_or(0)
     }
 
     /// Stores a peer's history, which is kept even if the peer dies.
-    pub(crate) fn learn(&self, node: NodeId, history: History) {
+    pub(crate) fn record_peer(&self, node: NodeId, history: History) {
         let now = step_at(clock::wall_ms());
-        lock(&self.told).entry(node).or_default().learn(history.0, now);
+        lock(&self.reported).entry(node).or_default().merge(history.0, now);
     }
 
     /// Sums the histories of all nodes, per step.
-    pub(crate) fn add_up(&self, now_ms: u64) -> Vec<Option<Totals>> {
+    pub(crate) fn aggregate(&self, now_ms: u64) -> Vec<Option<Totals>> {
         let end = step_at(now_ms.saturating_sub(SETTLED_AFTER_MS));
-        let mut told = lock(&self.told);
-        told.retain(|_, history| {
-            history.learn([], step_at(now_ms));
+        let mut reported = lock(&self.reported);
+        reported.retain(|_, history| {
+            history.merge([], step_at(now_ms));
             !history.0.is_empty()
         });
         let own = lock(&self.own);
         let sum = |step: StepNumber| {
-            let steps = told.values().chain([&*own]).filter_map(|history| history.0.get(&step));
+            let steps = reported.values().chain([&*own]).filter_map(|history| history.0.get(&step));
             steps.copied().reduce(|mut sum, more| {
                 sum.add(&more);
                 sum
@@ -131,42 +131,42 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 mod tests {
     use super::*;
 
-    fn answered(failed: u64) -> Totals {
+    fn totals(failed: u64) -> Totals {
         Totals { failed, ..Totals::default() }
     }
 
     #[test]
-    fn steps_of_all_nodes_are_added_up_also_of_one_that_has_died() {
+    fn steps_of_all_nodes_are_summed_including_dead_nodes() {
         let (traffic, now) = (Traffic::default(), step_at(clock::wall_ms()));
         let other = NodeId::from_u128(2);
-        lock(&traffic.own).learn([(now - 3, answered(1)), (now - 2, answered(2))], now);
-        traffic.learn(other, History([(now - 2, answered(40))].into()));
-        assert_eq!(traffic.known_of(other), now - 2);
-        let steps = traffic.add_up(now * STEP_MS + SETTLED_AFTER_MS);
+        lock(&traffic.own).merge([(now - 3, totals(1)), (now - 2, totals(2))], now);
+        traffic.record_peer(other, History([(now - 2, totals(40))].into()));
+        assert_eq!(traffic.last_step_of(other), now - 2);
+        let steps = traffic.aggregate(now * STEP_MS + SETTLED_AFTER_MS);
         assert_eq!(steps.len() as u64, STEPS_MAX);
-        assert_eq!(steps[87..], [Some(answered(1)), Some(answered(42)), None]);
+        assert_eq!(steps[87..], [Some(totals(1)), Some(totals(42)), None]);
         // Old steps are dropped.
-        let steps = traffic.add_up((now + 100) * STEP_MS);
-        assert!(steps.iter().all(Option::is_none) && lock(&traffic.told).is_empty());
+        let steps = traffic.aggregate((now + 100) * STEP_MS);
+        assert!(steps.iter().all(Option::is_none) && lock(&traffic.reported).is_empty());
     }
 
     #[test]
-    fn nobody_fills_the_memory_of_another_or_tells_the_future() {
+    fn a_peer_history_is_bounded_and_has_no_future_steps() {
         let (traffic, now) = (Traffic::default(), step_at(clock::wall_ms()));
         let node = NodeId::from_u128(2);
-        traffic.learn(
+        traffic.record_peer(
             node,
-            History((0..now + 5).rev().take(1000).map(|it| (it, answered(1))).collect()),
+            History((0..now + 5).rev().take(1000).map(|it| (it, totals(1))).collect()),
         );
-        assert!(lock(&traffic.told)[&node].0.len() as u64 <= STEPS_MAX + 1);
-        assert!(traffic.known_of(node) <= step_at(clock::wall_ms()));
+        assert!(lock(&traffic.reported)[&node].0.len() as u64 <= STEPS_MAX + 1);
+        assert!(traffic.last_step_of(node) <= step_at(clock::wall_ms()));
     }
 
     #[test]
-    fn only_what_is_new_is_told() {
+    fn only_new_steps_are_reported() {
         let (traffic, now) = (Traffic::default(), step_at(clock::wall_ms()));
-        lock(&traffic.own).learn([(now - 2, answered(1)), (now - 1, answered(2))], now);
-        assert_eq!(traffic.own_after(now - 2), History([(now - 1, answered(2))].into()));
+        lock(&traffic.own).merge([(now - 2, totals(1)), (now - 1, totals(2))], now);
+        assert_eq!(traffic.own_after(now - 2), History([(now - 1, totals(2))].into()));
         assert_eq!(traffic.own_after(u64::MAX), History::default());
     }
 }

@@ -12,7 +12,7 @@ use storage::{OpenError, StoppedStore, chain, with_original_paths};
 
 use super::choose::{Choice, History};
 use super::write::Writer;
-use super::{Error, say, warn, write};
+use super::{Error, print_line, warn, write};
 use crate::runtime::clock;
 
 /// Write a backup from the data directories of stopped nodes
@@ -37,7 +37,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<(), Error> {
-    let not_written = |error| Error::Write(args.to.clone(), error);
+    let write_error = |error| Error::Write(args.to.clone(), error);
     write::check_target(&args.to, &args.directories)?;
     let stores = open(&args.directories)?;
     let history = History::choose(&stores, args.history_of.as_deref())?;
@@ -45,13 +45,13 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
         history.cluster.bits.partitions().map(|it| (it, history.replica_of(it))).collect();
 
     let mut manifest = Manifest::new(history.cluster.id.to_string(), clock::wall_ms());
-    let is_whole = |choice: &Option<Choice<'_>>| choice.as_ref().is_some_and(|it| it.is_readable);
+    let is_intact = |choice: &Option<Choice<'_>>| choice.as_ref().is_some_and(|it| it.is_readable);
     manifest.missing_partitions =
-        choices.iter().filter(|(_, it)| !is_whole(it)).map(|(it, _)| it.get()).collect();
+        choices.iter().filter(|(_, it)| !is_intact(it)).map(|(it, _)| it.get()).collect();
     let (missing, is_partial) =
         (list(&manifest.missing_partitions), !manifest.missing_partitions.is_empty());
     if choices.iter().all(|(_, choice)| choice.is_none()) {
-        return Err(Error::Nothing);
+        return Err(Error::NoData);
     }
     if is_partial && !args.partial {
         return Err(Error::Missing(missing));
@@ -69,10 +69,10 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
         ));
     }
 
-    let mut writer = Writer::create(&args.to).map_err(not_written)?;
+    let mut writer = Writer::create(&args.to).map_err(write_error)?;
     for (partition, choice) in choices {
         let Some(Choice { replay, may_be_old, is_readable }) = choice else { continue };
-        let take = |item: Item| {
+        let emit = |item: Item| {
             if is_marker(item.key()) {
                 warn("a restore or mirror was still filling this cluster, so keys may be missing");
                 return Ok(());
@@ -80,15 +80,15 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
             writer.push(item)
         };
         if !is_readable {
-            replay.salvage(take).map_err(not_written)?;
-        } else if let Err(damage) = replay.items(take).map_err(not_written)? {
-            return Err(not_written(io::Error::other(format!(
+            replay.salvage(emit).map_err(write_error)?;
+        } else if let Err(damage) = replay.items(emit).map_err(write_error)? {
+            return Err(write_error(io::Error::other(format!(
                 "partition {partition} is damaged {damage}"
             ))));
         }
         // With a different key hash, a partition's keys do not form one range of ring positions.
         if history.cluster.has_current_hash {
-            writer.write_sorted().map_err(not_written)?;
+            writer.write_sorted().map_err(write_error)?;
         }
         let (version, clock_ms) = (replay.state.version.get(), replay.state.wall_ms());
         manifest.version = manifest.version.max(version);
@@ -103,7 +103,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
             may_be_old,
         });
     }
-    let name = writer.finish(&mut manifest).map_err(not_written)?;
+    let name = writer.finish(&mut manifest).map_err(write_error)?;
 
     let old: Vec<u32> =
         manifest.partitions.iter().filter(|it| it.may_be_old).map(|it| it.partition).collect();
@@ -120,7 +120,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
     if is_partial {
         warn(&format!("keys are missing from {missing}"));
     }
-    say(&format!("backup       {name}\nrecords      {}", manifest.content.records));
+    print_line(&format!("backup       {name}\nrecords      {}", manifest.content.records));
     Ok(())
 }
 
@@ -128,7 +128,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
 fn open(directories: &[PathBuf]) -> Result<Vec<StoppedStore>, Error> {
     let mut stores: Vec<StoppedStore> = Vec::new();
     for directory in directories {
-        match StoppedStore::look_at(directory) {
+        match StoppedStore::probe(directory) {
             (false, _) => return Err(Error::NotADataDirectory(directory.clone())),
             (true, false) => {
                 warn(&format!(

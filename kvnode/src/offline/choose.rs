@@ -7,7 +7,7 @@ use std::{fmt, fs, ptr};
 
 use kvapi::moment::utc;
 use kvcore::cluster::{Recovery, history_of, is_part_of};
-use kvcore::outline::differ_at;
+use kvcore::log_summary::differ_at;
 use placement::PartitionId;
 use storage::{StoppedCluster, StoppedStore};
 
@@ -76,7 +76,7 @@ impl<'a> History<'a> {
     /// Chooses the history of the directory `named`. Without `named`, all directories must have the same history.
     pub fn choose(stores: &'a [StoppedStore], named: Option<&Path>) -> Result<Self, Error> {
         let mut members: Vec<_> = stores.iter().filter_map(Member::of).collect();
-        let first = *members.first().ok_or(Error::Nothing)?;
+        let first = *members.first().ok_or(Error::NoData)?;
         let is_same = |it: &Member<'_>| {
             it.cluster.id == first.cluster.id && it.recoveries == first.recoveries
         };
@@ -95,7 +95,7 @@ impl<'a> History<'a> {
             None if members.iter().all(is_same) => first,
             None => {
                 members.iter().for_each(|member| warn(&member.describe()));
-                return Err(Error::Histories);
+                return Err(Error::DivergentHistories);
             }
         };
         members.retain(|member| {
@@ -122,9 +122,9 @@ impl<'a> History<'a> {
             (None, _) => Ok(history),
             (Some(conflict), None) => {
                 warn(&conflict.to_string());
-                Err(Error::Histories)
+                Err(Error::DivergentHistories)
             }
-            (Some(conflict), Some(_)) => Err(Error::Undecided(conflict.to_string())),
+            (Some(conflict), Some(_)) => Err(Error::AmbiguousHistory(conflict.to_string())),
         }
     }
 
@@ -133,7 +133,8 @@ impl<'a> History<'a> {
         let mut found = Vec::new();
         for partition in self.cluster.bits.partitions() {
             for one in self.holders(partition) {
-                let others = self.holders(partition).filter(|other| differ(one, other, partition));
+                let others =
+                    self.holders(partition).filter(|other| have_diverged(one, other, partition));
                 found.extend(others.map(|other| Conflict { one, other, partition }));
             }
         }
@@ -152,8 +153,10 @@ impl<'a> History<'a> {
     /// Returns the most advanced replica that is fully readable, or else the most advanced replica.
     pub fn replica_of(&self, partition: PartitionId) -> Option<Choice<'a>> {
         let replays = self.holders(partition).filter_map(|store| Replay::of(store, partition));
-        let mut replays: Vec<_> = replays.filter(|it| it.remnant().rank().is_some()).collect();
-        replays.sort_by_key(|replay| Reverse((replay.remnant().rank(), replay.is_intact)));
+        let mut replays: Vec<_> =
+            replays.filter(|it| it.surviving_replica().rank().is_some()).collect();
+        replays
+            .sort_by_key(|replay| Reverse((replay.surviving_replica().rank(), replay.is_intact)));
         // A replica with a corrupt log may claim entries whose writes it has lost. Prefer intact replicas if they form a majority.
         if replays.iter().find(|it| it.is_intact).is_some_and(|it| has_majority(it, replays.iter()))
         {
@@ -184,13 +187,13 @@ impl<'a> History<'a> {
 }
 
 /// Whether the replicas in two directories have applied different writes, as after a restore from disk snapshots.
-fn differ(one: &StoppedStore, other: &StoppedStore, partition: PartitionId) -> bool {
+fn have_diverged(one: &StoppedStore, other: &StoppedStore, partition: PartitionId) -> bool {
     let replicas = one.replicas.get(&partition).zip(other.replicas.get(&partition));
     replicas.is_some_and(|((one, one_progress), (other, other_progress))| {
         let applied = one_progress.applied.index.min(other_progress.applied.index);
         applied.get() > 0
             && (one.is_set_aside != other.is_set_aside
-                || differ_at(&one.tenures, &other.tenures, applied))
+                || differ_at(&one.term_ranges, &other.term_ranges, applied))
     })
 }
 

@@ -28,28 +28,28 @@ pub(crate) enum Error {
     #[error("cannot change data directory {}", .0.display())]
     Change(PathBuf, #[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("none of the directories holds readable data of a cluster")]
-    Nothing,
+    NoData,
     #[error("keys are missing from {0}: add directories, or pass --partial to back up the rest")]
     Missing(String),
     #[error("the directories have different histories: choose one with --history-of DATA_DIR")]
-    Histories,
+    DivergentHistories,
     #[error(
         "{0}, and --history-of does not decide between them: pass only the directories of one history"
     )]
-    Undecided(String),
+    AmbiguousHistory(String),
 }
 
 /// Runs the offline command named by the first argument. Returns `None` if there is no such command.
 pub(crate) fn run(arguments: &[OsString]) -> Option<Result<(), Error>> {
     Some(match arguments.first()?.to_str()? {
-        "backup" => parse_and(arguments, backup::run),
-        "new-cluster-id" => parse_and(arguments, new_cluster_id::run),
-        "unfence" => parse_and(arguments, unfence::run),
+        "backup" => parse_and_run(arguments, backup::run),
+        "new-cluster-id" => parse_and_run(arguments, new_cluster_id::run),
+        "unfence" => parse_and_run(arguments, unfence::run),
         _ => return None,
     })
 }
 
-fn parse_and<A: Parser>(
+fn parse_and_run<A: Parser>(
     arguments: &[OsString],
     run: fn(&A) -> Result<(), Error>,
 ) -> Result<(), Error> {
@@ -67,19 +67,19 @@ fn parse_and<A: Parser>(
 
 /// Checks that `directory` is a data directory and locks it.
 fn lock(directory: &Path) -> Result<std::fs::File, Error> {
-    match StoppedStore::look_at(directory) {
+    match StoppedStore::probe(directory) {
         (false, _) => Err(Error::NotADataDirectory(directory.to_owned())),
         (true, _) => storage::lock_directory(directory).map_err(Error::Open),
     }
 }
 
-fn not_changed<E: std::error::Error + Send + Sync + 'static>(
+fn change_error<E: std::error::Error + Send + Sync + 'static>(
     directory: &Path,
 ) -> impl Fn(E) -> Error {
     move |error| Error::Change(directory.to_owned(), Box::new(error))
 }
 
-fn say(text: &str) {
+fn print_line(text: &str) {
     // The command has succeeded even if this output cannot be written.
     let _ = writeln!(io::stdout(), "{text}");
 }

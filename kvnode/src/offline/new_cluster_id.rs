@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use clap::Parser;
 use kvcore::ClusterId;
 use kvcore::cluster::Registration;
-use storage::{Database, Note, StoppedStore, StorageSettings};
+use storage::{Database, SidecarFile, StoppedStore, StorageSettings};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Error, lock, not_changed, say};
+use super::{Error, change_error, lock, print_line};
 use crate::identity::admission::{Starts, read_note};
 use crate::transport::FORGOTTEN_DOMAIN;
 
@@ -41,10 +41,10 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
     for directory in &args.directories {
         drop(lock(directory)?);
         let cluster = StoppedStore::open(directory).map_err(Error::Open)?.cluster;
-        let none = || Error::Usage(format!("{} belongs to no cluster", directory.display()));
-        let cluster = cluster.ok_or_else(none)?.id;
+        let no_cluster = || Error::Usage(format!("{} belongs to no cluster", directory.display()));
+        let cluster = cluster.ok_or_else(no_cluster)?.id;
         if cluster == id {
-            say(&format!("{} has this ID already, and is not changed", directory.display()));
+            print_line(&format!("{} has this ID already, and is not changed", directory.display()));
         } else {
             clusters.insert(cluster);
             to_change.push(directory);
@@ -55,12 +55,12 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
             "the directories belong to different clusters, {one} and {other}. If they are copies of one cluster, run the command on one directory at a time, with the same --id"
         )));
     }
-    say(&format!("cluster      {id}"));
+    print_line(&format!("cluster      {id}"));
     for directory in to_change {
         change(directory, id)?;
-        say(&format!("changed      {}", directory.display()));
+        print_line(&format!("changed      {}", directory.display()));
     }
-    say(&format!(
+    print_line(&format!(
         "For the other nodes' directories, run `kvnode new-cluster-id --id {id} DATA_DIR`."
     ));
     Ok(())
@@ -69,12 +69,18 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
 fn change(directory: &Path, id: ClusterId) -> Result<(), Error> {
     let (database, boot, _) =
         Database::open(directory, StorageSettings::default()).map_err(Error::Open)?;
-    let failed = not_changed(directory);
+    let change_failed = change_error(directory);
     // Update the notes first, because a second run skips a directory that has the new ID. With its record of starts cleared, a directory that still has the old ID is rejected by its old peers.
-    let Starts { decisions, .. } = read_note(Note::Starts, directory).map_err(&failed)?;
-    Note::Starts.write(directory, &Starts { decisions, ..Starts::default() }).map_err(&failed)?;
-    Note::Peers.remove(directory).and_then(|()| Note::Fenced.remove(directory)).map_err(&failed)?;
-    database.change_cluster(&boot, id, forget_addresses).map_err(not_changed(directory))
+    let Starts { decisions, .. } =
+        read_note(SidecarFile::Starts, directory).map_err(&change_failed)?;
+    SidecarFile::Starts
+        .write(directory, &Starts { decisions, ..Starts::default() })
+        .map_err(&change_failed)?;
+    SidecarFile::Peers
+        .remove(directory)
+        .and_then(|()| SidecarFile::Fenced.remove(directory))
+        .map_err(&change_failed)?;
+    database.change_cluster(&boot, id, forget_addresses).map_err(change_error(directory))
 }
 
 fn forget_addresses(registration: &mut Registration) {

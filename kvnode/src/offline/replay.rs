@@ -6,8 +6,8 @@ use std::ops::ControlFlow;
 
 use backup::{Content, Item};
 use bytes::Bytes;
-use kvcore::cluster::Remnant;
-use kvcore::partition::system::Memory;
+use kvcore::cluster::SurvivingReplica;
+use kvcore::partition::system::IdempotencyRecord;
 use kvcore::partition::{self, EntryPayload, PartitionState, Record, RecordHead, Records};
 use kvcore::storage::ReplicaRecord;
 use kvcore::{Generation, LogIndex, LogPosition, Term};
@@ -63,10 +63,10 @@ impl<'a> Replay<'a> {
         }
     }
 
-    pub fn remnant(&self) -> Remnant {
+    pub fn surviving_replica(&self) -> SurvivingReplica {
         let (replica, last) = (self.record.replica, self.last);
         let applied = self.store.replicas[&self.partition].1.applied.index;
-        Remnant {
+        SurvivingReplica {
             is_set_aside: self.record.is_set_aside,
             replica,
             applied,
@@ -78,12 +78,12 @@ impl<'a> Replay<'a> {
     /// Calls `emit` for every live record. The outer error comes from `emit`. The inner error names the key after which the stored records cannot be read, and the reason.
     pub fn items(
         &self,
-        mut take: impl FnMut(Item) -> io::Result<()>,
+        mut emit: impl FnMut(Item) -> io::Result<()>,
     ) -> io::Result<Result<(), String>> {
-        self.changed_items(&mut take)?;
+        self.changed_items(&mut emit)?;
         let mut last = Vec::new();
         let read = self.store.rows(self.partition, self.record.generation, |key, row| {
-            match self.stored_item(key, Bytes::copy_from_slice(row)).map(|item| item.map(&mut take))
+            match self.stored_item(key, Bytes::copy_from_slice(row)).map(|item| item.map(&mut emit))
             {
                 Ok(None | Some(Ok(()))) => key.clone_into(&mut last),
                 Ok(Some(Err(error))) => return ControlFlow::Break(Err(error)),
@@ -96,12 +96,12 @@ impl<'a> Replay<'a> {
             Ok(ControlFlow::Break(reason)) => reason?,
             Err(error) => self.store.describe(&error),
         };
-        Ok(Err(format!("{}: {reason}", place_after(&last))))
+        Ok(Err(format!("{}: {reason}", describe_position(&last))))
     }
 
     /// Calls `emit` for every readable live record, with one lookup per key, and warns about the skipped keys.
-    pub fn salvage(&self, mut take: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
-        self.changed_items(&mut take)?;
+    pub fn salvage(&self, mut emit: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
+        self.changed_items(&mut emit)?;
         let (partition, generation, mut last) =
             (self.partition, self.record.generation, Vec::new());
         let is_complete = self.store.keys(partition, generation, |key| {
@@ -114,19 +114,22 @@ impl<'a> Replay<'a> {
                     key.escape_ascii()
                 ));
             }
-            item.flatten().map_or(Ok(()), &mut take)
+            item.flatten().map_or(Ok(()), &mut emit)
         })?;
         if !is_complete {
-            warn(&format!("the keys of partition {partition} are missing {}", place_after(&last)));
+            warn(&format!(
+                "the keys of partition {partition} are missing {}",
+                describe_position(&last)
+            ));
         }
         Ok(())
     }
 
-    fn changed_items(&self, take: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
+    fn changed_items(&self, emit: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
         let item = |(key, row): (&Bytes, &Option<Bytes>)| {
             self.item(key, row.clone()?).expect("it was encoded here")
         };
-        self.records.iter().filter_map(item).try_for_each(take)
+        self.records.iter().filter_map(item).try_for_each(emit)
     }
 
     /// Like [`Replay::item`], but also returns `None` if the log has replaced the row.
@@ -137,7 +140,7 @@ impl<'a> Replay<'a> {
     /// Converts a row to a backup item. Returns `None` if the record has expired.
     fn item(&self, key: &[u8], row: Bytes) -> Result<Option<Item>, String> {
         let record = Record::decode(row).map_err(|error| error.to_string())?;
-        let record = self.state.offset.show(record);
+        let record = self.state.offset.record_to_wall(record);
         let Record { value, content_type, expires_at_ms, .. } = &record;
         let content =
             Content { value, content_type: content_type.as_deref(), expires_at_ms: *expires_at_ms };
@@ -149,7 +152,7 @@ impl<'a> Replay<'a> {
             let payload =
                 EntryPayload::decode_shared(&entry.data).map_err(|error| error.to_string())?;
             let mut state = self.state;
-            state.take_stamp(payload.stamp());
+            state.apply_entry_time(payload.entry_time());
             for command in payload.commands {
                 partition::apply(&mut state, self, command)?;
             }
@@ -176,7 +179,7 @@ impl<'a> Replay<'a> {
 }
 
 /// Describes where reading stopped, given the last key that was read. Keys are never empty, so an empty `last` means that no key was read.
-fn place_after(last: &[u8]) -> String {
+fn describe_position(last: &[u8]) -> String {
     match last.is_empty() {
         true => "from its first key".to_owned(),
         false => format!("after the key \"{}\"", last.escape_ascii()),
@@ -203,9 +206,9 @@ impl Records for Replay<'_> {
         self.records.insert(key, None);
     }
 
-    fn memory(&self, row: &[u8]) -> Result<Option<Memory>, String> {
+    fn idempotency_record(&self, row: &[u8]) -> Result<Option<IdempotencyRecord>, String> {
         let row = self.row(&self.system, self.record.generation.system(), row)?;
-        row.as_deref().map(Memory::decode).transpose().map_err(|error| error.to_string())
+        row.as_deref().map(IdempotencyRecord::decode).transpose().map_err(|error| error.to_string())
     }
 
     fn put_system(&mut self, row: Bytes, value: Bytes) {

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use clap::Parser;
 use kvcore::identity::{Fence, IdentityConflict};
-use storage::Note;
+use storage::SidecarFile;
 
-use super::{Error, lock, not_changed, say};
+use super::{Error, change_error, lock, print_line};
 use crate::identity::admission::{Fenced, Starts, read_note};
 use crate::runtime::clock;
 
@@ -30,12 +30,12 @@ pub(super) struct Args {
 
 pub(super) fn run(Args { directory, discard, yes }: &Args) -> Result<(), Error> {
     let _lock = lock(directory)?;
-    let failed = not_changed(directory);
-    let Some(Fenced { fence, reason }) = Fenced::read(directory).map_err(&failed)? else {
-        say(&format!("{} is not fenced", directory.display()));
+    let change_failed = change_error(directory);
+    let Some(Fenced { fence, reason }) = Fenced::read(directory).map_err(&change_failed)? else {
+        print_line(&format!("{} is not fenced", directory.display()));
         return Ok(());
     };
-    let mut starts: Starts = read_note(Note::Starts, directory).map_err(&failed)?;
+    let mut starts: Starts = read_note(SidecarFile::Starts, directory).map_err(&change_failed)?;
     let usage = |advice: &str| Err(Error::Usage(format!("{reason}. {advice}")));
     if *discard && !starts.decisions.discard(&fence) {
         return usage("--discard applies only to replicas that a recovery did not include");
@@ -51,20 +51,20 @@ pub(super) fn run(Args { directory, discard, yes }: &Args) -> Result<(), Error> 
             "This directory becomes the node, and every other copy of it is rejected. Stop any copy that still runs. \
              Writes that the node acknowledged from another copy may be lost."
         }
-        Fence::Barred { .. } | Fence::LeftOut { .. } | Fence::Rival { .. } => {
+        Fence::Evicted { .. } | Fence::LeftOut { .. } | Fence::Rival { .. } => {
             "The cluster continues with this node's history. Nodes with the other history stop and keep their data, and \
              their writes are no longer served."
         }
     };
-    say(&format!("{reason}.\n{consequence}"));
+    print_line(&format!("{reason}.\n{consequence}"));
     if !yes {
         return Err(Error::Usage("nothing was changed: pass --yes to continue".to_owned()));
     }
-    Note::Starts.write(directory, &starts).map_err(&failed)?;
-    if matches!(fence, Fence::Rejected { why: IdentityConflict::Outvoted, .. }) {
-        Note::Peers.remove(directory).map_err(&failed)?;
+    SidecarFile::Starts.write(directory, &starts).map_err(&change_failed)?;
+    if matches!(fence, Fence::Rejected { reason: IdentityConflict::Outvoted, .. }) {
+        SidecarFile::Peers.remove(directory).map_err(&change_failed)?;
     }
-    Note::Fenced.remove(directory).map_err(&failed)?;
-    say(&format!("{} is unfenced: start the node", directory.display()));
+    SidecarFile::Fenced.remove(directory).map_err(&change_failed)?;
+    print_line(&format!("{} is unfenced: start the node", directory.display()));
     Ok(())
 }

@@ -14,7 +14,7 @@ use super::Error;
 use crate::runtime::clock;
 
 /// Memory budget for sorting. The excess spills to unnamed files in the backup directory.
-const SORTED_BYTES_MAX: usize = 256 << 20;
+const SORT_BUFFER_BYTES: usize = 256 << 20;
 
 pub(super) struct Writer {
     directory: PathBuf,
@@ -25,19 +25,21 @@ pub(super) struct Writer {
 
 /// Checks that the target is empty and outside the data directories. In a shared target, a concurrent `kvctl backup prune` could delete the new chunks.
 pub(super) fn check_target(target: &Path, sources: &[PathBuf]) -> Result<(), Error> {
-    let shown = target.display();
+    let target_text = target.display();
     let absolute =
         std::path::absolute(target).map_err(|error| Error::Write(target.to_owned(), error))?;
     let existing =
         absolute.ancestors().find_map(|it| fs::canonicalize(it).ok()).unwrap_or_default();
     if sources.iter().filter_map(|it| fs::canonicalize(it).ok()).any(|it| existing.starts_with(it))
     {
-        return Err(Error::Usage(format!("--to {shown} is inside a data directory")));
+        return Err(Error::Usage(format!("--to {target_text} is inside a data directory")));
     }
     let is_used =
         |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|it| it.file_name() != "lost+found");
     match fs::read_dir(target).map(|mut entries| entries.any(is_used)) {
-        Ok(true) => Err(Error::Usage(format!("--to {shown} is not empty: name a new directory"))),
+        Ok(true) => {
+            Err(Error::Usage(format!("--to {target_text} is not empty: name a new directory")))
+        }
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(Error::Write(target.to_owned(), error))
         }
@@ -86,7 +88,7 @@ impl Writer {
 }
 
 fn sorter(directory: &Path) -> Sorter {
-    Sorter::new(SORTED_BYTES_MAX, directory.to_owned())
+    Sorter::new(SORT_BUFFER_BYTES, directory.to_owned())
 }
 
 fn write_range(

@@ -30,7 +30,7 @@ const LINGER: Duration = Duration::from_secs(2);
 
 /// The number of slow samples, and of all samples.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Share {
+pub(super) struct SlowCount {
     pub slow: u32,
     pub all: u32,
 }
@@ -40,7 +40,7 @@ pub(super) struct Share {
 pub(super) struct Window {
     /// The latencies of writes, and of disk reads.
     pub latencies: [Latencies; 2],
-    pub timers: Share,
+    pub timers: SlowCount,
     pub has_clients: bool,
     /// Whether a transfer or a cut-over waits for background work.
     pub is_urgent: bool,
@@ -48,12 +48,12 @@ pub(super) struct Window {
 
 /// The rate, and the state from which it is computed.
 #[derive(Debug, Default)]
-pub(super) struct Control {
+pub(super) struct Controller {
     /// Bytes per second, or `None` while there is no work.
     rate: Option<f64>,
-    usual: [Usual; 2],
+    baseline: [Baseline; 2],
     /// The baseline from before the work became urgent. Latencies at the higher floor must not stay in the baseline afterward.
-    usual_before: Option<[Usual; 2]>,
+    saved_baseline: Option<[Baseline; 2]>,
     clients_until: Option<Instant>,
     urgent_until: Option<Instant>,
     /// The time at which all charged bytes are paid off.
@@ -68,12 +68,12 @@ pub(super) struct Control {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Usual {
+struct Baseline {
     period: (Latencies, Duration),
     p99s: VecDeque<Duration>,
 }
 
-impl Control {
+impl Controller {
     /// Returns whether background work has run recently.
     pub fn is_working(&self) -> bool {
         self.rate.is_some()
@@ -133,19 +133,20 @@ impl Control {
         let is_urgent = self.urgent_until.is_some_and(|until| now < until);
         let floor = if is_urgent { URGENT_FLOOR } else { FLOOR };
         if is_urgent {
-            self.usual_before.get_or_insert_with(|| self.usual.clone());
-        } else if let Some(before) = self.usual_before.take() {
-            self.usual = before;
+            self.saved_baseline.get_or_insert_with(|| self.baseline.clone());
+        } else if let Some(before) = self.saved_baseline.take() {
+            self.baseline = before;
         }
         let used = std::mem::take(&mut self.bytes) as f64 / length.as_secs_f64().max(0.001);
         let has_worked = used > 0.0 || self.paid_at.is_some_and(|at| now < at);
-        let signals = self.usual.iter_mut().zip(&window.latencies);
+        let signals = self.baseline.iter_mut().zip(&window.latencies);
         let mut slow = window.timers.ratio();
-        for (usual, latencies) in signals {
-            let share = Share { slow: latencies.above(usual.slow_above()), all: latencies.count() };
+        for (baseline, latencies) in signals {
+            let share =
+                SlowCount { slow: latencies.above(baseline.slow_above()), all: latencies.count() };
             slow = slow.max(share.ratio());
             if self.rate.is_none_or(|rate| rate <= floor && was_paced) {
-                usual.learn(latencies, length);
+                baseline.learn(latencies, length);
             }
         }
         if let Some(rate) = self.rate.as_mut().filter(|_| was_paced && has_worked) {
@@ -165,13 +166,13 @@ fn after(paid_at: Option<Instant>, bytes: u64, rate: f64, now: Instant) -> Insta
     paid_at.unwrap_or(now).max(earliest) + Duration::from_secs_f64(bytes as f64 / rate)
 }
 
-impl Share {
+impl SlowCount {
     fn ratio(self) -> f64 {
         f64::from(self.slow) / f64::from(self.all.max(1))
     }
 }
 
-impl Usual {
+impl Baseline {
     fn learn(&mut self, latencies: &Latencies, length: Duration) {
         self.period.0.add(latencies);
         self.period.1 += length;
@@ -186,8 +187,8 @@ impl Usual {
     fn slow_above(&self) -> Duration {
         let mut p99s: Vec<Duration> = self.p99s.iter().copied().collect();
         p99s.sort_unstable();
-        let usual = p99s.get(p99s.len() / 2).copied().unwrap_or_default();
-        usual.mul_f64(SLOWER_FACTOR).max(usual + SLOWER_BY)
+        let baseline = p99s.get(p99s.len() / 2).copied().unwrap_or_default();
+        baseline.mul_f64(SLOWER_FACTOR).max(baseline + SLOWER_BY)
     }
 }
 
@@ -200,16 +201,16 @@ mod tests {
 
     /// A simulated node whose background work uses its whole rate.
     struct Node {
-        control: Control,
+        control: Controller,
         now: Instant,
         is_urgent: bool,
     }
 
     impl Node {
         /// Creates a node whose writes have taken `millis` milliseconds for a few seconds.
-        fn used_to(millis: u64) -> Self {
+        fn with_baseline(millis: u64) -> Self {
             let mut node =
-                Self { control: Control::default(), now: Instant::now(), is_urgent: true };
+                Self { control: Controller::default(), now: Instant::now(), is_urgent: true };
             (0..50).for_each(|_| node.window(|_| millis));
             node
         }
@@ -244,14 +245,14 @@ mod tests {
 
     #[test]
     fn work_waits_only_while_there_are_clients() {
-        let mut node = Node::used_to(2);
+        let mut node = Node::with_baseline(2);
         assert_eq!(node.control.charge(64 << 20, node.now), Duration::from_secs(1));
         assert_eq!(node.control.charge(1 << 30, node.now + LINGER), Duration::ZERO);
     }
 
     #[test]
     fn the_time_that_work_takes_counts_toward_its_pause() {
-        let mut node = Node::used_to(2);
+        let mut node = Node::with_baseline(2);
         let mut at = node.now;
         for _ in 0..64 {
             at += Duration::from_millis(10);
@@ -262,7 +263,7 @@ mod tests {
 
     #[test]
     fn transfers_keep_their_floor_behind_other_work() {
-        let mut node = Node::used_to(2);
+        let mut node = Node::with_baseline(2);
         assert!(node.control.charge(1 << 30, node.now) > Duration::from_secs(10));
         assert_eq!(node.control.charge_transfer(16 << 20, node.now), Duration::from_millis(500));
         assert_eq!(node.control.charge_transfer(16 << 20, node.now), Duration::from_secs(1));
@@ -270,7 +271,7 @@ mod tests {
 
     #[test]
     fn digests_for_a_cut_over_do_not_queue_behind_transfers() {
-        let mut node = Node::used_to(2);
+        let mut node = Node::with_baseline(2);
         assert!(node.control.charge_transfer(1 << 30, node.now) > Duration::from_secs(10));
         let debt = node.control.charge(0, node.now);
         assert_eq!(node.control.charge_digest(16 << 20, node.now), Duration::from_millis(500));
@@ -280,14 +281,14 @@ mod tests {
 
     #[test]
     fn the_rate_settles_where_clients_begin_to_notice() {
-        let mut node = Node::used_to(2);
+        let mut node = Node::with_baseline(2);
         let rate = node.work(200, |rate, number| if rate > 300.0 && number < 10 { 20 } else { 2 });
         assert!((200.0..330.0).contains(&rate), "{rate}");
     }
 
     #[test]
-    fn it_backs_off_within_half_a_second_but_not_below_the_floor() {
-        let mut node = Node::used_to(2);
+    fn the_rate_backs_off_within_half_a_second_but_not_below_the_floor() {
+        let mut node = Node::with_baseline(2);
         assert!(node.work(45, |_, _| 2) > 500.0);
         assert!((node.work(5, |_, _| 50) - URGENT_FLOOR / MIB).abs() < 0.01);
         assert!((node.work(20, |_, _| 50) - URGENT_FLOOR / MIB).abs() < 0.01);
@@ -295,15 +296,15 @@ mod tests {
 
     #[test]
     fn the_floor_is_lower_while_no_replica_moves() {
-        let mut node = Node { is_urgent: false, ..Node::used_to(2) };
+        let mut node = Node { is_urgent: false, ..Node::with_baseline(2) };
         assert!((node.work(25, |_, _| 50) - FLOOR / MIB).abs() < 0.01);
         node.is_urgent = true;
         assert!((node.work(1, |_, _| 50) - URGENT_FLOOR / MIB).abs() < 0.01);
     }
 
     #[test]
-    fn what_clients_put_up_with_during_a_move_does_not_hold_after_it() {
-        let mut node = Node::used_to(2);
+    fn latency_during_a_move_does_not_stay_in_the_baseline() {
+        let mut node = Node::with_baseline(2);
         let millis = |rate, _| {
             if rate > 40.0 {
                 90
@@ -319,9 +320,9 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_are_slow_anyway_do_not_hold_it_back() {
-        assert!(Node::used_to(40).work(30, |_, _| 42) > 200.0);
+    fn clients_that_are_slow_anyway_do_not_lower_the_rate() {
+        assert!(Node::with_baseline(40).work(30, |_, _| 42) > 200.0);
         // The same holds if the clients became slow during the work.
-        assert!(Node::used_to(2).work(150, |_, _| 42) > 200.0);
+        assert!(Node::with_baseline(2).work(150, |_, _| 42) > 200.0);
     }
 }

@@ -13,7 +13,7 @@ use metrics::gauge;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use self::control::{Control, Share, Window};
+use self::control::{Controller, SlowCount, Window};
 use self::latencies::Recorder;
 use crate::runtime::clock::next_second;
 
@@ -23,7 +23,7 @@ const WINDOW: Duration = Duration::from_millis(100);
 const PROBE: Duration = Duration::from_millis(4);
 const PROBE_LATE: Duration = Duration::from_millis(4);
 /// The longest single sleep of a paced thread, so that it notices when the node stops.
-const NAP_MAX: Duration = Duration::from_millis(50);
+const SLEEP_MAX: Duration = Duration::from_millis(50);
 
 /// Paces background work. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -36,7 +36,7 @@ struct Shared {
     has_clients: AtomicBool,
     has_transfers: AtomicBool,
     is_moving: AtomicBool,
-    control: Mutex<Control>,
+    control: Mutex<Controller>,
     work_began: Notify,
 }
 
@@ -117,7 +117,7 @@ impl Pacer {
                 (control.is_working(), control.limit(Instant::now()))
             };
             rate.set(limit.unwrap_or(f64::INFINITY));
-            let mut timers = Share::default();
+            let mut timers = SlowCount::default();
             match (is_working, limit) {
                 (true, Some(_)) => timers = probe().await,
                 (true, None) => sleep(WINDOW).await,
@@ -136,7 +136,7 @@ impl Pacer {
     }
 
     /// Locks the controller, and wakes [`Pacer::run`] if background work was idle.
-    fn control_for_work(&self) -> MutexGuard<'_, Control> {
+    fn control_for_work(&self) -> MutexGuard<'_, Controller> {
         let control = self.control();
         if !control.is_working() {
             self.0.work_began.notify_one();
@@ -144,21 +144,21 @@ impl Pacer {
         control
     }
 
-    fn control(&self) -> MutexGuard<'_, Control> {
+    fn control(&self) -> MutexGuard<'_, Controller> {
         self.0.control.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn block(mut pause: Duration, wanted: impl Fn() -> bool) {
     while !pause.is_zero() && wanted() {
-        std::thread::sleep(pause.min(NAP_MAX));
-        pause = pause.saturating_sub(NAP_MAX);
+        std::thread::sleep(pause.min(SLEEP_MAX));
+        pause = pause.saturating_sub(SLEEP_MAX);
     }
 }
 
 /// Counts the timers that fire late during one window.
-async fn probe() -> Share {
-    let (began, mut timers) = (Instant::now(), Share::default());
+async fn probe() -> SlowCount {
+    let (began, mut timers) = (Instant::now(), SlowCount::default());
     while began.elapsed() < WINDOW {
         let set = Instant::now();
         sleep(PROBE).await;

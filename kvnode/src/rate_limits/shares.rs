@@ -9,9 +9,9 @@ use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// How long a node's reported demand stays valid. This tolerates a few lost reports.
-const FRESH: Duration = Duration::from_secs(4);
+const DEMAND_TTL: Duration = Duration::from_secs(4);
 /// A new leader collects reports for this long before it assigns shares, so that every node has reported.
-const LISTEN: Duration = Duration::from_secs(2);
+const WARM_UP: Duration = Duration::from_secs(2);
 
 /// The read and write rates for a prefix, in thousandths of a request per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,34 +25,34 @@ pub type RatesByPrefix = BTreeMap<Bytes, Rates>;
 /// The demand of each node, as reported to group 0's leader.
 #[derive(Debug, Default)]
 pub struct Shares {
-    asked: BTreeMap<NodeId, (Instant, RatesByPrefix)>,
+    demand: BTreeMap<NodeId, (Instant, RatesByPrefix)>,
     since: Option<Instant>,
 }
 
 impl Shares {
     /// Records a node's demand and returns its shares. Returns `None` during the warm-up.
-    pub fn of(
+    pub fn assign(
         &mut self,
         node: NodeId,
-        asked: RatesByPrefix,
+        demand: RatesByPrefix,
         limits: &RateLimits,
         nodes: usize,
         now: Instant,
     ) -> Option<RatesByPrefix> {
-        self.asked.retain(|_, (at, _)| now - *at < FRESH);
-        if self.asked.is_empty() {
+        self.demand.retain(|_, (at, _)| now - *at < DEMAND_TTL);
+        if self.demand.is_empty() {
             self.since = Some(now);
         }
-        self.asked.insert(node, (now, asked));
-        if self.since.is_none_or(|since| now - since < LISTEN) {
+        self.demand.insert(node, (now, demand));
+        if self.since.is_none_or(|since| now - since < WARM_UP) {
             return None;
         }
         let share = |limit: Option<u64>, prefix: &Bytes, rate: fn(&Rates) -> u64| {
-            let of = |(_, asked): &(Instant, RatesByPrefix)| asked.get(prefix).map_or(0, rate);
-            let others = self.asked.iter().filter(|(other, _)| **other != node);
-            let others: Vec<u64> = others.map(|(_, asked)| of(asked)).collect();
+            let of = |(_, demand): &(Instant, RatesByPrefix)| demand.get(prefix).map_or(0, rate);
+            let others = self.demand.iter().filter(|(other, _)| **other != node);
+            let others: Vec<u64> = others.map(|(_, demand)| of(demand)).collect();
             let limit = limit.unwrap_or(0).saturating_mul(1000);
-            share(limit, of(&self.asked[&node]), &others, nodes)
+            share(limit, of(&self.demand[&node]), &others, nodes)
         };
         let shares = limits.iter().map(|(prefix, limit)| {
             let reads = share(limit.reads, prefix, |rates| rates.reads);
@@ -93,13 +93,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn shares_add_up_to_the_limit_and_nobody_gets_less_than_somebody_who_asks_for_less(
+        fn shares_add_up_to_the_limit_and_higher_demand_never_gets_less(
             limit in 0..1_000_000u64,
             rates in prop::collection::vec(0..400_000u64, 1..8),
         ) {
-            let of = |place: usize| {
+            let of = |index: usize| {
                 let mut others = rates.clone();
-                let own = others.remove(place);
+                let own = others.remove(index);
                 share(limit, own, &others, rates.len())
             };
             let shares: Vec<u64> = (0..rates.len()).map(of).collect();
@@ -113,25 +113,25 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_hears_all_nodes_before_it_gives_shares() {
+    fn a_new_leader_collects_all_reports_before_it_assigns_shares() {
         let prefix = Bytes::from("a/");
         let limits = RateLimits::from([(
             prefix.clone(),
             kvcore::cluster::RateLimit { reads: None, writes: Some(100) },
         )]);
-        let asked = |writes| RatesByPrefix::from([(prefix.clone(), Rates { reads: 0, writes })]);
+        let demand = |writes| RatesByPrefix::from([(prefix.clone(), Rates { reads: 0, writes })]);
         let (mut shares, start) = (Shares::default(), Instant::now());
-        let mut ask = |node, writes, seconds| {
+        let mut report = |node, writes, seconds| {
             let now = start + Duration::from_secs(seconds);
-            let found = shares.of(NodeId::from_u128(node), asked(writes), &limits, 3, now)?;
+            let found = shares.assign(NodeId::from_u128(node), demand(writes), &limits, 3, now)?;
             Some(found[&prefix].writes)
         };
-        assert_eq!(ask(1, 900_000, 0), None);
-        assert_eq!(ask(2, 30_000, 1), None);
-        assert_eq!(ask(1, 900_000, 2), Some(70_000));
-        assert_eq!(ask(2, 30_000, 2), Some(30_000));
+        assert_eq!(report(1, 900_000, 0), None);
+        assert_eq!(report(2, 30_000, 1), None);
+        assert_eq!(report(1, 900_000, 2), Some(70_000));
+        assert_eq!(report(2, 30_000, 2), Some(30_000));
         // Node 2 stops reporting.
-        assert_eq!(ask(1, 900_000, 5), Some(70_000));
-        assert_eq!(ask(1, 900_000, 7), Some(100_000));
+        assert_eq!(report(1, 900_000, 5), Some(70_000));
+        assert_eq!(report(1, 900_000, 7), Some(100_000));
     }
 }

@@ -1,16 +1,16 @@
 //! Decides how each command is executed: as plain reads and writes, as a transaction, or by the connection.
 
 use bytes::Bytes;
-use kvredis::operation::Deed;
+use kvredis::operation::OperationKind;
 use kvredis::transaction::Step;
 use kvredis::{Call, Database, Operation, Origin, Reply};
 
-use super::errors::{no_room, nonsense};
+use super::errors::{no_reply_memory, unexpected_result};
 use super::keys::Keys;
 use super::keyspace::Keyspace;
+use super::multi_key::MultiKey;
 use super::serve::RedisServer;
 use super::session::Session;
-use super::several::Several;
 use super::transactions::Transactions;
 use crate::frontend::auth::Caller;
 use crate::frontend::quotas::{Quotas, Share};
@@ -34,7 +34,7 @@ impl RedisServer {
 
 impl Transactions<'_> {
     /// Executes a command on one key.
-    pub async fn on_key(
+    pub async fn execute_on_key(
         self,
         operation: Operation,
         step: Step,
@@ -42,17 +42,17 @@ impl Transactions<'_> {
     ) -> Result<Reply, Reply> {
         let frontend = &self.server.frontend;
         // Check for reply memory first, because a write cannot be executed again to recover its reply.
-        let has_room =
-            || quotas.answers.empty_share().overdraw_to(frontend.limits().value_bytes_max);
-        if operation.writes() && operation.reads() && !has_room() {
-            return Err(no_room());
+        let has_reply_memory =
+            || quotas.responses.empty_share().overdraw_to(frontend.limits().value_bytes_max);
+        if operation.writes() && operation.reads() && !has_reply_memory() {
+            return Err(no_reply_memory());
         }
         // Below the feature level that introduces transactions, hashes cannot exist, so string commands need no type check.
-        let is_new = matches!(operation.deed, Deed::WriteHash(_));
-        if is_new || (operation.writes_by_type() && self.require_level().is_ok()) {
-            return Box::pin(self.one(Call::Key(operation), step)).await;
+        let is_hash_write = matches!(operation.kind, OperationKind::WriteHash(_));
+        if is_hash_write || (operation.writes_by_type() && self.require_level().is_ok()) {
+            return Box::pin(self.run_one(Call::Key(operation), step)).await;
         }
-        Keys::new(frontend, self.caller).one(operation).await
+        Keys::new(frontend, self.caller).execute_one(operation).await
     }
 }
 
@@ -71,38 +71,40 @@ impl<'a> Commands<'a> {
         let (step, keyspace) =
             (Step { database, words }, || Keyspace { server, keys: self.keys(), database });
         match call {
-            Call::Answered(reply) => Ok(reply),
+            Call::Immediate(reply) => Ok(reply),
             Call::Key(it) if !it.writes() => {
                 let keys = self.keys();
                 Box::pin(keys.read_one(it, self.quotas, self.reply_memory)).await
             }
-            Call::Key(it) => Box::pin(self.transactions().on_key(it, step, self.quotas)).await,
+            Call::Key(it) => {
+                Box::pin(self.transactions().execute_on_key(it, step, self.quotas)).await
+            }
             Call::Keys(operations, combine) => {
-                let several = Several { server, keys: self.keys() };
-                Box::pin(several.run(operations, combine, self.quotas, self.reply_memory)).await
+                let multi_key = MultiKey { server, keys: self.keys() };
+                Box::pin(multi_key.run(operations, combine, self.quotas, self.reply_memory)).await
             }
-            Call::Together(it) => {
-                Box::pin(self.keys().together(it, server.options.cross_tag)).await
+            Call::MultiSet(it) => {
+                Box::pin(self.keys().multi_set(it, server.options.cross_tag)).await
             }
-            Call::Transfer(_) | Call::Eval(_) => {
-                Box::pin(self.transactions().one(call, step)).await
+            Call::CopyOrRename(_) | Call::Eval(_) => {
+                Box::pin(self.transactions().run_one(call, step)).await
             }
             Call::Control(control) => Box::pin(self.control(control)).await,
             Call::Scan(scan) => Box::pin(keyspace().scan(scan)).await,
-            Call::Names(pattern) => Box::pin(keyspace().names(pattern)).await,
-            Call::Size => Box::pin(keyspace().size()).await,
+            Call::ListKeys(pattern) => Box::pin(keyspace().list_keys(pattern)).await,
+            Call::DbSize => Box::pin(keyspace().db_size()).await,
             Call::FlushDatabase => Box::pin(keyspace().flush(false)).await,
             Call::FlushAll => Box::pin(keyspace().flush(true)).await,
-            Call::Session(_) | Call::Scripts(_) => Box::pin(self.without_keys(call)).await,
+            Call::Session(_) | Call::Scripts(_) => Box::pin(self.execute_keyless(call)).await,
         }
     }
 
     /// Executes a command on the connection, the node or the script cache.
-    pub async fn without_keys(&mut self, call: Call) -> Result<Reply, Reply> {
+    pub async fn execute_keyless(&mut self, call: Call) -> Result<Reply, Reply> {
         match call {
-            Call::Session(call) => self.session.answer(self.server, call).await,
+            Call::Session(call) => self.session.execute(self.server, call).await,
             Call::Scripts(call) => self.transactions().scripts(call).await,
-            _ => Err(nonsense()),
+            _ => Err(unexpected_result()),
         }
     }
 }

@@ -17,24 +17,24 @@ use tokio::time::sleep;
 
 use self::input::READ_BYTES_MIN;
 use super::commands::Commands;
-use super::errors::{STRANGER, abandoned, in_pipeline, is_repeatable, of_refusal};
-use super::pipeline::{self, Piped, Run};
+use super::errors::{NOAUTH, abandoned, api_error_reply, in_pipeline, is_retryable};
+use super::pipeline::{self, PipelinedCommand, Run};
 use super::serve::RedisServer;
 use super::session::Session;
-use super::slots::Place;
+use super::slots::Slot;
 use super::socket::Socket;
 use super::transactions::Transactions;
 use super::unexecuted::{Cause, Unexecuted};
-use crate::frontend::accept::raised;
+use crate::frontend::accept::signaled;
 use crate::frontend::auth::Caller;
 use crate::frontend::quotas::{ConnectionQuotas, Quotas, Share};
 use crate::frontend::reading::BodyError;
-use crate::frontend::rejection::of_body;
+use crate::frontend::rejection::body_rejection;
 use crate::observability::metrics::RedisOperation;
 use crate::observability::rejections;
 
 /// Allowance for the parts of a request other than its value, so that a value of the maximum size still fits.
-const BESIDE_VALUE_BYTES: usize = 64 << 10;
+const REQUEST_OVERHEAD_BYTES: usize = 64 << 10;
 /// The maximum number of pipelined commands in a `Run`.
 const RUN_COMMANDS_MAX: usize = 256;
 /// A `Run` accepts no more commands once its requests reach this size.
@@ -42,17 +42,17 @@ const RUN_BYTES_MAX: usize = 1 << 20;
 /// Clients send pipelines of at least this length in pieces, so the input can be empty in the middle of a pipeline.
 const LONG_PIPELINE_COMMANDS: usize = 64;
 /// For this long after a pipeline was split within a command, assume that it may also be split between two commands.
-const SPLIT_REMEMBERED: Duration = Duration::from_secs(1);
+const SPLIT_WINDOW: Duration = Duration::from_secs(1);
 
 /// The next request, or `None` if it is incomplete.
-type Next = Result<Option<Request>, ProtocolError>;
+type NextRequest = Result<Option<Request>, ProtocolError>;
 
 /// The reason that a connection ends.
 enum End {
     /// The client has disconnected or is too slow, or the node is closing an idle connection.
-    Now,
+    Immediate,
     /// The client violated the protocol.
-    Nonsense(ProtocolError),
+    Malformed(ProtocolError),
     /// The client sent `QUIT`.
     Quit,
     /// The pipeline ends early, and its remaining commands are rejected.
@@ -60,8 +60,8 @@ enum End {
 }
 
 pub struct Connection {
-    face: Arc<RedisServer>,
-    place: Arc<Place>,
+    server: Arc<RedisServer>,
+    slot: Arc<Slot>,
     socket: Socket,
     session: Session,
     parser: Parser,
@@ -69,58 +69,58 @@ pub struct Connection {
     /// of one.
     pipelines_writes: bool,
     /// The number of replies since the connection was last idle.
-    replies_in_a_row: usize,
+    replies_since_idle: usize,
     /// When the input last ended in the middle of a command that followed another command.
     split_at: Option<Instant>,
     input: BytesMut,
     /// The capacity of the input buffer for the next read.
-    room: usize,
+    read_capacity: usize,
     /// A request that was parsed but could not join the previous `Run`.
-    ahead: Option<Next>,
+    peeked: Option<NextRequest>,
     /// The number of commands that have started and have no reply yet.
     running: usize,
     quotas: ConnectionQuotas,
     /// The memory reserved for large requests.
-    held: Option<Share>,
+    request_memory: Option<Share>,
 }
 
 impl Connection {
     pub fn new(
-        face: Arc<RedisServer>,
-        place: Arc<Place>,
+        server: Arc<RedisServer>,
+        slot: Arc<Slot>,
         stream: Stream,
         session: Session,
     ) -> Self {
-        let value_bytes_max = face.frontend.limits().value_bytes_max;
+        let value_bytes_max = server.frontend.limits().value_bytes_max;
         let limits = ParserLimits {
-            argument_bytes_max: value_bytes_max.max(BESIDE_VALUE_BYTES),
-            request_bytes_max: value_bytes_max.max(BATCH_BYTES_MAX) + BESIDE_VALUE_BYTES,
+            argument_bytes_max: value_bytes_max.max(REQUEST_OVERHEAD_BYTES),
+            request_bytes_max: value_bytes_max.max(BATCH_BYTES_MAX) + REQUEST_OVERHEAD_BYTES,
         };
-        let (input, ahead, quotas, held) = Default::default();
+        let (input, peeked, quotas, request_memory) = Default::default();
         Self {
-            face,
-            place,
+            server,
+            slot,
             socket: Socket::new(stream),
             session,
             parser: Parser::new(limits),
             pipelines_writes: false,
-            replies_in_a_row: 0,
+            replies_since_idle: 0,
             split_at: None,
             input,
-            room: READ_BYTES_MIN,
-            ahead,
+            read_capacity: READ_BYTES_MIN,
+            peeked,
             running: 0,
             quotas,
-            held,
+            request_memory,
         }
     }
 
     /// Serves the connection until it ends. Once `closing` is true, an idle connection ends immediately.
     pub async fn run(mut self, closing: watch::Receiver<bool>) {
-        self.follow_caller();
-        let drain_timeout = self.face.frontend.limits().drain_timeout;
+        self.apply_caller_limits();
+        let drain_timeout = self.server.frontend.limits().drain_timeout;
         let overdue = async {
-            raised(closing.clone()).await;
+            signaled(closing.clone()).await;
             sleep(drain_timeout).await;
         };
         let end = tokio::select! {
@@ -128,16 +128,16 @@ impl Connection {
             end = self.serve(&closing) => end,
             () = overdue => End::Early(Cause::Shutdown),
         };
-        let timeout = self.face.frontend.limits().body_pause_max;
+        let timeout = self.server.frontend.limits().body_pause_max;
         match end {
-            End::Now => {}
-            End::Nonsense(error) => {
+            End::Immediate => {}
+            End::Malformed(error) => {
                 self.socket.push(&Reply::error(error), self.session.protocol, None);
                 Box::pin(self.socket.finish(timeout)).await;
             }
             End::Quit => Box::pin(self.socket.finish(timeout)).await,
             // An unauthenticated client has executed nothing that would be unsafe to resend.
-            End::Early(_) if matches!(self.caller(), Caller::Nobody) => {}
+            End::Early(_) if matches!(self.caller(), Caller::Anonymous) => {}
             End::Early(cause) => Box::pin(self.reject_rest(cause)).await,
         }
     }
@@ -148,9 +148,9 @@ impl Connection {
                 return End::Early(cause);
             }
             let served = match self.next() {
-                Ok(Some(request)) => self.answer(request).await,
+                Ok(Some(request)) => self.handle_request(request).await,
                 Ok(None) => self.wait(closing).await,
-                Err(error) => return End::Nonsense(error),
+                Err(error) => return End::Malformed(error),
             };
             if let Err(end) = served {
                 return end;
@@ -160,7 +160,7 @@ impl Connection {
 
     /// Returns the reason that no more commands may start, if any.
     fn cause_to_end(&self) -> Option<Cause> {
-        if self.face.is_out_of_time() {
+        if self.server.is_past_drain_cutoff() {
             Some(Cause::Shutdown)
         } else {
             self.socket.is_deadlocked().then_some(Cause::Overflow)
@@ -173,40 +173,41 @@ impl Connection {
             self.push(abandoned(), None);
         }
         let expects_more = self.may_be_mid_pipeline();
-        let Self { face, mut socket, session, parser, input, ahead, held, .. } = self;
-        let rest = Unexecuted::new(parser, input, matches!(ahead, Some(Ok(Some(_)))).into());
+        let Self { server, mut socket, session, parser, input, peeked, request_memory, .. } = self;
+        let rest = Unexecuted::new(parser, input, matches!(peeked, Some(Ok(Some(_)))).into());
         // This discards an open transaction.
-        drop((session, ahead, held));
-        rest.reject(cause, expects_more, &mut socket, &face).await;
+        drop((session, peeked, request_memory));
+        rest.reject(cause, expects_more, &mut socket, &server).await;
     }
 
     /// Whether the client may send more before it reads, although all of its input has been executed.
     fn may_be_mid_pipeline(&self) -> bool {
-        let was_split = self.split_at.is_some_and(|at| at.elapsed() < SPLIT_REMEMBERED);
-        self.pipelines_writes && (self.replies_in_a_row >= LONG_PIPELINE_COMMANDS || was_split)
+        let was_split = self.split_at.is_some_and(|at| at.elapsed() < SPLIT_WINDOW);
+        self.pipelines_writes && (self.replies_since_idle >= LONG_PIPELINE_COMMANDS || was_split)
     }
 
     /// Applies the parser limits and the read-ahead quota of the current caller.
-    fn follow_caller(&mut self) {
+    fn apply_caller_limits(&mut self) {
         let caller = self.caller();
-        let is_stranger = matches!(caller, Caller::Nobody);
-        self.parser.treat_as_stranger(is_stranger);
-        let memory = (!is_stranger).then(|| self.face.frontend.read_ahead(caller.token_id()));
-        self.socket.read_ahead_within(memory);
+        let is_unauthenticated = matches!(caller, Caller::Anonymous);
+        self.parser.set_unauthenticated(is_unauthenticated);
+        let memory =
+            (!is_unauthenticated).then(|| self.server.frontend.read_ahead(caller.token_id()));
+        self.socket.set_read_ahead_quota(memory);
     }
 
     fn caller(&self) -> Caller {
-        self.session.caller(&self.face.frontend)
+        self.session.caller(&self.server.frontend)
     }
 
     fn caller_differs_from(&self, before: &Caller) -> bool {
-        let identity = |caller: &Caller| (matches!(caller, Caller::Nobody), caller.token_id());
+        let identity = |caller: &Caller| (matches!(caller, Caller::Anonymous), caller.token_id());
         identity(&self.caller()) != identity(before)
     }
 
     /// Parses the next request from the input, if it is complete.
-    fn next(&mut self) -> Next {
-        let next = self.ahead.take().unwrap_or_else(|| self.parser.next(&mut self.input));
+    fn next(&mut self) -> NextRequest {
+        let next = self.peeked.take().unwrap_or_else(|| self.parser.next(&mut self.input));
         // Any web page can make a browser send commands as the body of an HTTP request.
         let is_http = |name: &Bytes| {
             ["post", "host:"].iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
@@ -220,34 +221,36 @@ impl Connection {
     }
 
     fn quotas(&self) -> Arc<Quotas> {
-        self.face.frontend.quotas_of_client(&self.quotas, self.caller().token_id())
+        self.server.frontend.quotas_of_client(&self.quotas, self.caller().token_id())
     }
 
     /// Executes a request, along with any following requests that can join its `Run`.
-    async fn answer(&mut self, request: Request) -> Result<(), End> {
+    async fn handle_request(&mut self, request: Request) -> Result<(), End> {
         let error = match request {
             Request::Command(words) => return self.execute(words).await,
             Request::TooLarge => BodyError::TooLarge { bytes_max: BATCH_BYTES_MAX },
             Request::Dropped => BodyError::Overloaded,
         };
-        self.push(of_refusal(of_body(error)), None);
+        self.push(api_error_reply(body_rejection(error)), None);
         self.session.multi.fail();
         self.flush_if_full().await
     }
 
     async fn execute(&mut self, words: Vec<Bytes>) -> Result<(), End> {
-        let (face, caller, quotas) = (Arc::clone(&self.face), self.caller(), self.quotas());
+        let (face, caller, quotas) = (Arc::clone(&self.server), self.caller(), self.quotas());
         let (server, database, started) = (&*face, self.session.database, Instant::now());
         let call = match server.parse(&words, database) {
-            Ok(call) if matches!(caller, Caller::Nobody) && !call.is_for_strangers() => {
+            Ok(call)
+                if matches!(caller, Caller::Anonymous) && !call.is_allowed_unauthenticated() =>
+            {
                 self.session.multi.fail();
-                self.push(Reply::Error(STRANGER.to_owned()), None);
+                self.push(Reply::Error(NOAUTH.to_owned()), None);
                 return self.flush_if_full().await;
             }
             call => call,
         };
         let name = words.first().cloned().unwrap_or_default();
-        let note = |operation, count| {
+        let record_metrics = |operation, count| {
             face.frontend.metrics().redis.note(operation, count, started.elapsed())
         };
         let (is_quit, mut operation) =
@@ -265,16 +268,16 @@ impl Connection {
             }
             (None, Err(error)) => error,
             (None, Ok(Call::Key(first)))
-                if !self.input.is_empty() && server.options.pipeline.joins(&first, &first) =>
+                if !self.input.is_empty() && server.options.pipeline.can_join(&first, &first) =>
             {
-                let run = self.run_from((first, Step { database, words }));
+                let run = self.collect_run((first, Step { database, words }));
                 let writes = run.iter().filter(|(operation, _)| operation.writes()).count();
                 let reads = run.len() - writes;
                 self.pipelines_writes |= writes > 0;
                 let client = Transactions { server, caller: &caller };
                 let result = Box::pin(self.execute_run(run, client, &quotas)).await;
-                note(RedisOperation::Write, writes);
-                note(RedisOperation::Read, reads);
+                record_metrics(RedisOperation::Write, writes);
+                record_metrics(RedisOperation::Read, reads);
                 return result;
             }
             (None, Ok(call)) => {
@@ -284,20 +287,20 @@ impl Connection {
                 reply.unwrap_or_else(|error| error)
             }
         };
-        note(operation, 1);
+        record_metrics(operation, 1);
         if let Some(reason) =
-            rejection::reason(&reply).filter(|_| !matches!(caller, Caller::Nobody))
+            rejection::reason(&reply).filter(|_| !matches!(caller, Caller::Anonymous))
         {
             rejections::note(rejection::name(&[name]), reason);
         }
         if is_session && self.caller_differs_from(&caller) {
-            self.follow_caller();
+            self.apply_caller_limits();
         }
         let is_write = matches!(operation, RedisOperation::Write);
         if is_write && !self.pipelines_writes {
             self.pipelines_writes = follows_reply || self.has_input();
         }
-        let (reply, memory) = pipeline::counted(reply, is_write, &quotas, reserved);
+        let (reply, memory) = pipeline::reserve_reply_memory(reply, is_write, &quotas, reserved);
         self.push(reply, memory);
         if is_quit {
             return Err(End::Quit);
@@ -308,7 +311,7 @@ impl Connection {
     /// Executes a `Run`, and sends the replies that are ready after each round.
     async fn execute_run(
         &mut self,
-        commands: Vec<Piped>,
+        commands: Vec<PipelinedCommand>,
         client: Transactions<'_>,
         quotas: &Quotas,
     ) -> Result<(), End> {
@@ -337,18 +340,18 @@ impl Connection {
     }
 
     /// Collects `first` and the following commands that can be executed together with it.
-    fn run_from(&mut self, first: Piped) -> Vec<Piped> {
+    fn collect_run(&mut self, first: PipelinedCommand) -> Vec<PipelinedCommand> {
         let (mut run, before, database) = (vec![first], self.input.len(), self.session.database);
         while run.len() < RUN_COMMANDS_MAX && before - self.input.len() < RUN_BYTES_MAX {
             let next = self.next();
             if let Ok(Some(Request::Command(words))) = &next
-                && let Ok(Call::Key(operation)) = self.face.parse(words, database)
-                && self.face.options.pipeline.joins(&run[0].0, &operation)
+                && let Ok(Call::Key(operation)) = self.server.parse(words, database)
+                && self.server.options.pipeline.can_join(&run[0].0, &operation)
             {
                 run.push((operation, Step { database, words: words.clone() }));
                 continue;
             }
-            self.ahead = Some(next).filter(|next| !matches!(next, Ok(None)));
+            self.peeked = Some(next).filter(|next| !matches!(next, Ok(None)));
             break;
         }
         run
@@ -362,18 +365,18 @@ impl Connection {
 
     /// Whether any input has been read but not executed.
     fn has_pending_input(&self) -> bool {
-        self.ahead.is_some()
+        self.peeked.is_some()
             || !self.input.is_empty()
             || self.parser.is_within_request()
             || self.socket.has_backlog()
     }
 
     fn push(&mut self, mut reply: Reply, memory: Option<Share>) {
-        if is_repeatable(&reply) && (self.pipelines_writes || self.has_input()) {
+        if is_retryable(&reply) && (self.pipelines_writes || self.has_input()) {
             reply = in_pipeline(reply);
         }
-        self.face.count(&reply);
-        self.replies_in_a_row += 1;
+        self.server.count(&reply);
+        self.replies_since_idle += 1;
         self.socket.push(&reply, self.session.protocol, memory);
     }
 
@@ -386,10 +389,10 @@ impl Connection {
         while !self.socket.send().await {
             self.session.multi.abort_if_contended();
             let is_stalled =
-                self.socket.stalled_for() >= self.face.frontend.limits().body_pause_max;
+                self.socket.stalled_for() >= self.server.frontend.limits().body_pause_max;
             let is_pipeline = self.pipelines_writes || self.has_pending_input();
             if self.socket.is_blocking_others() || (is_stalled && !is_pipeline) {
-                return Err(End::Now);
+                return Err(End::Immediate);
             }
             if let Some(cause) = self.cause_to_end().or(is_stalled.then_some(Cause::Stall)) {
                 return Err(End::Early(cause));
@@ -403,7 +406,7 @@ fn operation_of(call: &Result<Call, Reply>) -> RedisOperation {
     match call {
         Ok(call) if call.writes() => RedisOperation::Write,
         Ok(Call::Key(_) | Call::Keys(..) | Call::Eval(_)) => RedisOperation::Read,
-        Ok(Call::Scan(_) | Call::Size | Call::Names(_)) => RedisOperation::Scan,
+        Ok(Call::Scan(_) | Call::DbSize | Call::ListKeys(_)) => RedisOperation::Scan,
         Ok(_) | Err(_) => RedisOperation::Other,
     }
 }

@@ -17,34 +17,34 @@ pub struct Cursors(Mutex<Table>);
 #[derive(Debug)]
 struct Table {
     last: u64,
-    places: BTreeMap<u64, Place>,
+    positions: BTreeMap<u64, Position>,
 }
 
 #[derive(Debug)]
-struct Place {
+struct Position {
     /// The key after which the scan resumes.
     after: Bytes,
     /// The cursor of the previous page, which stays valid for retries until this cursor is used.
-    before: u64,
+    previous: u64,
 }
 
 impl Default for Cursors {
     fn default() -> Self {
         // Start at random, so that a cursor from another node or from before a restart is unknown instead of resuming at the wrong key.
         let last = u64::from(rand::random::<u32>()) << SPACING_BITS;
-        Self(Mutex::new(Table { last, places: BTreeMap::new() }))
+        Self(Mutex::new(Table { last, positions: BTreeMap::new() }))
     }
 }
 
 impl Cursors {
     /// Issues a cursor that resumes after the key `after`. `previous` is the cursor of the page that ended there.
-    pub fn add(&self, after: Bytes, before: u64) -> u64 {
+    pub fn add(&self, after: Bytes, previous: u64) -> u64 {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         table.last += 1;
         let cursor = table.last;
-        table.places.insert(cursor, Place { after, before });
-        if table.places.len() > CURSORS_MAX {
-            table.places.pop_first();
+        table.positions.insert(cursor, Position { after, previous });
+        if table.positions.len() > CURSORS_MAX {
+            table.positions.pop_first();
         }
         cursor
     }
@@ -52,9 +52,9 @@ impl Cursors {
     /// Returns the key after which a cursor resumes, or `None` if the cursor is unknown. Invalidates the previous cursor.
     pub fn find(&self, cursor: u64) -> Option<Bytes> {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let Place { after, before } = table.places.get(&cursor)?;
-        let (after, before) = (after.clone(), *before);
-        table.places.remove(&before);
+        let Position { after, previous } = table.positions.get(&cursor)?;
+        let (after, previous) = (after.clone(), *previous);
+        table.positions.remove(&previous);
         Some(after)
     }
 }
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_can_be_used_again_until_the_next_one_is() {
+    fn a_cursor_stays_valid_until_the_next_cursor_is_used() {
         let cursors = Cursors::default();
         let first = cursors.add("a".into(), 0);
         assert_eq!(cursors.find(first), Some("a".into()));
@@ -82,6 +82,6 @@ mod tests {
             cursors.add("c".into(), 0);
         }
         assert_eq!(cursors.find(second), None);
-        assert_eq!(cursors.0.lock().unwrap().places.len(), CURSORS_MAX);
+        assert_eq!(cursors.0.lock().unwrap().positions.len(), CURSORS_MAX);
     }
 }

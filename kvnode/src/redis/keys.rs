@@ -8,13 +8,16 @@ use futures_util::{StreamExt, stream};
 use kvapi::batch::ATOMIC_BYTES_MAX;
 use kvcore::Level;
 use kvcore::partition::{Command, Limits, Record, Write, WriteOutcome};
-use kvredis::call::Together;
+use kvredis::call::MultiSet;
 use kvredis::multi::{CrossTag, tag_of};
 use kvredis::operation::command_of;
 use kvredis::{Context, Effect, Event, Operation, Reply};
 
-use super::errors::{all_parts, is_overloaded, no_room, nonsense, of_error, of_refusal};
-use crate::frontend::auth::{Caller, Need};
+use super::errors::{
+    api_error_reply, is_overloaded, merge_parts, no_reply_memory, request_error_reply,
+    unexpected_result,
+};
+use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::quotas::{Quotas, Share};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::frontend::state::Frontend;
@@ -23,7 +26,7 @@ use crate::router::{Consistency, RequestOptions};
 use crate::rpc::error::RequestError;
 
 /// The maximum number of parts of a split command that are written concurrently.
-pub const PARTS_AT_ONCE_MAX: usize = 128;
+pub const CONCURRENT_PARTS_MAX: usize = 128;
 
 /// Access to keys for one command, with its caller and deadline.
 pub struct Keys<'a> {
@@ -47,25 +50,28 @@ impl<'a> Keys<'a> {
     }
 
     /// Checks the caller's permissions, and that the cluster's feature level supports the Redis protocol.
-    pub fn require<'b>(&self, needs: impl IntoIterator<Item = Need<'b>>) -> Result<(), Reply> {
+    pub fn require<'b>(
+        &self,
+        needs: impl IntoIterator<Item = Permission<'b>>,
+    ) -> Result<(), Reply> {
         let level = self.frontend.require_level(Level::REDIS_PROTOCOL, "the Redis protocol");
         let mut needs = needs.into_iter();
         level
             .and_then(|()| needs.try_for_each(|need| self.caller.require(need)))
-            .map_err(of_refusal)
+            .map_err(api_error_reply)
     }
 
     /// Checks the caller's access to an operation's key.
     pub fn require_operation(&self, operation: &Operation) -> Result<(), Reply> {
-        let read = operation.reads().then_some(Need::Read(&operation.key));
-        let write = operation.writes().then_some(Need::Write(&operation.key));
+        let read = operation.reads().then_some(Permission::Read(&operation.key));
+        let write = operation.writes().then_some(Permission::Write(&operation.key));
         self.require(read.into_iter().chain(write))
     }
 
     /// Checks access and executes an operation on one key.
-    pub async fn one(&self, operation: Operation) -> Result<Reply, Reply> {
+    pub async fn execute_one(&self, operation: Operation) -> Result<Reply, Reply> {
         self.require_operation(&operation)?;
-        self.perform(operation).await
+        self.execute_unchecked(operation).await
     }
 
     /// Like [`Keys::execute_one`], for a read-only operation. Stores the memory reserved for a large reply in `reserved`.
@@ -77,40 +83,40 @@ impl<'a> Keys<'a> {
     ) -> Result<Reply, Reply> {
         self.require_operation(&operation)?;
         let limits = self.frontend.limits();
-        let memory = ResponseMemory::new(&quotas.answers, limits, 1, self.options.deadline);
-        let read = || self.resume(&operation, Event::Begun);
+        let memory = ResponseMemory::new(&quotas.responses, limits, 1, self.options.deadline);
+        let read = || self.resume(&operation, Event::Start);
         let reply = read_within(&memory, read, Reply::value_bytes).await;
         *reserved = memory.into_share();
         reply
     }
 
     /// Like [`Keys::execute_one`], without checking the caller's access.
-    pub async fn perform(&self, operation: Operation) -> Result<Reply, Reply> {
-        self.resume(&operation, Event::Begun).await
+    pub async fn execute_unchecked(&self, operation: Operation) -> Result<Reply, Reply> {
+        self.resume(&operation, Event::Start).await
     }
 
     async fn resume(&self, operation: &Operation, event: Event) -> Result<Reply, Reply> {
         let mut effect = operation.next(event, &self.context());
         loop {
             let event = match effect {
-                Effect::Answer(reply) => return Ok(reply),
+                Effect::Reply(reply) => return Ok(reply),
                 Effect::Read => Event::Read(self.read(operation.key.clone()).await?),
                 Effect::Replace(write, reply) => {
                     match Event::of(self.write(Command::Write(write)).await?) {
                         Some(Event::Written(_)) => return Ok(reply),
-                        Some(_) => Event::Begun,
-                        None => return Err(nonsense()),
+                        Some(_) => Event::Start,
+                        None => return Err(unexpected_result()),
                     }
                 }
                 Effect::Write(writes) => {
                     let outcome = self.write(command_of(writes)).await?;
-                    Event::of(outcome).ok_or_else(nonsense)?
+                    Event::of(outcome).ok_or_else(unexpected_result)?
                 }
             };
             effect = operation.next(event, &self.context());
-            if !matches!(effect, Effect::Answer(_)) && Instant::now() >= self.options.deadline {
+            if !matches!(effect, Effect::Reply(_)) && Instant::now() >= self.options.deadline {
                 // Every attempt lost a race with a concurrent write.
-                return Err(of_error(self.frontend, RequestError::Overloaded));
+                return Err(request_error_reply(self.frontend, RequestError::Overloaded));
             }
         }
     }
@@ -118,74 +124,82 @@ impl<'a> Keys<'a> {
     /// Performs a linearizable read.
     pub async fn read(&self, key: Bytes) -> Result<Option<Record>, Reply> {
         let served = self.frontend.service().read(key, Consistency::Linearizable, self.options);
-        Ok(served.await.map_err(|error| of_error(self.frontend, error))?.value)
+        Ok(served.await.map_err(|error| request_error_reply(self.frontend, error))?.value)
     }
 
     /// Executes a write, without checking the caller's access.
     pub async fn write(&self, command: Command) -> Result<WriteOutcome, Reply> {
         let served = self.frontend.service().write(command, self.options).await;
-        Ok(served.map_err(|error| of_error(self.frontend, error))?.value)
+        Ok(served.map_err(|error| request_error_reply(self.frontend, error))?.value)
     }
 
     /// Executes several single-write operations on the same key in one log entry.
-    pub async fn in_a_row(&self, mut operations: Vec<Operation>) -> Vec<Reply> {
+    pub async fn write_series(&self, mut operations: Vec<Operation>) -> Vec<Reply> {
         if operations.len() == 1 {
-            return vec![self.one(operations.remove(0)).await.unwrap_or_else(|error| error)];
+            return vec![
+                self.execute_one(operations.remove(0)).await.unwrap_or_else(|error| error),
+            ];
         }
         let failed = |error: Reply| vec![error; operations.len()];
-        if let Err(refused) = self.require_operation(&operations[0]) {
-            return failed(refused);
+        if let Err(rejected) = self.require_operation(&operations[0]) {
+            return failed(rejected);
         }
         let context = self.context();
         let mut writes = Vec::with_capacity(operations.len());
         for operation in &operations {
-            match operation.next(Event::Begun, &context) {
+            match operation.next(Event::Start, &context) {
                 Effect::Write(write) => writes.extend(write),
-                Effect::Read | Effect::Answer(_) | Effect::Replace(..) => return failed(nonsense()),
+                Effect::Read | Effect::Reply(_) | Effect::Replace(..) => {
+                    return failed(unexpected_result());
+                }
             }
         }
         let outcomes = match self.write(Command::Series(writes)).await {
             Ok(WriteOutcome::Series(outcomes)) if outcomes.len() == operations.len() => outcomes,
-            Ok(_) => return failed(nonsense()),
+            Ok(_) => return failed(unexpected_result()),
             Err(error) => return failed(error),
         };
         let mut replies = Vec::with_capacity(operations.len());
         for (operation, outcome) in operations.iter().zip(outcomes) {
             replies.push(match Event::of(outcome) {
                 Some(event) => self.resume(operation, event).await.unwrap_or_else(|error| error),
-                None => nonsense(),
+                None => unexpected_result(),
             });
         }
         replies
     }
 
     /// Executes `MSET` or `MSETNX`. The writes of each tag are atomic.
-    pub async fn together(&self, together: Together, cross_tag: CrossTag) -> Result<Reply, Reply> {
-        self.require(together.pairs.iter().map(|(key, _)| Need::Write(key)))?;
-        let Together { pairs, only_new } = together;
+    pub async fn multi_set(
+        &self,
+        multi_set: MultiSet,
+        cross_tag: CrossTag,
+    ) -> Result<Reply, Reply> {
+        self.require(multi_set.pairs.iter().map(|(key, _)| Permission::Write(key)))?;
+        let MultiSet { pairs, only_new } = multi_set;
         let mut parts = BTreeMap::<Bytes, Vec<_>>::new();
         for (key, value) in pairs {
-            check_key(&key).map_err(|error| of_error(self.frontend, error))?;
+            check_key(&key).map_err(|error| request_error_reply(self.frontend, error))?;
             parts.entry(tag_of(&key)).or_default().push((key, value));
         }
         match parts.len() {
             1 => {}
-            _ if only_new => return Err(CrossTag::never()),
+            _ if only_new => return Err(CrossTag::cross_slot_error()),
             _ => cross_tag.require_split()?,
         }
         let write = |pairs| async move {
-            Self::new(self.frontend, self.caller).batch(Together { pairs, only_new }).await
+            Self::new(self.frontend, self.caller).batch(MultiSet { pairs, only_new }).await
         };
-        let results = stream::iter(parts.into_values().map(write)).buffered(PARTS_AT_ONCE_MAX);
-        all_parts(results.collect().await)?.pop().ok_or_else(nonsense)
+        let results = stream::iter(parts.into_values().map(write)).buffered(CONCURRENT_PARTS_MAX);
+        merge_parts(results.collect().await)?.pop().ok_or_else(unexpected_result)
     }
 
-    async fn batch(&self, together: Together) -> Result<Reply, Reply> {
-        let only_new = together.only_new;
-        let writes = together.writes();
+    async fn batch(&self, multi_set: MultiSet) -> Result<Reply, Reply> {
+        let only_new = multi_set.only_new;
+        let writes = multi_set.writes();
         if writes.len() > Limits::BATCH_MAX {
-            let most = Limits::BATCH_MAX;
-            return Err(Reply::error(format_args!("at most {most} keys can be set together")));
+            let keys_max = Limits::BATCH_MAX;
+            return Err(Reply::error(format_args!("at most {keys_max} keys can be set together")));
         }
         if writes.iter().map(Write::size).sum::<usize>() > ATOMIC_BYTES_MAX {
             let text = format!(
@@ -194,7 +208,7 @@ impl<'a> Keys<'a> {
             return Err(Reply::error(text));
         }
         let outcome = self.write(Command::Batch(writes)).await?;
-        Ok(Together::answer(only_new, outcome))
+        Ok(MultiSet::reply(only_new, outcome))
     }
 }
 
@@ -209,7 +223,7 @@ pub async fn read_within<T, F: Future<Output = Result<T, Reply>>>(
         Err(error) if is_overloaded(error) => None,
         Err(_) => Some(0),
     };
-    memory.read(read, size).await.unwrap_or_else(|| Err(no_room()))
+    memory.read(read, size).await.unwrap_or_else(|| Err(no_reply_memory()))
 }
 
 #[cfg(test)]
@@ -221,26 +235,26 @@ mod tests {
 
     use super::*;
     use crate::frontend::limits::ClientLimits;
-    use crate::http::tests::fake::{Fake, first_view};
+    use crate::http::tests::fake::{FakeNode, first_view};
     use crate::observability::metrics::Metrics;
     use crate::view::View;
 
     #[tokio::test]
-    async fn keys_are_set_together_only_if_the_token_allows_each() {
+    async fn mset_requires_write_access_to_every_key() {
         let scopes = Scopes { write: vec!["{t}a".into()], ..Scopes::default() };
         let token =
             AccessToken { name: "a".to_owned(), hash: [0; 32], scopes, expires_at_ms: None };
         let mut state = (*first_view().state).clone();
         state.access_tokens.by_id.insert(AccessTokenId(1), token);
-        let caller = Caller::Holder(Arc::new(View::new(Arc::new(state))), AccessTokenId(1));
+        let caller = Caller::TokenHolder(Arc::new(View::new(Arc::new(state))), AccessTokenId(1));
         let (_stop, stopping) = watch::channel(false);
-        let (fake, metrics) = (Arc::new(Fake::founded()), Arc::new(Metrics::new()));
+        let (fake, metrics) = (Arc::new(FakeNode::bootstrapped()), Arc::new(Metrics::new()));
         let frontend = Frontend::new(fake, ClientLimits::default(), metrics, stopping);
         for (second, is_allowed) in [("{t}a2", true), ("{t}b", false)] {
             let pairs = vec![("{t}a1".into(), "v".into()), (second.into(), "v".into())];
-            let (keys, together) =
-                (Keys::new(&frontend, &caller), Together { pairs, only_new: false });
-            let reply = keys.together(together, CrossTag::Reject).await;
+            let (keys, multi_set) =
+                (Keys::new(&frontend, &caller), MultiSet { pairs, only_new: false });
+            let reply = keys.multi_set(multi_set, CrossTag::Reject).await;
             assert_eq!(reply.is_ok(), is_allowed, "{second}: {reply:?}");
         }
     }

@@ -5,18 +5,18 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use kvapi::claim::is_marker;
 use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX, ScanOrder};
 use kvredis::info::KeyCounts;
-use kvredis::operation::Deed;
+use kvredis::operation::OperationKind;
 use kvredis::reply::REPLY_BYTES_MAX;
 use kvredis::{Database, Operation, Reply, Scan, glob, hash};
 
-use super::errors::{in_pipeline, of_error};
-use super::keys::{Keys, PARTS_AT_ONCE_MAX};
+use super::errors::{in_pipeline, request_error_reply};
+use super::keys::{CONCURRENT_PARTS_MAX, Keys};
 use super::serve::RedisServer;
-use crate::frontend::auth::{Caller, Need};
-use crate::rpc::listing::KeyRange;
+use crate::frontend::auth::{Caller, Permission};
+use crate::rpc::scan::KeyRange;
 
 /// The number of keys that are matched against a pattern before the task yields.
-const KEYS_IN_A_ROW_MAX: usize = 64;
+const KEYS_PER_YIELD: usize = 64;
 /// The maximum number of keys that `KEYS` returns.
 const NAMES_MAX: usize = 100_000;
 
@@ -35,7 +35,7 @@ struct Page {
     last: Option<Bytes>,
 }
 
-fn all(pattern: Option<Bytes>) -> Scan {
+fn full_scan(pattern: Option<Bytes>) -> Scan {
     Scan { cursor: 0, pattern, count: PAGE_KEYS_MAX, kind: None }
 }
 
@@ -58,8 +58,8 @@ impl Keyspace<'_> {
     }
 
     /// Executes `KEYS`. Fails if too many keys match.
-    pub async fn names(&self, pattern: Bytes) -> Result<Reply, Reply> {
-        let (scan, mut after) = (all(Some(pattern)), None);
+    pub async fn list_keys(&self, pattern: Bytes) -> Result<Reply, Reply> {
+        let (scan, mut after) = (full_scan(Some(pattern)), None);
         let (mut found, mut bytes) = (Vec::new(), 0);
         loop {
             let Page { names, last } = self.page(&scan, after).await?;
@@ -77,10 +77,10 @@ impl Keyspace<'_> {
     }
 
     /// Executes `DBSIZE`.
-    pub async fn size(&self) -> Result<Reply, Reply> {
+    pub async fn db_size(&self) -> Result<Reply, Reply> {
         let (mut count, mut after) = (0, None);
         loop {
-            let Page { names, last } = self.page(&all(None), after).await?;
+            let Page { names, last } = self.page(&full_scan(None), after).await?;
             count += names.len();
             let Some(last) = last else { return Ok(Reply::count(count)) };
             after = Some(last);
@@ -98,7 +98,7 @@ impl Keyspace<'_> {
         let mut databases = vec![if is_all { Database::ZERO } else { self.database }];
         databases.extend(Database::with_prefixes().filter(|_| is_all));
         let prefix = databases[0].prefix();
-        self.keys.require([Need::Read(&prefix), Need::Write(&prefix)])?;
+        self.keys.require([Permission::Read(&prefix), Permission::Write(&prefix)])?;
         for database in databases {
             self.database = database;
             self.delete_all().await.map_err(incomplete)?;
@@ -111,12 +111,13 @@ impl Keyspace<'_> {
         loop {
             // Each page gets a new request timeout.
             self.keys = Keys::new(self.keys.frontend, self.keys.caller);
-            let Page { names, last } = self.page(&all(None), after).await?;
+            let Page { names, last } = self.page(&full_scan(None), after).await?;
             let (keys, database) = (&self.keys, self.database);
             let stored = names.into_iter().map(|name| database.stored(&name));
-            let delete = |key| keys.perform(Operation { key, deed: Deed::Delete });
+            let delete =
+                |key| keys.execute_unchecked(Operation { key, kind: OperationKind::Delete });
             let deletes = stream::iter(stored.filter(|key| !is_marker(key)).map(delete));
-            deletes.buffer_unordered(PARTS_AT_ONCE_MAX).try_for_each(async |_| Ok(())).await?;
+            deletes.buffer_unordered(CONCURRENT_PARTS_MAX).try_for_each(async |_| Ok(())).await?;
             let Some(last) = last else { return Ok(()) };
             after = Some(last);
         }
@@ -126,7 +127,7 @@ impl Keyspace<'_> {
         let (frontend, root) = (self.keys.frontend, self.database.prefix());
         let pattern = scan.pattern.as_deref().unwrap_or(b"*");
         let prefix = Bytes::from([&root[..], glob::prefix(pattern)].concat());
-        self.keys.require([Need::Read(&prefix)])?;
+        self.keys.require([Permission::Read(&prefix)])?;
         // A `TYPE` filter needs whole records.
         let (keys_max, keys_only) = (scan.count.min(PAGE_KEYS_MAX), scan.kind.is_none());
         let range = KeyRange {
@@ -139,16 +140,16 @@ impl Keyspace<'_> {
         };
         let (order, deadline) = (ScanOrder::Partition, self.keys.options.deadline);
         let listed = frontend.service().list(range, order, Default::default(), deadline).await;
-        let page = listed.map_err(|error| of_error(frontend, error))?;
+        let page = listed.map_err(|error| request_error_reply(frontend, error))?;
         let last = page.records.last().filter(|_| page.more).map(|(key, _)| key.clone());
         let (mut names, has_databases) = (Vec::new(), self.server.has_databases());
         for (index, (key, record)) in page.records.into_iter().enumerate() {
-            let is_here = !has_databases || Database::of(&key) == self.database;
+            let is_in_database = !has_databases || Database::of(&key) == self.database;
             let has_kind = scan.kind.as_ref().is_none_or(|kind| kind == hash::type_of(&record));
-            if is_here && has_kind && glob::matches(pattern, &key[root.len()..]) {
+            if is_in_database && has_kind && glob::matches(pattern, &key[root.len()..]) {
                 names.push(key.slice(root.len()..));
             }
-            if index % KEYS_IN_A_ROW_MAX == KEYS_IN_A_ROW_MAX - 1 {
+            if index % KEYS_PER_YIELD == KEYS_PER_YIELD - 1 {
                 tokio::task::yield_now().await;
             }
         }
@@ -159,7 +160,7 @@ impl Keyspace<'_> {
 /// Counts the keys of each database that the caller may read in full.
 pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCounts, Reply> {
     let (frontend, has_databases) = (&*server.frontend, server.has_databases());
-    let is_readable = |prefix: &Bytes| caller.require(Need::Read(prefix)).is_ok();
+    let is_readable = |prefix: &Bytes| caller.require(Permission::Read(prefix)).is_ok();
     let prefixes: Vec<Bytes> = if is_readable(&Bytes::new()) {
         vec![Bytes::new()]
     } else {
@@ -177,7 +178,7 @@ pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCoun
             let order = ScanOrder::Partition;
             let listed =
                 frontend.service().list(range.clone(), order, Default::default(), deadline);
-            let page = listed.await.map_err(|error| of_error(frontend, error))?;
+            let page = listed.await.map_err(|error| request_error_reply(frontend, error))?;
             for (key, record) in &page.records {
                 let database = if has_databases { Database::of(key) } else { Database::ZERO };
                 counts.add(database, record.expires_at_ms.map(|at| at.saturating_sub(now_ms)));

@@ -15,16 +15,16 @@ use kvredis::transaction::{KEYS_MAX, Step};
 use kvredis::{Call, Database, Reply};
 
 use super::commands::Commands;
-use super::errors::{in_pipeline, of_refusal};
+use super::errors::{api_error_reply, in_pipeline};
 use super::session::require_enabled;
-use crate::frontend::auth::Need;
+use crate::frontend::auth::Permission;
 use crate::frontend::quotas::Share;
 use crate::frontend::reading::BodyError;
-use crate::frontend::rejection::of_body;
+use crate::frontend::rejection::body_rejection;
 
 /// An open transaction that holds more than `HELD_BYTES_MAX` for longer than `HOLD_TIMEOUT` is aborted if other requests are waiting for memory.
-const KEPT_BYTES_MAX: usize = 4 << 10;
-const KEPT_FOR: Duration = Duration::from_secs(2);
+const HELD_BYTES_MAX: usize = 4 << 10;
+const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The transaction state of a connection.
 #[derive(Debug, Default)]
@@ -62,7 +62,7 @@ impl Multi {
 
     /// Aborts a large transaction after `HOLD_TIMEOUT` if other requests are waiting for memory.
     pub fn abort_if_contended(&mut self) {
-        if self.large_since.is_some_and(|since| since.elapsed() >= KEPT_FOR)
+        if self.large_since.is_some_and(|since| since.elapsed() >= HOLD_TIMEOUT)
             && self.memory.as_ref().is_some_and(Share::is_contended)
         {
             self.fail();
@@ -85,7 +85,7 @@ impl Commands<'_> {
         // Copy the arguments, which may share the connection's input buffer.
         let words: Vec<Bytes> = words.iter().map(|word| Bytes::copy_from_slice(word)).collect();
         let call = match self.server.parse(&words, database) {
-            Ok(Call::Control(Control::Unwatch)) => Ok(Call::Answered(Reply::OK)),
+            Ok(Call::Control(Control::Unwatch)) => Ok(Call::Immediate(Reply::OK)),
             Ok(Call::Control(_) | Call::Session(Session::Quit | Session::Reset)) => return None,
             Err(Reply::Error(cause))
                 if words.first().is_some_and(|name| name.eq_ignore_ascii_case(b"exec")) =>
@@ -108,7 +108,11 @@ impl Commands<'_> {
         let mut database = queued.step.database;
         match &queued.call {
             Ok(
-                Call::Scan(_) | Call::Size | Call::Names(_) | Call::FlushDatabase | Call::FlushAll,
+                Call::Scan(_)
+                | Call::DbSize
+                | Call::ListKeys(_)
+                | Call::FlushDatabase
+                | Call::FlushAll,
             ) => {
                 return Err(Reply::unsupported("a transaction cannot list or flush a database"));
             }
@@ -134,13 +138,13 @@ impl Commands<'_> {
                 "the transaction is larger than {BATCH_BYTES_MAX} bytes"
             )));
         }
-        if multi.bytes > KEPT_BYTES_MAX && multi.large_since.is_none() {
+        if multi.bytes > HELD_BYTES_MAX && multi.large_since.is_none() {
             multi.large_since = Some(Instant::now());
         }
         let share = multi.memory.get_or_insert_with(|| self.quotas.bodies.empty_share());
         match share.overdraw_to(multi.bytes) {
             true => Ok(()),
-            false => Err(of_refusal(of_body(BodyError::Overloaded))),
+            false => Err(api_error_reply(body_rejection(BodyError::Overloaded))),
         }
     }
 
@@ -169,7 +173,7 @@ impl Commands<'_> {
 
     async fn watch(&mut self, keys: Vec<Bytes>) -> Result<(), Reply> {
         self.transactions().require_level()?;
-        self.keys().require(keys.iter().map(|key| Need::Read(key)))?;
+        self.keys().require(keys.iter().map(|key| Permission::Read(key)))?;
         for key in keys {
             if self.session.multi.watched.contains_key(&key) {
                 continue;
@@ -179,7 +183,10 @@ impl Commands<'_> {
             }
             self.reserve(64 + key.len())?;
             let head = self.keys().read(key.clone()).await?.as_ref().map(Record::head);
-            self.session.multi.watched.insert(Bytes::copy_from_slice(&key), Condition::still(head));
+            self.session
+                .multi
+                .watched
+                .insert(Bytes::copy_from_slice(&key), Condition::unchanged_since(head));
         }
         Ok(())
     }
@@ -208,12 +215,14 @@ impl Commands<'_> {
         let cross_tag = self.server.options.cross_tag;
         let Plan { parts, slots, .. } =
             Plan::new(commands, watched.into_iter().collect(), cross_tag)?;
-        let Some(mut replies) = transactions.all(parts).await? else { return Ok(Reply::NullArray) };
+        let Some(mut replies) = transactions.run_all(parts).await? else {
+            return Ok(Reply::NullArray);
+        };
         let mut results = Vec::with_capacity(slots.len());
         for slot in slots {
             results.push(match slot.resolve(&mut replies) {
                 Ok(reply) => reply,
-                Err(call) => self.without_keys(call).await.unwrap_or_else(in_pipeline),
+                Err(call) => self.execute_keyless(call).await.unwrap_or_else(in_pipeline),
             });
         }
         Ok(Reply::Array(results))

@@ -10,11 +10,11 @@ use kvredis::multi::tag_of;
 use kvredis::transaction::Step;
 use kvredis::{Operation, Reply};
 
-use super::errors::{no_room, reply_dropped};
+use super::errors::{no_reply_memory, reply_dropped};
 use super::keys::Keys;
 use super::transactions::Transactions;
 use super::unexecuted::Cause;
-use crate::frontend::limits::LARGE_ANSWER_BYTES;
+use crate::frontend::limits::LARGE_RESPONSE_BYTES;
 use crate::frontend::quotas::{Quotas, Share};
 
 /// A tag starts no more commands after this time in a round, so that a round never lasts for several request timeouts.
@@ -33,13 +33,13 @@ pub enum Pipeline {
 }
 
 /// A single-key operation and the request that it was parsed from.
-pub type Piped = (Operation, Step);
+pub type PipelinedCommand = (Operation, Step);
 /// A reply, with its reserved memory if it is large.
-pub type Counted = (Reply, Option<Share>);
+pub type CountedReply = (Reply, Option<Share>);
 
 impl Pipeline {
     /// Whether `next` can join the run that begins with `first`.
-    pub(super) fn joins(self, first: &Operation, next: &Operation) -> bool {
+    pub(super) fn can_join(self, first: &Operation, next: &Operation) -> bool {
         self == Self::Parallel || share_entry(first, next)
     }
 }
@@ -54,7 +54,7 @@ fn share_entry(one: &Operation, other: &Operation) -> bool {
 pub struct Run {
     tags: Vec<Tag>,
     /// The replies that have not been taken yet, keyed by the position of their command.
-    replies: BTreeMap<usize, Counted>,
+    replies: BTreeMap<usize, CountedReply>,
     /// The position of the next reply.
     next: usize,
 }
@@ -62,7 +62,7 @@ pub struct Run {
 /// The unexecuted commands of a tag, with their positions.
 #[derive(Default)]
 struct Tag {
-    commands: VecDeque<(usize, Piped)>,
+    commands: VecDeque<(usize, PipelinedCommand)>,
     /// Whether the first command is a read that is postponed until all earlier replies have been taken.
     is_postponed: bool,
 }
@@ -78,7 +78,7 @@ struct Round<'a> {
 }
 
 impl Run {
-    pub fn new(commands: Vec<Piped>) -> Self {
+    pub fn new(commands: Vec<PipelinedCommand>) -> Self {
         let mut tags = BTreeMap::<Bytes, Tag>::new();
         for (position, command) in commands.into_iter().enumerate() {
             let tag = tags.entry(tag_of(&command.0.key)).or_default();
@@ -110,16 +110,17 @@ impl Run {
     }
 
     /// Takes the next reply in command order, if it is ready.
-    pub fn take_reply(&mut self) -> Option<Counted> {
+    pub fn take_reply(&mut self) -> Option<CountedReply> {
         self.replies.remove(&self.next).inspect(|_| self.next += 1)
     }
 }
 
 impl Round<'_> {
-    async fn advance(&self, tag: &mut Tag) -> Vec<(usize, Counted)> {
+    async fn advance(&self, tag: &mut Tag) -> Vec<(usize, CountedReply)> {
         let mut replies = Vec::new();
         while replies.is_empty() || Instant::now() < self.ends_at {
-            let may_start = |it: &mut (usize, Piped)| !tag.is_postponed || it.0 == self.next;
+            let may_start =
+                |it: &mut (usize, PipelinedCommand)| !tag.is_postponed || it.0 == self.next;
             let Some((position, (first, step))) = tag.commands.pop_front_if(may_start) else {
                 break;
             };
@@ -131,12 +132,12 @@ impl Round<'_> {
                     positions.push(position);
                     writes.push(next);
                 }
-                let written = self.keys().in_a_row(writes).await;
+                let written = self.keys().write_series(writes).await;
                 replies.extend(positions.into_iter().zip(written.into_iter().map(|it| (it, None))));
             } else if first.writes() {
-                let reply = self.client.on_key(first, step, self.quotas).await;
+                let reply = self.client.execute_on_key(first, step, self.quotas).await;
                 let reply = reply.unwrap_or_else(|error| error);
-                replies.push((position, counted(reply, true, self.quotas, None)));
+                replies.push((position, reserve_reply_memory(reply, true, self.quotas, None)));
             } else {
                 let reply = self.read(position, first.clone()).await;
                 tag.is_postponed = reply.is_none();
@@ -150,24 +151,24 @@ impl Round<'_> {
     }
 
     /// Executes a read. Only the read whose reply is due next may wait for memory. Any other read returns `None` if its reply is too large to buffer.
-    async fn read(&self, position: usize, read: Operation) -> Option<Counted> {
+    async fn read(&self, position: usize, read: Operation) -> Option<CountedReply> {
         if position == self.next && !self.holds_memory {
             let mut reserved = None;
             let reply = Box::pin(self.keys().read_one(read, self.quotas, &mut reserved)).await;
-            return Some(counted(
+            return Some(reserve_reply_memory(
                 reply.unwrap_or_else(|error| error),
                 false,
                 self.quotas,
                 reserved,
             ));
         }
-        let reply = self.keys().one(read).await.unwrap_or_else(|error| error);
+        let reply = self.keys().execute_one(read).await.unwrap_or_else(|error| error);
         let bytes = reply.value_bytes();
-        if position == self.next || bytes <= LARGE_ANSWER_BYTES {
-            return Some(counted(reply, false, self.quotas, None));
+        if position == self.next || bytes <= LARGE_RESPONSE_BYTES {
+            return Some(reserve_reply_memory(reply, false, self.quotas, None));
         }
         let fits = self.early_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= EARLY_BYTES_MAX;
-        let memory = fits.then(|| self.quotas.answers.try_reserve(bytes))??;
+        let memory = fits.then(|| self.quotas.responses.try_reserve(bytes))??;
         Some((reply, Some(memory)))
     }
 
@@ -177,20 +178,20 @@ impl Round<'_> {
 }
 
 /// Reserves memory for a large reply, extending `reserved` if given. Replaces the reply with an error if the memory is unavailable.
-pub fn counted(
+pub fn reserve_reply_memory(
     reply: Reply,
     has_written: bool,
     quotas: &Quotas,
     reserved: Option<Share>,
-) -> Counted {
+) -> CountedReply {
     let bytes = reply.value_bytes();
-    if bytes <= LARGE_ANSWER_BYTES {
+    if bytes <= LARGE_RESPONSE_BYTES {
         return (reply, None);
     }
-    let mut share = reserved.unwrap_or_else(|| quotas.answers.empty_share());
+    let mut share = reserved.unwrap_or_else(|| quotas.responses.empty_share());
     match share.overdraw_to(bytes) {
         true => (reply, Some(share)),
         false if has_written => (reply_dropped(), None),
-        false => (no_room(), None),
+        false => (no_reply_memory(), None),
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use kvapi::stream::Stream;
-use kvredis::info::Facts;
+use kvredis::info::ServerInfo;
 use kvredis::multi::CrossTag;
 use kvredis::{Database, Reply};
 use metrics::{Counter, Gauge, counter, gauge};
@@ -22,20 +22,20 @@ use super::connection::Connection;
 use super::cursors::Cursors;
 use super::pipeline::Pipeline;
 use super::session::Session;
-use super::slots::{Place, Slots};
+use super::slots::{Slot, Slots};
 use super::socket::LINGER;
-use crate::frontend::accept::{enter, farewell, pause_after, raised};
+use crate::frontend::accept::{handshake, pause_after, shutdown_grace, signaled};
 use crate::frontend::quotas::Quota;
 use crate::frontend::state::Frontend;
 use crate::observability::log_once::LogOnce;
 use crate::observability::metrics::resident_bytes;
 use crate::service::TransactionService;
-use crate::tls::Entrance;
+use crate::tls::ConnectionSecurity;
 
 /// `1 / RESERVE_DIVISOR` of the connection slots is kept free, by closing idle connections if necessary.
-const RESERVE: usize = 16;
+const RESERVE_DIVISOR: usize = 16;
 /// The idle time before TCP keepalive probes start. Clients may keep idle connections open indefinitely.
-const SILENCE_MAX: Duration = Duration::from_secs(300);
+const KEEPALIVE_TIME: Duration = Duration::from_secs(300);
 /// How long clients have to read their replies at shutdown, unless `drain_timeout` is longer. The node must exit within ten seconds.
 const REPLIES_TIMEOUT: Duration = Duration::from_secs(6);
 /// The time allowed for replying to commands that did not finish within `drain_timeout`.
@@ -61,7 +61,7 @@ pub struct RedisServer {
     pub(super) transactions: Arc<dyn TransactionService>,
     pub(super) options: RedisOptions,
     pub(super) cursors: Cursors,
-    places: Slots,
+    slots: Slots,
     connections: Arc<Quota>,
     commands: AtomicU64,
     errors: AtomicU64,
@@ -69,7 +69,7 @@ pub struct RedisServer {
     /// When the node stopped accepting connections.
     closed: OnceLock<Instant>,
     last_id: AtomicI64,
-    answered: [Counter; 3],
+    reply_counters: [Counter; 3],
     open: Gauge,
 }
 
@@ -79,13 +79,13 @@ impl RedisServer {
         transactions: Arc<dyn TransactionService>,
         options: RedisOptions,
     ) -> Self {
-        let answered =
+        let reply_counters =
             |result: &'static str| counter!("ringkv_redis_commands_total", "result" => result);
         Self {
             connections: Quota::new(frontend.limits().connections_max),
             frontend,
             cursors: Cursors::default(),
-            places: Slots::default(),
+            slots: Slots::default(),
             transactions,
             options,
             commands: AtomicU64::new(0),
@@ -93,14 +93,14 @@ impl RedisServer {
             started: Instant::now(),
             closed: OnceLock::new(),
             last_id: AtomicI64::new(0),
-            answered: ["ok", "error", "failed"].map(answered),
+            reply_counters: ["ok", "error", "failed"].map(reply_counters),
             open: gauge!("ringkv_redis_connections"),
         }
     }
 
     /// Counts a reply in the statistics and metrics.
     pub fn count(&self, reply: &Reply) {
-        let [ok, error, failed] = &self.answered;
+        let [ok, error, failed] = &self.reply_counters;
         self.commands.fetch_add(1, Ordering::Relaxed);
         if reply.is_error() {
             self.errors.fetch_add(1, Ordering::Relaxed);
@@ -113,7 +113,7 @@ impl RedisServer {
     }
 
     /// Whether shutdown has progressed too far to start a command. Short pipelines can finish during the first third of `drain_timeout`.
-    pub(super) fn is_out_of_time(&self) -> bool {
+    pub(super) fn is_past_drain_cutoff(&self) -> bool {
         self.closed.get().is_some_and(|at| at.elapsed() >= self.frontend.limits().drain_timeout / 3)
     }
 
@@ -123,11 +123,11 @@ impl RedisServer {
     }
 
     /// Returns the data for `INFO`, `CLUSTER` and `CONFIG GET`. `local` is the address that the client connected to.
-    pub fn facts(&self, local: Option<SocketAddr>) -> Facts {
+    pub fn server_info(&self, local: Option<SocketAddr>) -> ServerInfo {
         let local =
             || local.map(|address| (address.ip().to_canonical().to_string(), address.port()));
         let (host, port) = self.options.advertised.clone().or_else(local).unwrap_or_default();
-        Facts {
+        ServerInfo {
             node: self.frontend.service().node_name().to_string(),
             version: env!("CARGO_PKG_VERSION"),
             host,
@@ -149,15 +149,15 @@ impl RedisServer {
 ///
 /// Returns when all connections are closed.
 pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Receiver<bool>) {
-    let face = Arc::new(server);
-    let most = face.frontend.limits().connections_max;
+    let server = Arc::new(server);
+    let connections_max = server.frontend.limits().connections_max;
     let accepts = LogOnce::default();
     let mut tasks = JoinSet::new();
-    let mut farewell = pin!(farewell(stop));
+    let mut shutdown = pin!(shutdown_grace(stop));
     let (close, closing) = watch::channel(false);
     loop {
         let accepted = tokio::select! {
-            () = &mut farewell => break,
+            () = &mut shutdown => break,
             accepted = listener.accept() => accepted,
             // Reap the tasks of finished connections.
             Some(_) = tasks.join_next() => continue,
@@ -165,18 +165,20 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
         match accepted {
             Ok((stream, _)) => {
                 accepts.succeeded(&());
-                if face.connections.used() + 1 + most / RESERVE >= most {
-                    face.places.make_room();
+                if server.connections.used() + 1 + connections_max / RESERVE_DIVISOR
+                    >= connections_max
+                {
+                    server.slots.close_longest_idle();
                 }
-                let Some(share) = face.connections.take(1) else {
+                let Some(share) = server.connections.take(1) else {
                     // Reject inline, because a burst of spawned tasks could hold an unbounded number of file descriptors. The short reply does not block on a new socket.
-                    turn_away(Stream::Plain(stream), Entrance::Open).await;
+                    reject_connection(Stream::Plain(stream), ConnectionSecurity::Open).await;
                     continue;
                 };
-                let (place, face, closing) =
-                    (face.places.add(), Arc::clone(&face), closing.clone());
+                let (slot, server, closing) =
+                    (server.slots.add(), Arc::clone(&server), closing.clone());
                 tasks.spawn(async move {
-                    connection(stream, face, place, closing).await;
+                    connection(stream, server, slot, closing).await;
                     drop(share);
                 });
             }
@@ -184,10 +186,10 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
         }
     }
     drop(listener);
-    face.closed.get_or_init(Instant::now);
+    server.closed.get_or_init(Instant::now);
     close.send_replace(true);
     let all_ended = async { while tasks.join_next().await.is_some() {} };
-    let drain_timeout = face.frontend.limits().drain_timeout;
+    let drain_timeout = server.frontend.limits().drain_timeout;
     if timeout(REPLIES_TIMEOUT.max(drain_timeout + LAST_REPLIES_TIMEOUT), all_ended).await.is_err()
     {
         tracing::info!("closed {} Redis connections that did not finish in time", tasks.len());
@@ -197,36 +199,39 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
 
 async fn connection(
     stream: TcpStream,
-    face: Arc<RedisServer>,
-    place: Arc<Place>,
+    server: Arc<RedisServer>,
+    slot: Arc<Slot>,
     closing: watch::Receiver<bool>,
 ) {
     // These calls fail only if the connection is already closed.
     let _ = stream.set_nodelay(true);
-    let _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(SILENCE_MAX));
+    let _ =
+        SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
     let (address, local) = (stream.peer_addr().ok(), stream.local_addr().ok());
     let entered = tokio::select! {
         biased;
-        entered = enter(stream, &face.frontend) => entered,
-        () = raised(closing.clone()) => None,
+        entered = handshake(stream, &server.frontend) => entered,
+        () = signaled(closing.clone()) => None,
     };
     let Some((stream, entrance)) = entered else { return };
-    if entrance == Entrance::Unencrypted {
-        return turn_away(stream, entrance).await;
+    if entrance == ConnectionSecurity::Unencrypted {
+        return reject_connection(stream, entrance).await;
     }
-    let id = face.last_id.fetch_add(1, Ordering::Relaxed) + 1;
-    let open = face.open.clone();
+    let id = server.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+    let open = server.open.clone();
     open.increment(1);
-    Connection::new(face, place, stream, Session::new(id, address, local, entrance))
+    Connection::new(server, slot, stream, Session::new(id, address, local, entrance))
         .run(closing)
         .await;
     open.decrement(1);
 }
 
 /// Rejects a connection that is over the limit, or that must use TLS.
-async fn turn_away(mut stream: Stream, entrance: Entrance) {
+async fn reject_connection(mut stream: Stream, entrance: ConnectionSecurity) {
     let text: &[u8] = match entrance {
-        Entrance::Unencrypted => b"-ERR this node takes encrypted connections only: use TLS\r\n",
+        ConnectionSecurity::Unencrypted => {
+            b"-ERR this node takes encrypted connections only: use TLS\r\n"
+        }
         _ => b"-ERR max number of clients reached\r\n",
     };
     // The connection closes even if the write fails.

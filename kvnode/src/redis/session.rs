@@ -8,18 +8,18 @@ use kvcore::cluster::AccessTokenId;
 use kvredis::info::KeyCounts;
 use kvredis::{Database, Protocol, REDIS_VERSION, Reply, call};
 
-use super::errors::STRANGER;
+use super::errors::NOAUTH;
 use super::keyspace::count_keys;
 use super::multi::Multi;
 use super::serve::RedisServer;
 use crate::frontend::auth::Caller;
 use crate::frontend::state::Frontend;
-use crate::tls::{Credentials, Entrance};
+use crate::tls::{ConnectionSecurity, Credentials};
 
-const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
+const WRONGPASS: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 const NO_PASSWORD: &str = "AUTH <password> called without any password configured for the \
     default user. Are you sure your configuration is correct?";
-const STRANGER_SAYS_HELLO: &str = "NOAUTH HELLO must be called with the client already \
+const NOAUTH_HELLO: &str = "NOAUTH HELLO must be called with the client already \
     authenticated, otherwise the HELLO AUTH <user> <pass> option can be used to authenticate the \
     client and select the RESP protocol version at the same time";
 /// The user name that `AUTH` with only a password implies.
@@ -31,7 +31,7 @@ pub struct Session {
     address: Option<SocketAddr>,
     /// The address that the client connected to.
     local: Option<SocketAddr>,
-    entrance: Entrance,
+    entrance: ConnectionSecurity,
     token: Option<Token>,
     name: Bytes,
     /// The RESP version of replies.
@@ -47,7 +47,7 @@ impl Session {
         id: i64,
         address: Option<SocketAddr>,
         local: Option<SocketAddr>,
-        entrance: Entrance,
+        entrance: ConnectionSecurity,
     ) -> Self {
         let (token, name, protocol, database, multi) = Default::default();
         Self { id, address, local, entrance, token, name, protocol, database, multi }
@@ -56,17 +56,19 @@ impl Session {
     /// Resolves the client's current identity. Its token may have been changed or revoked, or may have expired.
     pub fn caller(&self, frontend: &Frontend) -> Caller {
         match (self.entrance, &self.token) {
-            (Entrance::Open, _) => Caller::Anybody,
-            (Entrance::Operator, _) => Caller::Operator,
-            (Entrance::Encrypted, Some(token)) => {
-                Caller::known(frontend, token).ok().flatten().unwrap_or_default()
+            (ConnectionSecurity::Open, _) => Caller::Unrestricted,
+            (ConnectionSecurity::Operator, _) => Caller::Operator,
+            (ConnectionSecurity::Encrypted, Some(token)) => {
+                Caller::lookup_local(frontend, token).ok().flatten().unwrap_or_default()
             }
-            (Entrance::Encrypted, None) | (Entrance::Unencrypted, _) => Caller::Nobody,
+            (ConnectionSecurity::Encrypted, None) | (ConnectionSecurity::Unencrypted, _) => {
+                Caller::Anonymous
+            }
         }
     }
 
     /// Executes a command on the connection or the node.
-    pub async fn answer(
+    pub async fn execute(
         &mut self,
         server: &RedisServer,
         call: call::Session,
@@ -75,13 +77,13 @@ impl Session {
         match call {
             call::Session::Hello { protocol, credentials, name } => {
                 if let Some((user, password)) = credentials {
-                    self.log_in(frontend, Some(&user), &password).await?;
+                    self.authenticate(frontend, Some(&user), &password).await?;
                 }
                 if let Some(name) = name {
                     self.name = name;
                 }
-                if matches!(self.caller(frontend), Caller::Nobody) {
-                    return Err(Reply::Error(STRANGER_SAYS_HELLO.to_owned()));
+                if matches!(self.caller(frontend), Caller::Anonymous) {
+                    return Err(Reply::Error(NOAUTH_HELLO.to_owned()));
                 }
                 self.protocol = protocol.unwrap_or(self.protocol);
                 Ok(self.hello())
@@ -90,7 +92,7 @@ impl Session {
                 if user.is_none() && frontend.credentials().is_none() {
                     return Err(Reply::error(NO_PASSWORD));
                 }
-                self.log_in(frontend, user.as_ref(), &password).await?;
+                self.authenticate(frontend, user.as_ref(), &password).await?;
                 Ok(Reply::OK)
             }
             call::Session::Id => Ok(Reply::Number(self.id)),
@@ -100,7 +102,7 @@ impl Session {
                 self.name = name;
                 Ok(Reply::OK)
             }
-            call::Session::Describe => Ok(self.describe()),
+            call::Session::ClientInfo => Ok(self.client_info()),
             call::Session::Reset => {
                 *self = Self::new(self.id, self.address, self.local, self.entrance);
                 Ok(Reply::status("RESET"))
@@ -110,7 +112,7 @@ impl Session {
                 Ok(Reply::OK)
             }
             call::Session::Info(sections) => {
-                let counts = match KeyCounts::are_wanted(&sections) {
+                let counts = match KeyCounts::are_requested(&sections) {
                     true => match count_keys(server, &self.caller(frontend)).await {
                         Err(error) if sections.len() == 1 => return Err(error),
                         // Omit the key counts. The other sections do not depend on any partition.
@@ -118,17 +120,19 @@ impl Session {
                     },
                     false => None,
                 };
-                Ok(server.facts(self.local).info(&sections, counts.as_ref()))
+                Ok(server.server_info(self.local).info(&sections, counts.as_ref()))
             }
-            call::Session::Settings(names) => Ok(server.facts(self.local).settings(&names)),
-            call::Session::Cluster(query) => Ok(server.facts(self.local).cluster(query)),
+            call::Session::ConfigGet(names) => {
+                Ok(server.server_info(self.local).config_get(&names))
+            }
+            call::Session::Cluster(query) => Ok(server.server_info(self.local).cluster(query)),
             // The connection closes after the reply.
             call::Session::Quit => Ok(Reply::OK),
         }
     }
 
     fn hello(&self) -> Reply {
-        let facts = [
+        let fields = [
             ("server", Reply::text("redis")),
             ("version", Reply::text(REDIS_VERSION)),
             ("proto", Reply::Number(self.protocol.number())),
@@ -137,10 +141,10 @@ impl Session {
             ("role", Reply::text("master")),
             ("modules", Reply::Array(Vec::new())),
         ];
-        Reply::Map(facts.into_iter().map(|(name, value)| (Reply::text(name), value)).collect())
+        Reply::Map(fields.into_iter().map(|(name, value)| (Reply::text(name), value)).collect())
     }
 
-    fn describe(&self) -> Reply {
+    fn client_info(&self) -> Reply {
         let address = self.address.map(|address| address.to_string()).unwrap_or_default();
         let (id, protocol) = (self.id, self.protocol.number());
         let name = String::from_utf8_lossy(&self.name);
@@ -149,22 +153,22 @@ impl Session {
     }
 
     /// Authenticates the client with an access token.
-    async fn log_in(
+    async fn authenticate(
         &mut self,
         frontend: &Frontend,
         user: Option<&Bytes>,
         password: &Bytes,
     ) -> Result<(), Reply> {
-        if self.entrance != Entrance::Encrypted {
+        if self.entrance != ConnectionSecurity::Encrypted {
             // As over HTTP, a client that already has full access needs no token.
             return match self.entrance {
-                Entrance::Unencrypted => Err(Reply::Error(STRANGER.to_owned())),
+                ConnectionSecurity::Unencrypted => Err(Reply::Error(NOAUTH.to_owned())),
                 _ => Ok(()),
             };
         }
         let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).ok();
         let user = user.map_or_else(|| Some(DEFAULT_USER.to_owned()), text);
-        let wrong = || Reply::Error(WRONG.to_owned());
+        let wrong = || Reply::Error(WRONGPASS.to_owned());
         let (user, password) = user.zip(text(password)).ok_or_else(wrong)?;
         let token = match token_of(&user, &password) {
             Some(token) => Some(token),
@@ -193,8 +197,8 @@ fn token_of(user: &str, password: &str) -> Option<Token> {
     let id = user.strip_prefix("rk_").unwrap_or(user);
     match Token::parse(password) {
         Some(token) => {
-            let is_its_id = u64::from_str_radix(id, 16).is_ok_and(|id| id == token.id);
-            (user == DEFAULT_USER || is_its_id).then_some(token)
+            let id_matches = u64::from_str_radix(id, 16).is_ok_and(|id| id == token.id);
+            (user == DEFAULT_USER || id_matches).then_some(token)
         }
         None => Token::parse(&format!("rk_{id}_{password}")),
     }
@@ -214,7 +218,7 @@ async fn token_by_secret(frontend: &Frontend, secret: &str) -> Option<Token> {
     if let Some(id) = find() {
         return with_id(id);
     }
-    frontend.catch_up().await;
+    frontend.refresh_view().await;
     with_id(find()?)
 }
 
@@ -223,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_given_as_a_whole_or_in_its_two_parts() {
+    fn a_token_is_accepted_whole_or_as_id_and_secret() {
         let token = Token::new(0xabc, [7; 32]);
         let whole = token.reveal();
         let (id, secret) = whole.strip_prefix("rk_").unwrap().split_once('_').unwrap();

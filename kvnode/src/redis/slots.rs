@@ -8,28 +8,28 @@ use tokio::sync::Notify;
 
 /// The idle state of a connection.
 #[derive(Debug)]
-pub struct Place {
+pub struct Slot {
     opened: Instant,
     /// When the connection became idle, in milliseconds since it was opened, or [`BUSY`].
     idle_since: AtomicU64,
     /// Signals the connection to close.
-    pub leave: Notify,
+    pub close: Notify,
 }
 
 const BUSY: u64 = u64::MAX;
 
-impl Default for Place {
+impl Default for Slot {
     fn default() -> Self {
-        Self { opened: Instant::now(), idle_since: AtomicU64::new(0), leave: Notify::new() }
+        Self { opened: Instant::now(), idle_since: AtomicU64::new(0), close: Notify::new() }
     }
 }
 
-impl Place {
-    pub fn note_busy(&self) {
+impl Slot {
+    pub fn mark_busy(&self) {
         self.idle_since.store(BUSY, Ordering::Relaxed);
     }
 
-    pub fn note_idle(&self) {
+    pub fn mark_idle(&self) {
         let millis = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(BUSY - 1);
         self.idle_since.store(millis, Ordering::Relaxed);
     }
@@ -43,29 +43,29 @@ impl Place {
 
 /// The slots of all connections.
 #[derive(Debug, Default)]
-pub struct Slots(Mutex<Vec<Arc<Place>>>);
+pub struct Slots(Mutex<Vec<Arc<Slot>>>);
 
 impl Slots {
     /// Registers a new connection.
-    pub fn add(&self) -> Arc<Place> {
-        let place = Arc::<Place>::default();
-        let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if places.len() == places.capacity() {
+    pub fn add(&self) -> Arc<Slot> {
+        let slot = Arc::<Slot>::default();
+        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if slots.len() == slots.capacity() {
             // Drop closed connections first, so that the vector grows only if necessary.
-            places.retain(|place| Arc::strong_count(place) > 1);
+            slots.retain(|slot| Arc::strong_count(slot) > 1);
         }
-        places.push(Arc::clone(&place));
-        place
+        slots.push(Arc::clone(&slot));
+        slot
     }
 
     /// Signals the connection that has been idle the longest to close.
-    pub fn make_room(&self) {
-        let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        places.retain(|place| Arc::strong_count(place) > 1);
-        let idle = places.iter().enumerate();
-        let idle = idle.filter_map(|(at, place)| Some((place.idle_millis()?, at)));
-        if let Some((_, at)) = idle.max() {
-            places.swap_remove(at).leave.notify_one();
+    pub fn close_longest_idle(&self) {
+        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        slots.retain(|slot| Arc::strong_count(slot) > 1);
+        let idle = slots.iter().enumerate();
+        let idle = idle.filter_map(|(index, slot)| Some((slot.idle_millis()?, index)));
+        if let Some((_, index)) = idle.max() {
+            slots.swap_remove(index).close.notify_one();
         }
     }
 }
@@ -79,17 +79,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_been_idle_for_longest_gives_way() {
-        let places = Slots::default();
-        let [busy, old, new] = [(); 3].map(|()| places.add());
-        busy.note_busy();
+    fn the_longest_idle_connection_is_closed_first() {
+        let slots = Slots::default();
+        let [busy, old, new] = [(); 3].map(|()| slots.add());
+        busy.mark_busy();
         std::thread::sleep(Duration::from_millis(5));
-        new.note_idle();
-        let has_to_leave = |place: &Place| place.leave.notified().now_or_never().is_some();
-        places.make_room();
-        assert!(has_to_leave(&old) && !has_to_leave(&new));
-        places.make_room();
-        places.make_room();
-        assert!(has_to_leave(&new) && !has_to_leave(&busy));
+        new.mark_idle();
+        let must_close = |slot: &Slot| slot.close.notified().now_or_never().is_some();
+        slots.close_longest_idle();
+        assert!(must_close(&old) && !must_close(&new));
+        slots.close_longest_idle();
+        slots.close_longest_idle();
+        assert!(must_close(&new) && !must_close(&busy));
     }
 }

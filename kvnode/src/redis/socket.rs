@@ -84,7 +84,7 @@ impl Socket {
     }
 
     /// Sets the quota for reading ahead.
-    pub fn read_ahead_within(&mut self, memory: Option<ReadAhead>) {
+    pub fn set_read_ahead_quota(&mut self, memory: Option<ReadAhead>) {
         self.backlog.count_against(memory);
     }
 
@@ -167,7 +167,7 @@ impl Socket {
     /// Fills the spare capacity of `input` from the backlog. Returns the number of bytes.
     pub fn take_backlog(&mut self, input: &mut BytesMut) -> usize {
         let count = self.backlog.pop_into(input);
-        self.follow_pace();
+        self.update_unsent_limit();
         count
     }
 
@@ -263,10 +263,10 @@ impl Socket {
                 Poll::Pending => break,
             }
         }
-        self.follow_pace();
+        self.update_unsent_limit();
     }
 
-    fn follow_pace(&mut self) {
+    fn update_unsent_limit(&mut self) {
         let is_paced = self.backlog.is_paced();
         if std::mem::replace(&mut self.limits_unsent_bytes, is_paced) == is_paced {
             return;

@@ -9,11 +9,11 @@ use kvredis::script::no_script;
 use kvredis::transaction::{Step, Transaction, Verdict};
 use kvredis::{Call, Reply, strings};
 
-use super::errors::{all_parts, nonsense, of_error, of_refusal};
-use super::keys::{Keys, PARTS_AT_ONCE_MAX};
+use super::errors::{api_error_reply, merge_parts, request_error_reply, unexpected_result};
+use super::keys::{CONCURRENT_PARTS_MAX, Keys};
 use super::serve::RedisServer;
-use crate::frontend::auth::{Caller, Need};
-use crate::rate_limits::Use;
+use crate::frontend::auth::{Caller, Permission};
+use crate::rate_limits::Access;
 use crate::replica::sizes::check_key;
 
 /// Runs transactions on behalf of a caller.
@@ -35,11 +35,12 @@ impl Transactions<'_> {
     /// Checks the keys that a call names, and the caller's access to them. The leader checks the keys that a script uses.
     pub fn check(self, call: &Call) -> Result<(), Reply> {
         let token = self.caller.token();
-        for used in call.uses() {
+        for used in call.key_uses() {
             if token.is_some_and(|(_, token)| !used.is_allowed(&token.scopes)) {
                 return Err(Reply::Error(strings::FORBIDDEN.to_owned()));
             }
-            check_key(used.key).map_err(|error| of_error(&self.server.frontend, error))?;
+            check_key(used.key)
+                .map_err(|error| request_error_reply(&self.server.frontend, error))?;
         }
         Ok(())
     }
@@ -47,16 +48,16 @@ impl Transactions<'_> {
     /// Counts the keys of calls against the rate limits.
     pub fn admit<'c>(self, calls: impl Iterator<Item = &'c Call>) -> Result<(), Reply> {
         let uses = calls.flat_map(|call| {
-            call.uses().into_iter().flat_map(|used| {
+            call.key_uses().into_iter().flat_map(|used| {
                 // A script's use of its keys is not known in advance.
                 let is_script = !used.reads && !used.writes;
-                let read = (used.reads || is_script).then_some(Use::Read);
-                let write = (used.writes || (is_script && call.writes())).then_some(Use::Write);
+                let read = (used.reads || is_script).then_some(Access::Read);
+                let write = (used.writes || (is_script && call.writes())).then_some(Access::Write);
                 read.into_iter().chain(write).map(|of| (&used.key[..], of))
             })
         });
         let admitted = self.server.transactions.admit(&uses.collect::<Vec<_>>());
-        admitted.map_err(|error| of_error(&self.server.frontend, error))
+        admitted.map_err(|error| request_error_reply(&self.server.frontend, error))
     }
 
     /// Caches the script of an `EVAL`, or turns an `EVALSHA` into an `EVAL`, because the leader may not have the script.
@@ -80,43 +81,50 @@ impl Transactions<'_> {
     }
 
     /// Runs one command as a transaction.
-    pub async fn one(self, call: Call, mut step: Step) -> Result<Reply, Reply> {
+    pub async fn run_one(self, call: Call, mut step: Step) -> Result<Reply, Reply> {
         self.require_level()?;
         self.check(&call)?;
         if !call.has_one_tag() {
-            return Err(CrossTag::never());
+            return Err(CrossTag::cross_slot_error());
         }
         self.resolve(&call, &mut step).await?;
         self.admit([&call].into_iter())?;
-        let anchor = call.uses().first().map(|used| used.key.clone());
+        let anchor = call.key_uses().first().map(|used| used.key.clone());
         let transaction = Transaction { anchor, steps: vec![step], ..Transaction::default() };
-        self.run(transaction).await?.and_then(|mut replies| replies.pop()).ok_or_else(nonsense)
+        self.run(transaction)
+            .await?
+            .and_then(|mut replies| replies.pop())
+            .ok_or_else(unexpected_result)
     }
 
     /// Runs the parts of a `MULTI` concurrently. Returns the replies of each part, or `None` if a watched key has changed.
-    pub async fn all(self, parts: Vec<Transaction>) -> Result<Option<Vec<Vec<Reply>>>, Reply> {
+    pub async fn run_all(self, parts: Vec<Transaction>) -> Result<Option<Vec<Vec<Reply>>>, Reply> {
         let results = stream::iter(parts.into_iter().map(|part| self.run(part)));
-        Ok(all_parts(results.buffered(PARTS_AT_ONCE_MAX).collect().await)?.into_iter().collect())
+        Ok(merge_parts(results.buffered(CONCURRENT_PARTS_MAX).collect().await)?
+            .into_iter()
+            .collect())
     }
 
     async fn run(self, mut transaction: Transaction) -> Result<Option<Vec<Reply>>, Reply> {
         let (frontend, service) = (&self.server.frontend, &self.server.transactions);
         // Reject a revoked token here: it has no scopes, and a transaction without scopes is unrestricted.
-        self.caller.require(Need::Token).map_err(of_refusal)?;
+        self.caller.require(Permission::AnyToken).map_err(api_error_reply)?;
         transaction.scopes = self.caller.token().map(|(_, token)| token.scopes.clone());
         let options = Keys::new(frontend, self.caller).options;
         loop {
             let unanchored = transaction.anchor.is_none().then(|| transaction.clone());
             let verdict = service.transact(transaction, options).await;
-            match verdict.map_err(|error| of_error(frontend, error))? {
+            match verdict.map_err(|error| request_error_reply(frontend, error))? {
                 Verdict::Committed(replies) => return Ok(Some(replies)),
                 Verdict::Aborted => return Ok(None),
                 Verdict::Rejected(error) => return Err(error),
-                Verdict::Elsewhere(key) => {
-                    let admitted = service.admit(&[(&key, Use::Read), (&key, Use::Write)]);
-                    admitted.map_err(|error| of_error(frontend, error))?;
-                    transaction =
-                        Transaction { anchor: Some(key), ..unanchored.ok_or_else(nonsense)? };
+                Verdict::NeedsAnchor(key) => {
+                    let admitted = service.admit(&[(&key, Access::Read), (&key, Access::Write)]);
+                    admitted.map_err(|error| request_error_reply(frontend, error))?;
+                    transaction = Transaction {
+                        anchor: Some(key),
+                        ..unanchored.ok_or_else(unexpected_result)?
+                    };
                 }
             }
         }
@@ -145,7 +153,7 @@ impl Transactions<'_> {
             }
             ScriptCall::Flush => {
                 // The cache is shared by all clients.
-                self.caller.require(Need::Write(b"")).map_err(of_refusal)?;
+                self.caller.require(Permission::Write(b"")).map_err(api_error_reply)?;
                 scripts.flush_scripts().await;
                 Ok(Reply::OK)
             }

@@ -15,7 +15,7 @@ use super::socket::Socket;
 /// The input that is parsed before the task yields.
 const INPUT_BYTES: usize = 64 << 10;
 /// A client that sends nothing for this long is assumed to have sent its whole pipeline.
-pub const SILENCE: Duration = Duration::from_millis(500);
+pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A multiplexing client never stops sending. It is disconnected once its replies have flowed unblocked for `SENDING_MAX`, unless it appears to be uploading a pipeline: it has sent `UPLOAD_BYTES_MIN` in that time, or its input ends within a command.
 const SENDING_MAX: Duration = Duration::from_secs(2);
 const UPLOAD_BYTES_MIN: usize = 128 << 10;
@@ -99,7 +99,8 @@ impl Unexecuted {
                     caught_up_at.get_or_insert_with(Instant::now).elapsed() >= SENDING_MAX;
                 let is_complete = !socket.has_backlog()
                     && !is_within_request
-                    && ((self.count == 0 && !expects_more) || socket.silent_for() >= SILENCE);
+                    && ((self.count == 0 && !expects_more)
+                        || socket.silent_for() >= SILENCE_TIMEOUT);
                 if self.count <= 1 && (is_complete || is_endless) {
                     break;
                 }

@@ -15,7 +15,7 @@ use kvcore::{Generation, LogIndex};
 use placement::PartitionId;
 use storage::{PageRequest, ReadPoint, StorageError};
 
-use crate::rpc::listing::{KeyRange, Listed};
+use crate::rpc::scan::{KeyRange, ScanResult};
 use crate::runtime::memory::{Permit, Pool};
 
 /// Larger records are read only once they are known to be on the page, because there may be thousands of partitions.
@@ -26,16 +26,16 @@ const RECORDS_MIN: usize = 2;
 const ROW_BYTES: usize = 128;
 /// How many cursors are cached, and for how long.
 const CURSORS_MAX: usize = 4;
-const KEPT_FOR: Duration = Duration::from_secs(5);
+const CURSOR_TTL: Duration = Duration::from_secs(5);
 
 /// Returns the record bytes that a cursor may read ahead across all of its partitions. Row overhead may add the same amount.
-pub(super) fn ahead_bytes_max(pool: &Pool) -> usize {
+pub(super) fn read_ahead_bytes_max(pool: &Pool) -> usize {
     (pool.limit() / 8).min(8 << 20)
 }
 
 /// The state of a partition at the time a page is read.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Part {
+pub(super) struct PartitionInfo {
     pub partition: PartitionId,
     pub generation: Generation,
     /// The applied index from before the read point was taken.
@@ -47,11 +47,11 @@ pub(super) struct Part {
 }
 
 /// The result of reading a page at one read point.
-pub(super) enum Found {
-    Listed(Listed),
+pub(super) enum PageResult {
+    Page(ScanResult),
     /// These partitions have keys that have expired by the leader's clock, but not yet according to their logs.
-    Overdue(BTreeSet<PartitionId>),
-    TooLate,
+    NeedsTick(BTreeSet<PartitionId>),
+    TimedOut,
 }
 
 /// A partition that could not be read, with the error.
@@ -59,11 +59,11 @@ pub(super) type Unreadable = (PartitionId, StorageError);
 
 /// The cached cursors of unfinished scans. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Cursors(Arc<Mutex<VecDeque<Kept>>>);
+pub(super) struct Cursors(Arc<Mutex<VecDeque<CachedCursor>>>);
 
 /// A cursor cached between two pages.
 #[derive(Debug)]
-struct Kept {
+struct CachedCursor {
     cursor: Cursor,
     since: Instant,
     memory: Permit,
@@ -93,7 +93,7 @@ struct Row {
     /// `None` if the record is too large to read ahead, or the scan returns only keys.
     record: Option<Bytes>,
     /// Whether this is the last row read from a partition that has more rows.
-    is_horizon: bool,
+    is_last_fetched: bool,
 }
 
 /// The read-ahead state of one partition.
@@ -110,7 +110,7 @@ struct Lane {
 
 impl Cursors {
     /// Takes the matching cursor that is closest to the start of `range`, or creates a cursor.
-    pub fn take(&self, parts: &[Part], range: &KeyRange) -> Cursor {
+    pub fn take(&self, parts: &[PartitionInfo], range: &KeyRange) -> Cursor {
         let partitions = || parts.iter().map(|part| part.partition);
         let fits = |cursor: &Cursor| {
             (&cursor.prefix, cursor.keys_only) == (&range.prefix, range.keys_only)
@@ -118,60 +118,66 @@ impl Cursors {
                 && scan_order(range.reverse, cursor.start.as_ref(), range.start()).is_le()
                 && cursor.lanes.iter().map(|lane| lane.partition).eq(partitions())
         };
-        let mut kept = self.lock();
-        let fitting = kept.iter().enumerate().filter(|(_, it)| fits(&it.cursor));
+        let mut cached = self.lock();
+        let fitting = cached.iter().enumerate().filter(|(_, it)| fits(&it.cursor));
         let starts = fitting.map(|(index, it)| (index, it.cursor.start.as_ref()));
         let closest = starts.max_by(|one, other| scan_order(range.reverse, one.1, other.1));
         let closest = closest.map(|(index, _)| index);
         let lane = |partition| Lane { partition, read_at: None, keys: VecDeque::new(), records: 0 };
-        closest.and_then(|index| kept.remove(index)).map(|it| it.cursor).unwrap_or_else(|| Cursor {
-            prefix: range.prefix.clone(),
-            keys_only: range.keys_only,
-            reverse: range.reverse,
-            start: None,
-            end: range.end().cloned(),
-            rows: BTreeMap::new(),
-            lanes: partitions().map(lane).collect(),
-            bytes: 0,
+        closest.and_then(|index| cached.remove(index)).map(|it| it.cursor).unwrap_or_else(|| {
+            Cursor {
+                prefix: range.prefix.clone(),
+                keys_only: range.keys_only,
+                reverse: range.reverse,
+                start: None,
+                end: range.end().cloned(),
+                rows: BTreeMap::new(),
+                lanes: partitions().map(lane).collect(),
+                bytes: 0,
+            }
         })
     }
 
     /// Caches a cursor for the next page. A single-partition scan is never cached, so that each page reflects one state.
     ///
     /// Cached cursors use at most half of the pool. The oldest are evicted first.
-    pub fn keep(&self, cursor: Cursor, pool: &Pool) {
+    pub fn cache(&self, cursor: Cursor, pool: &Pool) {
         let bytes = cursor.bytes + cursor.lanes.len() * size_of::<Lane>();
         if cursor.lanes.len() <= 1 || bytes > pool.limit() / 2 {
             return;
         }
-        let mut kept = self.lock();
-        kept.truncate(CURSORS_MAX - 1);
-        kept.push_front(Kept { cursor, since: Instant::now(), memory: pool.charge(bytes) });
-        while kept.iter().map(|it| it.memory.bytes()).sum::<usize>() > pool.limit() / 2 {
-            kept.pop_back();
+        let mut cached = self.lock();
+        cached.truncate(CURSORS_MAX - 1);
+        cached.push_front(CachedCursor {
+            cursor,
+            since: Instant::now(),
+            memory: pool.charge(bytes),
+        });
+        while cached.iter().map(|it| it.memory.bytes()).sum::<usize>() > pool.limit() / 2 {
+            cached.pop_back();
         }
     }
 
     /// Drops the cursors of abandoned scans.
-    pub fn tidy(&self) {
-        self.lock().retain(|it| it.since.elapsed() < KEPT_FOR);
+    pub fn remove_expired(&self) {
+        self.lock().retain(|it| it.since.elapsed() < CURSOR_TTL);
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Kept>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<CachedCursor>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The inputs for reading one page.
-pub(super) struct Reading<'a> {
+pub(super) struct ReadContext<'a> {
     pub point: &'a ReadPoint,
-    pub parts: &'a [Part],
+    pub parts: &'a [PartitionInfo],
     pub range: &'a KeyRange,
     pub pool: &'a Pool,
     pub deadline: Instant,
 }
 
-impl Reading<'_> {
+impl ReadContext<'_> {
     /// Returns the page's key and byte limits, capped at the most that a well-behaved peer requests.
     fn limits(&self) -> (usize, usize) {
         let KeyRange { keys_max, bytes_max, .. } = *self.range;
@@ -186,27 +192,27 @@ impl Cursor {
     }
 
     /// Reads a page by merging the partitions' rows in the range.
-    pub fn read(&mut self, reading: &Reading<'_>) -> Result<Found, Unreadable> {
-        let Reading { point, parts, range, deadline, pool: _ } = *reading;
-        let (keys_max, bytes_max) = reading.limits();
+    pub fn read(&mut self, context: &ReadContext<'_>) -> Result<PageResult, Unreadable> {
+        let ReadContext { point, parts, range, deadline, pool: _ } = *context;
+        let (keys_max, bytes_max) = context.limits();
         self.skip_through(range.start());
         for (index, part) in parts.iter().enumerate() {
             let lane = &mut self.lanes[index];
             if lane.read_at != Some((part.generation, part.applied)) {
                 if Instant::now() >= deadline {
-                    return Ok(Found::TooLate);
+                    return Ok(PageResult::TimedOut);
                 }
                 for key in lane.keys.drain(..) {
                     self.bytes -= self.rows.remove(&key).map_or(0, |row| row.bytes(&key));
                 }
                 lane.records = (2 * keys_max / parts.len()).max(RECORDS_MIN).min(keys_max.max(1));
-                self.fill(index, range.start().map(|key| &key[..]), reading)?;
+                self.fill(index, range.start().map(|key| &key[..]), context)?;
             }
         }
-        let (mut listed, mut bytes, mut overdue) = (Listed::default(), 0, BTreeSet::new());
+        let (mut result, mut bytes, mut needs_tick) = (ScanResult::default(), 0, BTreeSet::new());
         let mut last = range.start().cloned();
-        while listed.records.len() < keys_max && bytes < bytes_max {
-            let mut horizon = None;
+        while result.records.len() < keys_max && bytes < bytes_max {
+            let mut lane_to_refill = None;
             let mut rows = self.rows.range_mut::<Bytes, _>(beyond(range.reverse, last.as_ref()));
             while let Some((key, row)) = if range.reverse { rows.next_back() } else { rows.next() }
             {
@@ -214,27 +220,34 @@ impl Cursor {
                 last = Some(key.clone());
                 if row.head.is_some_and(|head| !head.is_live(part.clock_ms.max(part.logged_ms))) {
                     // The scan restarts once the log has the current time, so skip the rest of this partition.
-                    overdue.insert(part.partition);
+                    needs_tick.insert(part.partition);
                     continue;
                 }
                 if let Some(record) = row.record(key, part, point, range.keys_only)? {
                     bytes += key.len() + record.len();
-                    listed.records.push((key.clone(), part.offset.show_encoded(record)));
+                    result.records.push((key.clone(), part.offset.encoded_to_wall(record)));
                 }
-                horizon = std::mem::take(&mut row.is_horizon).then_some(row.lane);
-                if horizon.is_some() || listed.records.len() >= keys_max || bytes >= bytes_max {
+                lane_to_refill = std::mem::take(&mut row.is_last_fetched).then_some(row.lane);
+                if lane_to_refill.is_some()
+                    || result.records.len() >= keys_max
+                    || bytes >= bytes_max
+                {
                     break;
                 }
             }
-            let Some(lane) = horizon else { break };
+            let Some(lane) = lane_to_refill else { break };
             if Instant::now() >= deadline {
-                return Ok(Found::TooLate);
+                return Ok(PageResult::TimedOut);
             }
-            self.fill(lane, last.as_deref(), reading)?;
+            self.fill(lane, last.as_deref(), context)?;
         }
         let rest = beyond(range.reverse, last.as_ref());
-        listed.more = self.rows.range::<Bytes, _>(rest).next().is_some();
-        Ok(if overdue.is_empty() { Found::Listed(listed) } else { Found::Overdue(overdue) })
+        result.more = self.rows.range::<Bytes, _>(rest).next().is_some();
+        Ok(if needs_tick.is_empty() {
+            PageResult::Page(result)
+        } else {
+            PageResult::NeedsTick(needs_tick)
+        })
     }
 
     /// Drops the rows that the scan has passed.
@@ -248,7 +261,7 @@ impl Cursor {
             self.bytes -= row.bytes(&key);
             let lane = &mut self.lanes[row.lane];
             lane.keys.pop_front();
-            lane.read_at = lane.read_at.filter(|_| !row.is_horizon);
+            lane.read_at = lane.read_at.filter(|_| !row.is_last_fetched);
         }
         self.start = start.cloned();
     }
@@ -258,15 +271,15 @@ impl Cursor {
         &mut self,
         index: usize,
         start: Option<&[u8]>,
-        reading: &Reading<'_>,
+        context: &ReadContext<'_>,
     ) -> Result<(), Unreadable> {
         let (lane, part, lanes) =
-            (&mut self.lanes[index], &reading.parts[index], reading.parts.len());
-        let ahead_bytes = ahead_bytes_max(reading.pool);
+            (&mut self.lanes[index], &context.parts[index], context.parts.len());
+        let read_ahead_bytes = read_ahead_bytes_max(context.pool);
         let (record_bytes_max, bytes_max) = match (self.keys_only, lanes) {
-            (true, _) => (0, (ahead_bytes / lanes).max(1)),
-            (false, 1) => (usize::MAX, reading.limits().1),
-            (false, _) => (SHORT_RECORD_BYTES, (ahead_bytes / lanes).max(1)),
+            (true, _) => (0, (read_ahead_bytes / lanes).max(1)),
+            (false, 1) => (usize::MAX, context.limits().1),
+            (false, _) => (SHORT_RECORD_BYTES, (read_ahead_bytes / lanes).max(1)),
         };
         let end = self.end.as_deref();
         let (after, before) = if self.reverse { (end, start) } else { (start, end) };
@@ -279,11 +292,11 @@ impl Cursor {
             bytes_max,
             record_bytes_max,
             clock_ms: part.logged_ms,
-            deadline: reading.deadline,
+            deadline: context.deadline,
         };
-        let page = reading.point.page(part.partition, part.generation, request);
+        let page = context.point.page(part.partition, part.generation, request);
         let page = page.map_err(|error| (part.partition, error))?;
-        let blank = || Row { lane: index, head: None, record: None, is_horizon: false };
+        let blank = || Row { lane: index, head: None, record: None, is_last_fetched: false };
         for found in page.records {
             lane.keys.push_back(found.key.clone());
             let row = Row { head: Some(found.head), record: found.record, ..blank() };
@@ -297,11 +310,13 @@ impl Cursor {
             if !self.rows.contains_key(&last) {
                 self.bytes += blank().bytes(&last);
             }
-            self.rows.entry(last).or_insert_with(blank).is_horizon = true;
+            self.rows.entry(last).or_insert_with(blank).is_last_fetched = true;
         }
         lane.read_at = Some((part.generation, part.applied));
-        lane.records =
-            (2 * lane.records).min(ahead_bytes / ROW_BYTES / lanes).min(reading.limits().0).max(1);
+        lane.records = (2 * lane.records)
+            .min(read_ahead_bytes / ROW_BYTES / lanes)
+            .min(context.limits().0)
+            .max(1);
         Ok(())
     }
 }
@@ -315,7 +330,7 @@ impl Row {
     fn record(
         &self,
         key: &[u8],
-        part: &Part,
+        part: &PartitionInfo,
         point: &ReadPoint,
         keys_only: bool,
     ) -> Result<Option<Bytes>, Unreadable> {

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvcore::outline::{Anchor, AppliedLog};
-use kvcore::partition::{Command, KeyEvent, Outlook};
+use kvcore::log_summary::{Anchor, AppliedLog};
+use kvcore::partition::{Command, EventAvailability, KeyEvent};
 use kvcore::{Generation, GroupId, Level, LogIndex, Rejection, Time, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
@@ -18,15 +18,15 @@ use super::store::LocalStore;
 use crate::core_handle::ReplyTo;
 use crate::core_handle::groups::LocalReplica;
 use crate::rpc::events::{
-    Confirmation, EventCursor, EventsFound, Kept, PartitionNews, SILENCE_MAX,
+    Confirmation, EventCursor, EventsFound, PartitionUpdate, Retention, SILENCE_MAX,
 };
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
 
 /// How long events are retained after a retention request.
-const KEPT_FOR: Duration = Duration::from_secs(15 * 60);
+const RETENTION_PERIOD: Duration = Duration::from_secs(15 * 60);
 /// Maximum events per partition in one page.
-const EVENTS_AT_ONCE_MAX: usize = 1000;
+const PARTITION_EVENTS_MAX: usize = 1000;
 /// Events read between two checks of the page size: 200 KiB with the longest keys.
 const EVENTS_PER_STEP: usize = 50;
 /// Memory of an event, excluding its key.
@@ -85,7 +85,7 @@ enum Found {
         anchor: Anchor,
     },
     /// Some of the requested events have been discarded.
-    Gone,
+    Truncated,
 }
 
 impl LocalStore {
@@ -94,30 +94,31 @@ impl LocalStore {
         &self,
         partition: PartitionId,
         deadline: Instant,
-    ) -> Result<Kept, Rejection> {
-        let (reply, answer) = ReplyTo::task(None);
-        let millis = u64::try_from(KEPT_FOR.as_millis()).expect("the retention period fits in u64");
+    ) -> Result<Retention, Rejection> {
+        let (reply, receiver) = ReplyTo::task(None);
+        let millis =
+            u64::try_from(RETENTION_PERIOD.as_millis()).expect("the retention period fits in u64");
         let with_touches = self.has_level(Level::TOUCH_EVENTS);
         self.core.write(partition, Command::KeepEvents { millis, with_touches }, reply);
-        let kept = match self.outcome(answer, deadline).await? {
+        let retention = match self.wait_for_reply(receiver, deadline).await? {
             (kvcore::Reply::Written(outcome), _) => {
-                Kept::of(outcome).ok_or(Rejection::OutcomeUnknown)?
+                Retention::of(outcome).ok_or(Rejection::OutcomeUnknown)?
             }
             (reply, _) => return Err(reply.into_rejection()),
         };
         if !self.has_level(Level::LOG_COMPARISON) {
-            return Ok(kept);
+            return Ok(retention);
         }
         let database = self.database.clone();
         let read = move || database.read_point().replica(GroupId::of_partition(partition));
         let read = tokio::task::spawn_blocking(read).await.map_err(|_| Rejection::ShuttingDown)?;
-        let replica = read.map_err(|error| self.failed(partition, &error))?;
+        let replica = read.map_err(|error| self.read_failed(partition, &error))?;
         // The replica may have been removed or replaced since it applied the command.
-        let replica = replica.filter(|(_, progress)| progress.state.version >= kept.since);
+        let replica = replica.filter(|(_, progress)| progress.state.version >= retention.since);
         let (record, progress) =
             replica.ok_or(Rejection::NoReplica { epoch: self.view.epoch() })?;
-        let log = AppliedLog { last: progress.applied, tenures: record.tenures };
-        Ok(Kept { log: Some(log), ..kept })
+        let log = AppliedLog { last: progress.applied, term_ranges: record.term_ranges };
+        Ok(Retention { log: Some(log), ..retention })
     }
 
     /// Whether the cluster has reached a feature level.
@@ -161,11 +162,11 @@ impl LocalStore {
         found.confirmations =
             Some(cursors.iter().zip(complete_at).filter_map(confirmation).collect());
         // Report the applied index of partitions without events, so that the next request skips those entries.
-        for news in &found.news {
-            quiet.remove(&news.partition);
+        for update in &found.updates {
+            quiet.remove(&update.partition);
         }
-        found.news.extend(quiet.into_values().map(
-            |EventCursor { partition, after, seen, .. }| PartitionNews {
+        found.updates.extend(quiet.into_values().map(
+            |EventCursor { partition, after, seen, .. }| PartitionUpdate {
                 partition,
                 events: Vec::new(),
                 through: after,
@@ -187,7 +188,7 @@ impl LocalStore {
         for &index in indexes {
             let cursor = cursors[index];
             let Some(replica) = self.replica(cursor.partition) else {
-                response.found.elsewhere.push(cursor.partition);
+                response.found.unserved.push(cursor.partition);
                 continue;
             };
             // Read this before the applied index, so that the index covers this time.
@@ -197,7 +198,7 @@ impl LocalStore {
             };
             let is_current = complete_at.is_some_and(|at| now.since(at) < silence_max);
             if !is_current {
-                response.found.elsewhere.push(cursor.partition);
+                response.found.unserved.push(cursor.partition);
             }
             let (applied, generation) = (replica.gate.watch_applied(), replica.gate.generation());
             if applied > cursor.seen {
@@ -231,15 +232,15 @@ impl LocalStore {
         candidates.rotate_left(first);
         let slot = Arc::clone(&self.event_reads.0).acquire_owned().await;
         let pool = self.core.memory().pool(Purpose::Watches);
-        let mut room = (pool.limit() / 8 / PAGES_MAX).clamp(1, PAGE_BYTES_MAX);
-        let (database, permit) = (self.database.clone(), pool.charge(room));
+        let mut bytes_left = (pool.limit() / 8 / PAGES_MAX).clamp(1, PAGE_BYTES_MAX);
+        let (database, permit) = (self.database.clone(), pool.charge(bytes_left));
         let read = move || {
             let _held = (slot, permit);
             let (point, mut page) = (database.read_point(), Vec::new());
             for candidate in candidates {
-                let read = read_partition(&point, &candidate.cursor, &mut room);
+                let read = read_partition(&point, &candidate.cursor, &mut bytes_left);
                 page.push((candidate, read));
-                if room == 0 {
+                if bytes_left == 0 {
                     break;
                 }
             }
@@ -264,15 +265,15 @@ impl LocalStore {
                 // Report versions without events too, because a watcher may be waiting for them.
                 Ok(Found::Events { events, through, is_complete, anchor }) => {
                     let seen = if is_complete { applied } else { cursor.seen };
-                    found.news.push(PartitionNews { partition, events, through, seen });
+                    found.updates.push(PartitionUpdate { partition, events, through, seen });
                     if self.has_level(Level::LOG_COMPARISON) {
                         found.anchors.insert(partition, anchor);
                     }
                 }
-                Ok(Found::Gone) => found.gone.push(partition),
+                Ok(Found::Truncated) => found.truncated.push(partition),
                 Err(error) => {
-                    self.failed(partition, &error);
-                    found.elsewhere.push(partition);
+                    self.read_failed(partition, &error);
+                    found.unserved.push(partition);
                 }
             }
         }
@@ -301,27 +302,28 @@ async fn advanced(
 fn read_partition(
     point: &ReadPoint,
     cursor: &EventCursor,
-    room: &mut usize,
+    bytes_left: &mut usize,
 ) -> Result<Found, StorageError> {
     let group = GroupId::of_partition(cursor.partition);
     let Some((record, progress)) = point.replica(group)? else { return Ok(Found::Nothing) };
     let (state, mut events) = (progress.state, Vec::new());
     let (mut through, mut is_complete) = (cursor.after, cursor.is_probe());
-    match state.outlook(cursor.after, cursor.kept_since) {
-        Outlook::Nothing if !cursor.is_probe() => return Ok(Found::Nothing),
-        Outlook::Gone => return Ok(Found::Gone),
-        Outlook::Nothing | Outlook::Events => {}
+    match state.event_availability(cursor.after, cursor.kept_since) {
+        EventAvailability::NoChanges if !cursor.is_probe() => return Ok(Found::Nothing),
+        EventAvailability::Lost => return Ok(Found::Truncated),
+        EventAvailability::NoChanges | EventAvailability::Available => {}
     }
-    while !is_complete && events.len() < EVENTS_AT_ONCE_MAX && *room > 0 {
+    while !is_complete && events.len() < PARTITION_EVENTS_MAX && *bytes_left > 0 {
         let step = point.events(cursor.partition, record.generation, through, EVENTS_PER_STEP)?;
         is_complete = step.len() < EVENTS_PER_STEP;
         through = step.last().map_or(through, |last| last.version);
-        *room = room.saturating_sub(step.iter().map(|it| EVENT_BYTES + it.key.len()).sum());
+        *bytes_left =
+            bytes_left.saturating_sub(step.iter().map(|it| EVENT_BYTES + it.key.len()).sum());
         events.extend(step);
     }
     if is_complete {
         through = state.version;
     }
-    let anchor = AppliedLog { last: progress.applied, tenures: record.tenures }.anchor();
+    let anchor = AppliedLog { last: progress.applied, term_ranges: record.term_ranges }.anchor();
     Ok(Found::Events { events, through, is_complete, anchor })
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use kvcore::{LogIndex, Rejection};
 use placement::{NodeId, PartitionId};
-use storage::CacheAnswer;
+use storage::CacheLookup;
 
 use super::store::{LocalStore, expires_ms};
 use crate::runtime::clock;
@@ -15,7 +15,7 @@ impl LocalStore {
     /// Returns the leader's applied index, which covers everything committed before this call. Returns `None` without a valid lease.
     pub fn read_index_under_lease(&self, partition: PartitionId) -> Option<LogIndex> {
         let gate = self.replica(partition)?.gate;
-        let ticket = self.arrive(&gate, partition)?;
+        let ticket = self.begin_lease_read(&gate, partition)?;
         let index = gate.applied();
         gate.still_held(&ticket, clock::now()).then_some(index)
     }
@@ -26,13 +26,13 @@ impl LocalStore {
         partition: PartitionId,
         deadline: Instant,
     ) -> Result<LogIndex, Rejection> {
-        self.confirm(partition, deadline).await?;
+        self.confirm_leadership(partition, deadline).await?;
         let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
         Ok(self.replica(partition).ok_or_else(no_replica)?.gate.applied())
     }
 
     /// Returns the leader that the local replica follows, unless that is this node.
-    pub fn followed(&self, partition: PartitionId) -> Option<NodeId> {
+    pub fn remote_leader(&self, partition: PartitionId) -> Option<NodeId> {
         let groups = self.groups.load();
         let group = groups.of_partition(partition).filter(|group| group.replica.is_some())?;
         group.leader.filter(|leader| *leader != self.node)
@@ -53,15 +53,15 @@ impl LocalStore {
             return None;
         }
         let cached = self.database.get_cached(partition, generation, key);
-        let record = match cached.map_err(|error| self.failed(partition, &error)).ok()? {
-            CacheAnswer::Hit(record) => record,
-            CacheAnswer::NotInMemory => self.read_disk(partition, generation, key).await.ok()?,
+        let record = match cached.map_err(|error| self.read_failed(partition, &error)).ok()? {
+            CacheLookup::Hit(record) => record,
+            CacheLookup::NotInMemory => self.read_disk(partition, generation, key).await.ok()?,
         };
         let can_expire = record.as_ref().is_some_and(|record| expires_ms(record) != u64::MAX);
         if can_expire || !self.is_current(partition, &replica, generation) {
             return None;
         }
         self.counters.follower.increment(1);
-        Some(self.hand_out(&replica, key, record))
+        Some(self.finish_read(&replica, key, record))
     }
 }

@@ -44,14 +44,14 @@ impl LocalStore {
     }
 
     /// Like [`LocalStore::admit`], but returns `None` if that needs a disk read.
-    pub(crate) fn admit_quickly(
+    pub(crate) fn admit_fast(
         &self,
         partition: PartitionId,
         command: &Command,
         deadline: Instant,
     ) -> Option<Result<Reservation, Rejection>> {
-        if let Err(refusal) = self.check(partition, command) {
-            return Some(Err(refusal));
+        if let Err(rejection) = self.check(partition, command) {
+            return Some(Err(rejection));
         }
         match self.rewritten(partition, command) {
             Rewritten::Bytes(bytes) => Some(self.reserve(partition, command, bytes, deadline)),
@@ -64,14 +64,14 @@ impl LocalStore {
             .map_err(|_exceeded| Rejection::OutOfLimits)?;
         let misplaced = self.view.with(|view| {
             let ring = &view.ok_or(Rejection::NotInitialised)?.ring;
-            let is_elsewhere = |key: &[u8]| ring.partition_of(key) != partition;
+            let is_misplaced = |key: &[u8]| ring.partition_of(key) != partition;
             match command {
                 // Restored keys share no tag, and the list may be empty.
                 Command::Restore { records, above: _ } => {
-                    Ok(records.iter().any(|record| is_elsewhere(&record.key)))
+                    Ok(records.iter().any(|record| is_misplaced(&record.key)))
                 }
                 Command::SetReadOnly { .. } => Ok(false),
-                _ => key.map(is_elsewhere).ok_or(Rejection::Malformed),
+                _ => key.map(is_misplaced).ok_or(Rejection::Malformed),
             }
         })?;
         if misplaced {
@@ -97,7 +97,7 @@ impl LocalStore {
         let group = groups.of_partition(partition);
         let bytes = command.size() + rewritten;
         // Clients keep retrying a partition that has no leader. Large retries must not use up the budget.
-        if let Some(group) = group.filter(|it| it.replica.is_some() && !it.leads_here)
+        if let Some(group) = group.filter(|it| it.replica.is_some() && !it.is_leader)
             && bytes >= LARGE_COMMAND_BYTES
         {
             return Err(Rejection::NotLeader { leader: group.leader, epoch: self.view.epoch() });
@@ -105,7 +105,7 @@ impl LocalStore {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let reserved = self.core.budget().reserve(partition, bytes, timeout);
         let reserved = reserved.ok_or(Rejection::Overloaded)?;
-        if let Some(group) = group.filter(|group| group.leads_here)
+        if let Some(group) = group.filter(|group| group.is_leader)
             && let Some(replica) = &group.replica
         {
             replica.note_write();
@@ -122,7 +122,7 @@ impl LocalStore {
             return Rewritten::Bytes(0);
         }
         let groups = self.groups.load();
-        let leads_here = groups.of_partition(partition).is_some_and(|group| group.leads_here);
+        let leads_here = groups.of_partition(partition).is_some_and(|group| group.is_leader);
         let Some(replica) = self.replica(partition).filter(|_| leads_here) else {
             return Rewritten::Bytes(0);
         };

@@ -15,11 +15,13 @@ use placement::PartitionId;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{timeout, timeout_at};
 
-use super::cursors::{Cursors, Found, Part, Reading, Unreadable, ahead_bytes_max};
+use super::cursors::{
+    Cursors, PageResult, PartitionInfo, ReadContext, Unreadable, read_ahead_bytes_max,
+};
 use super::store::LocalStore;
 use crate::core_handle::ReplyTo;
 use crate::core_handle::groups::LocalReplica;
-use crate::rpc::listing::{KeyRange, Listed};
+use crate::rpc::scan::{KeyRange, ScanResult};
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
 use crate::runtime::threads::Threads;
@@ -28,38 +30,38 @@ use crate::runtime::threads::Threads;
 const ATTEMPTS_MAX: usize = 8;
 
 /// Maximum concurrent leadership confirmations for partitions without a lease.
-const CONFIRMED_AT_ONCE: usize = 256;
+const CONFIRMATIONS_MAX: usize = 256;
 
 /// Maximum concurrent scans. Further scans wait, because each holds a page in memory and keeps the disk busy.
-const LISTINGS_MAX: usize = 8;
+const SCANS_MAX: usize = 8;
 
 /// The permits, threads and cursors for scans on this node. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Listings {
-    turns: Arc<Semaphore>,
+pub(crate) struct Scans {
+    permits: Arc<Semaphore>,
     threads: Threads,
     cursors: Cursors,
 }
 
-impl Listings {
+impl Scans {
     /// Starts the scan threads.
     pub fn new() -> std::io::Result<Self> {
-        let threads = Threads::spawn("list", LISTINGS_MAX)?;
+        let threads = Threads::spawn("list", SCANS_MAX)?;
         Ok(Self {
-            turns: Arc::new(Semaphore::new(LISTINGS_MAX)),
+            permits: Arc::new(Semaphore::new(SCANS_MAX)),
             threads,
             cursors: Cursors::default(),
         })
     }
 
     /// Frees the read-ahead rows of abandoned scans.
-    pub fn tidy(&self) {
-        self.cursors.tidy();
+    pub fn remove_expired_cursors(&self) {
+        self.cursors.remove_expired();
     }
 }
 
 /// A partition that this node leads.
-struct Led<'a> {
+struct LedPartition<'a> {
     partition: PartitionId,
     replica: &'a LocalReplica,
     /// The lease that covers the read. `None` if the core has confirmed leadership instead.
@@ -68,13 +70,13 @@ struct Led<'a> {
     clock_ms: u64,
 }
 
-impl Led<'_> {
-    fn part(&self) -> Part {
+impl LedPartition<'_> {
+    fn part(&self) -> PartitionInfo {
         let gate = &self.replica.gate;
         // Read the clock before the data. Otherwise a key whose TTL is extended in between could look expired.
         let logged_ms = gate.applied_clock_ms();
         let (partition, generation, clock_ms) = (self.partition, gate.generation(), self.clock_ms);
-        Part {
+        PartitionInfo {
             partition,
             generation,
             applied: gate.applied(),
@@ -87,21 +89,21 @@ impl Led<'_> {
 
 impl LocalStore {
     /// Scans a key range in the given partitions. Partitions that this node does not lead are returned as `unserved`.
-    pub async fn list(
+    pub async fn scan(
         &self,
         partitions: Vec<PartitionId>,
         range: &KeyRange,
         deadline: Instant,
-    ) -> Result<Listed, Rejection> {
-        let mut elsewhere = Vec::new();
+    ) -> Result<ScanResult, Rejection> {
+        let mut unserved = Vec::new();
         let mut led = Vec::with_capacity(partitions.len());
         let (groups, now) = (self.groups.load_full(), clock::now());
         let mut sleeping_shards = BTreeSet::new();
         for partition in partitions {
             let group = groups.of_partition(partition);
-            let replica = group.filter(|it| it.leads_here).and_then(|it| it.replica.as_ref());
+            let replica = group.filter(|it| it.is_leader).and_then(|it| it.replica.as_ref());
             let Some(replica) = replica.filter(|it| it.gate.applied().get() > 0) else {
-                elsewhere.push((partition, group.and_then(|it| it.leader)));
+                unserved.push((partition, group.and_then(|it| it.leader)));
                 continue;
             };
             // Do not renew leases early, because that would keep all partitions awake.
@@ -109,66 +111,70 @@ impl LocalStore {
             if ticket.is_none() && replica.gate.is_asleep() {
                 sleeping_shards.insert(self.core.shards().of(GroupId::of_partition(partition)));
             }
-            led.push(Led { partition, replica, ticket, clock_ms: 0 });
+            led.push(LedPartition { partition, replica, ticket, clock_ms: 0 });
         }
-        let ask = |shard| {
-            let (reply, answer) = ReplyTo::task(None);
+        let request = |shard| {
+            let (reply, receiver) = ReplyTo::task(None);
             self.core.request(Event::ConfirmSleeping { shard, reply });
-            answer
+            receiver
         };
-        for answer in sleeping_shards.into_iter().map(ask).collect::<Vec<_>>() {
-            self.outcome(answer, deadline).await.map_err(|_| Rejection::Expired)?;
+        for receiver in sleeping_shards.into_iter().map(request).collect::<Vec<_>>() {
+            self.wait_for_reply(receiver, deadline)
+                .await
+                .map_err(|_| Rejection::DeadlineExceeded)?;
         }
-        let is_unconfirmed = |led: &&Led<'_>| {
+        let is_unconfirmed = |led: &&LedPartition<'_>| {
             led.ticket.is_none() && led.replica.gate.complete_at().is_none_or(|at| at < now)
         };
         let unconfirmed: Vec<_> =
             led.iter().filter(is_unconfirmed).map(|it| it.partition).collect();
         // Limit the concurrency, so that the core can process writes in between.
         let confirmed = stream::iter(unconfirmed)
-            .map(|partition| async move { (partition, self.confirm(partition, deadline).await) })
-            .buffer_unordered(CONFIRMED_AT_ONCE);
+            .map(|partition| async move {
+                (partition, self.confirm_leadership(partition, deadline).await)
+            })
+            .buffer_unordered(CONFIRMATIONS_MAX);
         for (partition, confirmed) in confirmed.collect::<Vec<_>>().await {
             match confirmed {
                 Ok(()) => {}
-                Err(Rejection::NotLeader { leader, .. }) => elsewhere.push((partition, leader)),
-                Err(_) => elsewhere.push((partition, None)),
+                Err(Rejection::NotLeader { leader, .. }) => unserved.push((partition, leader)),
+                Err(_) => unserved.push((partition, None)),
             }
         }
-        let not_led: BTreeSet<PartitionId> = elsewhere.iter().map(|(it, _)| *it).collect();
+        let not_led: BTreeSet<PartitionId> = unserved.iter().map(|(it, _)| *it).collect();
         led.retain(|led| !not_led.contains(&led.partition));
         led.iter_mut().for_each(|led| led.clock_ms = led.replica.gate.clock_ms(now));
         for _ in 0..ATTEMPTS_MAX {
-            let parts: Arc<[Part]> = led.iter().map(Led::part).collect();
+            let parts: Arc<[PartitionInfo]> = led.iter().map(LedPartition::part).collect();
             // The leases must hold when the read point is taken. The read itself may outlast them.
             let (point, now) = (self.database.read_point(), clock::now());
-            let has_lapsed = |led: &&Led<'_>| {
+            let has_lapsed = |led: &&LedPartition<'_>| {
                 led.ticket.as_ref().is_some_and(|it| !led.replica.gate.still_held(it, now))
             };
             let mut lost: BTreeSet<_> =
                 led.iter().filter(has_lapsed).map(|led| led.partition).collect();
             // Hold the permit only for the read, not while waiting for a partition without a majority.
-            let turn = self.listing_turn(range, parts.len(), deadline).await?;
+            let permit = self.scan_permit(range, parts.len(), deadline).await?;
             let (found, is_continued) = {
                 let (parts, range) = (Arc::clone(&parts), range.clone());
-                let cursors = self.listings.cursors.clone();
+                let cursors = self.scans.cursors.clone();
                 let pool = self.core.memory().pool(Purpose::Scans).clone();
                 let read = move || {
                     let (point, parts, range, pool) = (&point, &parts[..], &range, &pool);
-                    read(&cursors, &Reading { point, parts, range, pool, deadline })
+                    read(&cursors, &ReadContext { point, parts, range, pool, deadline })
                 };
-                let found = self.listings.threads.run(read).await;
+                let found = self.scans.threads.run(read).await;
                 found.map_err(|stopping| Rejection::Storage { reason: stopping.to_string() })?
             };
             if found.as_ref().is_err_and(|(_, error)| error.is_timeout()) {
-                return Err(Rejection::Expired);
+                return Err(Rejection::DeadlineExceeded);
             }
             let unreadable = found.as_ref().err().map(|(partition, error)| {
-                self.failed(*partition, error);
+                self.read_failed(*partition, error);
                 *partition
             });
             let current = self.groups.load_full();
-            let is_replaced = |(led, part): &(&Led<'_>, &Part)| {
+            let is_replaced = |(led, part): &(&LedPartition<'_>, &PartitionInfo)| {
                 let gate = &led.replica.gate;
                 let now = current.of_partition(led.partition).and_then(|it| it.replica.as_ref());
                 !now.is_some_and(|now| Arc::ptr_eq(&now.gate, gate))
@@ -181,37 +187,37 @@ impl LocalStore {
             lost.extend(unreadable);
             if !lost.is_empty() {
                 led.retain(|led| !lost.contains(&led.partition));
-                elsewhere.extend(lost.into_iter().map(|partition| (partition, None)));
+                unserved.extend(lost.into_iter().map(|partition| (partition, None)));
                 continue;
             }
             match found {
-                Ok(Found::Listed(listed)) => {
+                Ok(PageResult::Page(result)) => {
                     if is_continued {
-                        let bytes = listed.records.iter().map(|(key, it)| key.len() + it.len());
+                        let bytes = result.records.iter().map(|(key, it)| key.len() + it.len());
                         let paced = self.core.pacer().pace(bytes.sum::<usize>() as u64);
                         // The page is ready, so pacing must not make it miss the deadline.
                         let _ =
                             timeout(deadline.saturating_duration_since(Instant::now()) / 2, paced)
                                 .await;
                     }
-                    return Ok(Listed { elsewhere, ..listed });
+                    return Ok(ScanResult { unserved, ..result });
                 }
-                Ok(Found::Overdue(overdue)) => {
-                    drop(turn);
+                Ok(PageResult::NeedsTick(needs_tick)) => {
+                    drop(permit);
                     // Commit the current time, so that no later leader can return the expired values.
-                    let ticks = overdue.iter().map(|partition| self.tick(*partition, deadline));
+                    let ticks = needs_tick.iter().map(|partition| self.tick(*partition, deadline));
                     join_all(ticks).await.into_iter().collect::<Result<Vec<()>, _>>()?;
-                    let ticked = led.iter_mut().filter(|led| overdue.contains(&led.partition));
+                    let ticked = led.iter_mut().filter(|led| needs_tick.contains(&led.partition));
                     ticked.for_each(|led| led.clock_ms = 0);
                 }
-                Ok(Found::TooLate) | Err(_) => return Err(Rejection::Expired),
+                Ok(PageResult::TimedOut) | Err(_) => return Err(Rejection::DeadlineExceeded),
             }
         }
         Err(Rejection::Overloaded)
     }
 
     /// Waits for permission to read a page. A page that may be large takes several permits.
-    async fn listing_turn(
+    async fn scan_permit(
         &self,
         range: &KeyRange,
         partitions: usize,
@@ -220,20 +226,20 @@ impl LocalStore {
         let pool = self.core.memory().pool(Purpose::Scans);
         let page_bytes = range.bytes_max.min(PAGE_BYTES_MAX) as usize;
         let last_value_bytes = if range.keys_only { 0 } else { self.value_bytes_max };
-        let ahead_bytes = if partitions > 1 { 2 * ahead_bytes_max(pool) } else { 0 };
-        let permits = self.permits_for(page_bytes + last_value_bytes + ahead_bytes, LISTINGS_MAX);
-        let turn = timeout_at(deadline.into(), self.listings.turns.acquire_many(permits)).await;
-        turn.ok().and_then(Result::ok).ok_or(Rejection::Overloaded)
+        let read_ahead_bytes = if partitions > 1 { 2 * read_ahead_bytes_max(pool) } else { 0 };
+        let permits = self.permits_for(page_bytes + last_value_bytes + read_ahead_bytes, SCANS_MAX);
+        let permit = timeout_at(deadline.into(), self.scans.permits.acquire_many(permits)).await;
+        permit.ok().and_then(Result::ok).ok_or(Rejection::Overloaded)
     }
 }
 
 /// Reads a page, and caches the cursor if there may be more. Also returns whether the page continues an earlier page.
-fn read(cursors: &Cursors, reading: &Reading<'_>) -> (Result<Found, Unreadable>, bool) {
-    let mut cursor = cursors.take(reading.parts, reading.range);
+fn read(cursors: &Cursors, context: &ReadContext<'_>) -> (Result<PageResult, Unreadable>, bool) {
+    let mut cursor = cursors.take(context.parts, context.range);
     let is_continued = cursor.is_continued();
-    let found = cursor.read(reading);
-    if matches!(found, Ok(Found::Listed(Listed { more: true, .. }))) {
-        cursors.keep(cursor, reading.pool);
+    let found = cursor.read(context);
+    if matches!(found, Ok(PageResult::Page(ScanResult { more: true, .. }))) {
+        cursors.cache(cursor, context.pool);
     }
     (found, is_continued)
 }

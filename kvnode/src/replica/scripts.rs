@@ -29,7 +29,7 @@ pub(crate) struct Scripts {
     cache: Arc<Cache<ScriptId, Script, ByLength>>,
     idle: Arc<Mutex<Vec<Lua>>>,
     permits: Arc<Semaphore>,
-    turns: Arc<Mutex<HashMap<Option<PartitionId>, Arc<Semaphore>>>>,
+    partition_permits: Arc<Mutex<HashMap<Option<PartitionId>, Arc<Semaphore>>>>,
 }
 
 #[derive(Clone)]
@@ -54,7 +54,7 @@ impl Scripts {
         // A low item estimate gives the cache few shards, so that each shard can hold the longest scripts.
         let cache = Arc::new(Cache::with_weighter(128, cache_bytes, ByLength));
         let permits = Arc::new(Semaphore::new(RUNNING_MAX));
-        Self { cache, idle: Arc::default(), permits, turns: Arc::default() }
+        Self { cache, idle: Arc::default(), permits, partition_permits: Arc::default() }
     }
 
     /// Returns the cached script with this digest.
@@ -75,8 +75,8 @@ impl Scripts {
     /// Caches a script if it compiles.
     pub async fn load(&self, script: &Script) -> Result<(), Reply> {
         if self.get(script.id()).is_none() {
-            let (mut lease, copy) = (self.lease(true).await, script.clone());
-            let compiled = tokio::task::spawn_blocking(move || lease.compile(&copy)).await;
+            let (mut interpreter, cloned) = (self.interpreter(true).await, script.clone());
+            let compiled = tokio::task::spawn_blocking(move || interpreter.compile(&cloned)).await;
             compiled.map_err(Reply::error)??;
             self.insert(script);
         }
@@ -86,45 +86,49 @@ impl Scripts {
     /// Waits until a partition may run another script. Scripts without keys count as one extra partition.
     ///
     /// Acquire this permit before any resource that partitions share, so that a partition's backlog queues here.
-    pub async fn turn(&self, partition: Option<PartitionId>) -> Option<OwnedSemaphorePermit> {
+    pub async fn partition_permit(
+        &self,
+        partition: Option<PartitionId>,
+    ) -> Option<OwnedSemaphorePermit> {
         let semaphore = {
-            let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut partition_permits =
+                self.partition_permits.lock().unwrap_or_else(PoisonError::into_inner);
             let new = || Arc::new(Semaphore::new(RUNNING_PER_PARTITION_MAX));
-            Arc::clone(turns.entry(partition).or_insert_with(new))
+            Arc::clone(partition_permits.entry(partition).or_insert_with(new))
         };
         semaphore.acquire_owned().await.ok()
     }
 
     /// Returns an interpreter for use on a blocking thread. Waits for a permit if `will_run` is set.
-    pub async fn lease(&self, will_run: bool) -> Lease {
+    pub async fn interpreter(&self, will_run: bool) -> PooledInterpreter {
         let permit = match will_run {
             true => Arc::clone(&self.permits).acquire_owned().await.ok(),
             false => None,
         };
-        Lease {
+        PooledInterpreter {
             idle: Arc::clone(&self.idle),
             lua: None,
             memory_bytes_max: MEMORY_BYTES_MAX,
             needs_more_memory: false,
             deadline: None,
-            is_late: false,
+            has_timed_out: false,
             _permit: permit,
         }
     }
 }
 
 /// An interpreter that is taken from the pool on first use, and returned on drop.
-pub(crate) struct Lease {
+pub(crate) struct PooledInterpreter {
     idle: Arc<Mutex<Vec<Lua>>>,
     lua: Option<Lua>,
     memory_bytes_max: usize,
     needs_more_memory: bool,
     deadline: Option<Instant>,
-    is_late: bool,
+    has_timed_out: bool,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Lease {
+impl PooledInterpreter {
     /// Lowers the memory limit for later scripts.
     pub fn limit_memory(&mut self, bytes: usize) {
         self.memory_bytes_max = bytes.min(MEMORY_BYTES_MAX);
@@ -137,12 +141,12 @@ impl Lease {
 
     /// Sets the deadline at which later scripts are halted.
     pub fn limit_time(&mut self, deadline: Instant) {
-        (self.deadline, self.is_late) = (Some(deadline), false);
+        (self.deadline, self.has_timed_out) = (Some(deadline), false);
     }
 
     /// Whether a script was halted at the deadline.
-    pub fn is_late(&self) -> bool {
-        self.is_late
+    pub fn has_timed_out(&self) -> bool {
+        self.has_timed_out
     }
 
     fn lua(&mut self) -> Result<&mut Lua, Reply> {
@@ -152,7 +156,7 @@ impl Lease {
     }
 }
 
-impl Interpreter for Lease {
+impl Interpreter for PooledInterpreter {
     fn compile(&mut self, script: &Script) -> Result<(), Reply> {
         self.lua()?.compile(script)
     }
@@ -169,14 +173,14 @@ impl Interpreter for Lease {
         lua.limit_memory(bytes_max);
         lua.limit_time(deadline);
         let reply = lua.run(script, keys, arguments, host);
-        self.is_late |= reply.is_err() && deadline.is_some_and(|it| Instant::now() >= it);
+        self.has_timed_out |= reply.is_err() && deadline.is_some_and(|it| Instant::now() >= it);
         self.needs_more_memory |=
             bytes_max < MEMORY_BYTES_MAX && reply.as_ref().is_err_and(kvlua::is_memory_limit);
         reply
     }
 }
 
-impl Drop for Lease {
+impl Drop for PooledInterpreter {
     fn drop(&mut self) {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).extend(self.lua.take());
     }
@@ -192,8 +196,9 @@ mod tests {
     async fn one_partition_cannot_take_all_interpreters() {
         let scripts = Scripts::new(&Pool::new(32 << 20));
         let start = |partition| {
-            let turn = scripts.turn(Some(PartitionId::new(partition))).now_or_never()?;
-            Some((turn, scripts.lease(true).now_or_never()?))
+            let permit =
+                scripts.partition_permit(Some(PartitionId::new(partition))).now_or_never()?;
+            Some((permit, scripts.interpreter(true).now_or_never()?))
         };
         let running: Vec<_> = std::iter::from_fn(|| start(0)).collect();
         assert_eq!(running.len(), RUNNING_PER_PARTITION_MAX);

@@ -1,6 +1,6 @@
 //! Size limits of requests. They apply to requests from clients and from other nodes.
 
-use kvcore::partition::{Action, Command, Limits, Once, Restored, Write};
+use kvcore::partition::{Action, Command, IdempotencyKey, Limits, RestoredRecord, Write};
 use placement::share_tag;
 
 use crate::rpc::error::RequestError;
@@ -30,30 +30,33 @@ pub(crate) fn check_command(
         }
         Command::Write(write) => {
             check_write(write, value_bytes_max)?;
-            Ok(is_recognisable(write).then_some(&write.key))
+            Ok(has_valid_idempotency_key(write).then_some(&write.key))
         }
         Command::Batch(writes) => {
             for write in writes {
                 check_write(write, value_bytes_max)?;
             }
             let first = writes.first().map(|write| &write.key[..]);
-            let is_apart = |write: &Write| first.is_none_or(|first| !share_tag(first, &write.key));
-            let is_legal = writes.len() <= Limits::BATCH_MAX
-                && writes.iter().all(is_recognisable)
-                && !writes.iter().any(is_apart);
-            Ok(first.filter(|_| is_legal))
+            let has_other_tag =
+                |write: &Write| first.is_none_or(|first| !share_tag(first, &write.key));
+            let is_valid = writes.len() <= Limits::BATCH_MAX
+                && writes.iter().all(has_valid_idempotency_key)
+                && !writes.iter().any(has_other_tag);
+            Ok(first.filter(|_| is_valid))
         }
         Command::Series(writes) => {
             for write in writes {
                 check_write(write, value_bytes_max)?;
             }
             let first = writes.first().map(|write| &write.key[..]);
-            let is_legal = writes.len() <= Limits::BATCH_MAX
-                && writes.iter().all(|it| is_recognisable(it) && Some(&it.key[..]) == first);
-            Ok(first.filter(|_| is_legal))
+            let is_valid = writes.len() <= Limits::BATCH_MAX
+                && writes
+                    .iter()
+                    .all(|it| has_valid_idempotency_key(it) && Some(&it.key[..]) == first);
+            Ok(first.filter(|_| is_valid))
         }
         Command::Restore { records, above: _ } => {
-            for Restored { key, value, content_type, expires_at_ms: _ } in records {
+            for RestoredRecord { key, value, content_type, expires_at_ms: _ } in records {
                 check_key(key)?;
                 check_value(value, content_type.as_deref(), value_bytes_max)?;
             }
@@ -62,18 +65,18 @@ pub(crate) fn check_command(
         Command::Expire { .. }
         | Command::Tick
         | Command::KeepEvents { .. }
-        | Command::ForgetEvents
+        | Command::TrimEvents
         | Command::SetReadOnly { .. }
         | Command::Truncate { .. }
         | Command::Verify
         | Command::Scrub
-        | Command::NoteCompared { .. } => Ok(None),
+        | Command::RecordComparison { .. } => Ok(None),
     }
 }
 
 /// Whether the write's idempotency key, if it has one, is within the limits.
-fn is_recognisable(write: &Write) -> bool {
-    write.once.as_ref().is_none_or(Once::is_legal)
+fn has_valid_idempotency_key(write: &Write) -> bool {
+    write.idempotency_key.as_ref().is_none_or(IdempotencyKey::is_valid)
 }
 
 fn check_write(write: &Write, value_bytes_max: usize) -> Result<(), RequestError> {

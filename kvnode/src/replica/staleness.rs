@@ -8,14 +8,14 @@ use kvcore::read_gate::{ReadGate, ReadTicket};
 use crate::runtime::clock;
 
 /// A replica's freshness at the start of a stale read.
-pub(super) struct AsOf {
+pub(super) struct StalenessBound {
     pub gate: Arc<ReadGate>,
     /// Set on a leader with a valid lease, whose data is not stale.
     pub ticket: Option<ReadTicket>,
     pub complete_at: Option<Time>,
 }
 
-impl AsOf {
+impl StalenessBound {
     /// Returns an upper bound on the value's staleness in milliseconds. Call it after reading the value.
     pub fn age_ms(&self) -> Option<u64> {
         let now = clock::now();

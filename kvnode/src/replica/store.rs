@@ -17,25 +17,25 @@ use kvcore::partition::{Command, RecordHead};
 use kvcore::read_gate::{ReadGate, ReadTicket};
 use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Rejection, Reply};
 use placement::{NodeId, PartitionId};
-use storage::{CacheAnswer, Database, StorageError, chain};
+use storage::{CacheLookup, Database, StorageError, chain};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout_at;
 
 use super::counters::ServedCounters;
 use super::events::EventReads;
-use super::scan::Listings;
+use super::scan::Scans;
 use super::scripts::Scripts;
 use super::sizes::check_key;
-use super::staleness::AsOf;
+use super::staleness::StalenessBound;
 use super::transactions::TransactionQueues;
 use crate::core_handle::groups::{GroupTable, LocalReplica};
-use crate::core_handle::{Answered, CoreHandle, ReplyTo, Reservation};
+use crate::core_handle::{CoreHandle, ReplyTo, Reservation, TimedReply};
 use crate::observability::hot_keys::HotKeys;
 use crate::rate_limits::{Limiter, RatesByPrefix};
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
-use crate::transport::Answerer;
+use crate::transport::Responder;
 use crate::view::ViewHandle;
 
 /// Maximum attempts of a read whose replica or generation is replaced during the read.
@@ -63,7 +63,7 @@ pub(crate) struct LocalStore {
     pub limiter: Limiter,
     /// Fault injection for tests.
     pub faults: Faults,
-    pub listings: Listings,
+    pub scans: Scans,
     pub disk_reads: DiskReads,
     pub event_reads: EventReads,
     pub transactions: TransactionQueues,
@@ -84,25 +84,25 @@ impl Default for DiskReads {
 
 /// The response to an executed write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Written {
+pub(crate) struct WriteResponse {
     pub outcome: WriteOutcome,
     /// The latency breakdown, if the write was slow.
-    pub spent: Option<WriteTimings>,
+    pub timings: Option<WriteTimings>,
 }
 
-impl Written {
+impl WriteResponse {
     /// Builds the response from an applied command's outcome. A `ReadOnly` outcome becomes a rejection.
-    pub fn of(outcome: WriteOutcome, spent: Option<WriteTimings>) -> Result<Self, Rejection> {
+    pub fn of(outcome: WriteOutcome, timings: Option<WriteTimings>) -> Result<Self, Rejection> {
         match outcome {
             WriteOutcome::ReadOnly { until_ms } => Err(Rejection::ReadOnly { until_ms }),
-            outcome => Ok(Self { outcome, spent }),
+            outcome => Ok(Self { outcome, timings }),
         }
     }
 }
 
 /// The response to a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Stored {
+pub(crate) struct ReadResponse {
     /// The encoded record, or `None` if the key does not exist.
     pub record: Option<Bytes>,
     /// For a stale read: milliseconds since the replica last had every committed entry.
@@ -110,7 +110,7 @@ pub(crate) struct Stored {
 }
 
 /// The result of a read from memory only.
-enum Quick {
+enum FastRead {
     /// The encoded record, or `None` if the key does not exist.
     Value(Option<Bytes>),
     /// The lease is valid, but the value is not in memory.
@@ -136,12 +136,13 @@ impl LocalStore {
         partition: PartitionId,
         mut command: Command,
         deadline: Instant,
-    ) -> Result<Written, Rejection> {
+    ) -> Result<WriteResponse, Rejection> {
         command.limit_values(self.value_bytes_max);
-        let (reply, answer) = ReplyTo::task(Some(self.admit(partition, &command, deadline).await?));
+        let (reply, receiver) =
+            ReplyTo::task(Some(self.admit(partition, &command, deadline).await?));
         self.submit(partition, command, reply);
-        match self.outcome(answer, deadline).await? {
-            (Reply::Written(outcome), spent) => Written::of(outcome, spent),
+        match self.wait_for_reply(receiver, deadline).await? {
+            (Reply::Written(outcome), timings) => WriteResponse::of(outcome, timings),
             (reply, _) => Err(reply.into_rejection()),
         }
     }
@@ -152,18 +153,18 @@ impl LocalStore {
         partition: PartitionId,
         mut command: Command,
         deadline: Instant,
-        answerer: Answerer,
+        responder: Responder,
     ) {
         command.limit_values(self.value_bytes_max);
-        let Some(admitted) = self.admit_quickly(partition, &command, deadline) else {
+        let Some(admitted) = self.admit_fast(partition, &command, deadline) else {
             let store = self.clone();
             tokio::spawn(async move {
                 let admitted = store.admit(partition, &command, deadline).await;
-                store.write_admitted(partition, command, admitted, answerer);
+                store.write_admitted(partition, command, admitted, responder);
             });
             return;
         };
-        self.write_admitted(partition, command, admitted, answerer);
+        self.write_admitted(partition, command, admitted, responder);
     }
 
     fn write_admitted(
@@ -171,13 +172,13 @@ impl LocalStore {
         partition: PartitionId,
         command: Command,
         admitted: Result<Reservation, Rejection>,
-        answerer: Answerer,
+        responder: Responder,
     ) {
         match admitted {
             Ok(reservation) => {
-                self.submit(partition, command, ReplyTo::peer(answerer, reservation));
+                self.submit(partition, command, ReplyTo::peer(responder, reservation));
             }
-            Err(refusal) => answerer.refuse(refusal),
+            Err(rejection) => responder.reject(rejection),
         }
     }
 
@@ -187,9 +188,9 @@ impl LocalStore {
         command: ClusterCommand,
         deadline: Instant,
     ) -> Result<ClusterOutcome, Rejection> {
-        let (reply, answer) = ReplyTo::task(None);
+        let (reply, receiver) = ReplyTo::task(None);
         self.core.cluster(command, reply);
-        match self.outcome(answer, deadline).await? {
+        match self.wait_for_reply(receiver, deadline).await? {
             (Reply::Cluster(outcome), _) => Ok(outcome),
             (reply, _) => Err(reply.into_rejection()),
         }
@@ -202,46 +203,47 @@ impl LocalStore {
         key: &Bytes,
         consistency: Consistency,
         deadline: Instant,
-    ) -> Result<Stored, Rejection> {
+    ) -> Result<ReadResponse, Rejection> {
         self.replica_to_read(partition, key)?;
         let (record, staleness_ms) = match consistency {
             Consistency::Linearizable => {
-                let mut record = self.read_confirmed(partition, key, deadline).await?;
+                let mut record = self.read_linearizable(partition, key, deadline).await?;
                 if record.as_ref().is_some_and(|record| self.has_expired(partition, record)) {
                     // Commit the current time, so that no later leader can return the expired value.
                     self.tick(partition, deadline).await?;
-                    record = self.read_confirmed(partition, key, deadline).await?;
+                    record = self.read_linearizable(partition, key, deadline).await?;
                 }
                 (record, None)
             }
             Consistency::Stale => {
                 let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
-                let as_of = self.as_of(partition).ok_or_else(no_replica)?;
-                let record = self.read_current(partition, key).await?;
+                let staleness_bound = self.staleness_bound(partition).ok_or_else(no_replica)?;
+                let record = self.read_applied(partition, key).await?;
                 self.counters.stale.increment(1);
                 let record = record.filter(|it| !self.has_expired(partition, it));
-                (record, Some(as_of.age_ms().ok_or_else(no_replica)?))
+                (record, Some(staleness_bound.age_ms().ok_or_else(no_replica)?))
             }
         };
         let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
-        let record = self.hand_out(&self.replica(partition).ok_or_else(no_replica)?, key, record);
-        Ok(Stored { record, staleness_ms })
+        let record =
+            self.finish_read(&self.replica(partition).ok_or_else(no_replica)?, key, record);
+        Ok(ReadResponse { record, staleness_ms })
     }
 
     /// Reads a key's record without blocking. Returns `None` if the read needs the core or the disk.
-    pub fn read_quickly(
+    pub fn read_fast(
         &self,
         partition: PartitionId,
         key: &[u8],
         consistency: Consistency,
-    ) -> Option<Result<Stored, Rejection>> {
+    ) -> Option<Result<ReadResponse, Rejection>> {
         let replica = match self.replica_to_read(partition, key) {
             Ok(replica) => replica,
-            Err(refusal) => return Some(Err(refusal)),
+            Err(rejection) => return Some(Err(rejection)),
         };
-        let as_of = match consistency {
+        let staleness_bound = match consistency {
             Consistency::Linearizable => None,
-            Consistency::Stale => match self.as_of(partition) {
+            Consistency::Stale => match self.staleness_bound(partition) {
                 None => {
                     let epoch = self.view.epoch();
                     return Some(Err(Rejection::NoReplica { epoch }));
@@ -249,28 +251,31 @@ impl LocalStore {
                 known => known,
             },
         };
-        let quick = match consistency {
+        let fast = match consistency {
             Consistency::Linearizable => self.read_under_lease(&replica.gate, partition, key),
             Consistency::Stale => self.read_in_memory(partition, key).transpose()?,
         };
-        match quick {
-            Ok(Quick::Value(record)) => {
-                let staleness_ms = match as_of {
+        match fast {
+            Ok(FastRead::Value(record)) => {
+                let staleness_ms = match staleness_bound {
                     None => {
                         self.counters.lease.increment(1);
                         None
                     }
-                    Some(as_of) => {
+                    Some(staleness_bound) => {
                         // If the staleness is unknown, fall back to the slow path.
-                        let age_ms = as_of.age_ms()?;
+                        let age_ms = staleness_bound.age_ms()?;
                         self.counters.stale.increment(1);
                         Some(age_ms)
                     }
                 };
-                Some(Ok(Stored { record: self.hand_out(&replica, key, record), staleness_ms }))
+                Some(Ok(ReadResponse {
+                    record: self.finish_read(&replica, key, record),
+                    staleness_ms,
+                }))
             }
-            Ok(Quick::Disk | Quick::NoLease) => None,
-            Err(error) => Some(Err(self.failed(partition, &error))),
+            Ok(FastRead::Disk | FastRead::NoLease) => None,
+            Err(error) => Some(Err(self.read_failed(partition, &error))),
         }
     }
 
@@ -287,7 +292,7 @@ impl LocalStore {
     }
 
     /// Counts a read, and returns its record with the expiry time converted to wall time.
-    pub(crate) fn hand_out(
+    pub(crate) fn finish_read(
         &self,
         replica: &LocalReplica,
         key: &[u8],
@@ -296,7 +301,7 @@ impl LocalStore {
         replica.note_read();
         self.core.pacer().note_request();
         self.hot_keys.note_read(key, record.as_ref().map_or(0, Bytes::len));
-        record.map(|record| replica.gate.offset().show_encoded(record))
+        record.map(|record| replica.gate.offset().encoded_to_wall(record))
     }
 
     /// Whether a record has expired by the leader's clock.
@@ -311,24 +316,24 @@ impl LocalStore {
         partition: PartitionId,
         deadline: Instant,
     ) -> Result<(), Rejection> {
-        let (reply, answer) = ReplyTo::task(None);
+        let (reply, receiver) = ReplyTo::task(None);
         self.core.write(partition, Command::Tick, reply);
-        match self.outcome(answer, deadline).await? {
+        match self.wait_for_reply(receiver, deadline).await? {
             (Reply::Written(_), _) => Ok(()),
             (reply, _) => Err(reply.into_rejection()),
         }
     }
 
     /// Transfers the leadership of a group to another node.
-    pub async fn transfer(
+    pub async fn transfer_leadership(
         &self,
         group: GroupId,
         to: NodeId,
         deadline: Instant,
     ) -> Result<(), Rejection> {
-        let (reply, answer) = ReplyTo::task(None);
+        let (reply, receiver) = ReplyTo::task(None);
         self.core.request(Event::TransferLeadership { group, to, reply });
-        match self.outcome(answer, deadline).await? {
+        match self.wait_for_reply(receiver, deadline).await? {
             (Reply::Done, _) => Ok(()),
             (reply, _) => Err(reply.into_rejection()),
         }
@@ -337,12 +342,12 @@ impl LocalStore {
     /// Recovers group 0 from this node's replica alone.
     pub async fn recover_group0(
         &self,
-        gone: BTreeSet<NodeId>,
+        evicted: BTreeSet<NodeId>,
         deadline: Instant,
     ) -> Result<(), Rejection> {
-        let (reply, answer) = ReplyTo::task(None);
-        self.core.request(Event::RecoverGroup0 { gone, reply });
-        match self.outcome(answer, deadline).await? {
+        let (reply, receiver) = ReplyTo::task(None);
+        self.core.request(Event::RecoverGroup0 { lost_nodes: evicted, reply });
+        match self.wait_for_reply(receiver, deadline).await? {
             (Reply::Done, _) => Ok(()),
             (reply, _) => Err(reply.into_rejection()),
         }
@@ -352,15 +357,15 @@ impl LocalStore {
     pub fn rate_shares(
         &self,
         node: NodeId,
-        asked: RatesByPrefix,
+        demand: RatesByPrefix,
     ) -> Result<RatesByPrefix, Rejection> {
         let view = self.view.load().ok_or(Rejection::NotInitialised)?;
         let group0 = self.groups.load().get(GroupId::CLUSTER).cloned();
-        if !group0.as_ref().is_some_and(|group| group.leads_here) {
+        if !group0.as_ref().is_some_and(|group| group.is_leader) {
             let leader = group0.and_then(|group| group.leader);
             return Err(Rejection::NotLeader { leader, epoch: view.epoch() });
         }
-        Ok(self.limiter.share_out(node, asked, &view.state).unwrap_or_default())
+        Ok(self.limiter.assign_shares(node, demand, &view.state).unwrap_or_default())
     }
 
     /// Replaces the local replicas of these partitions with data from other nodes.
@@ -376,13 +381,13 @@ impl LocalStore {
     }
 
     /// Waits for the core's reply until the deadline.
-    pub(crate) async fn outcome(
+    pub(crate) async fn wait_for_reply(
         &self,
-        answer: oneshot::Receiver<Answered>,
+        receiver: oneshot::Receiver<TimedReply>,
         deadline: Instant,
-    ) -> Result<Answered, Rejection> {
-        match timeout_at(deadline.into(), answer).await {
-            Ok(Ok(answered)) => Ok(answered),
+    ) -> Result<TimedReply, Rejection> {
+        match timeout_at(deadline.into(), receiver).await {
+            Ok(Ok(reply)) => Ok(reply),
             // The core has stopped, or the deadline has passed.
             Ok(Err(_)) | Err(_) => Err(Rejection::OutcomeUnknown),
         }
@@ -407,10 +412,14 @@ impl LocalStore {
     }
 
     /// Starts a read if the lease is valid, and requests a renewal if the lease expires soon.
-    pub(crate) fn arrive(&self, gate: &ReadGate, partition: PartitionId) -> Option<ReadTicket> {
+    pub(crate) fn begin_lease_read(
+        &self,
+        gate: &ReadGate,
+        partition: PartitionId,
+    ) -> Option<ReadTicket> {
         let ticket = gate.arrive(clock::now(), self.view.scaled(self.renew_within))?;
         if ticket.renew {
-            self.core.hint(Event::RenewLease { partition });
+            self.core.try_deliver(Event::RenewLease { partition });
         }
         Some(ticket)
     }
@@ -420,15 +429,17 @@ impl LocalStore {
         gate: &ReadGate,
         partition: PartitionId,
         key: &[u8],
-    ) -> Result<Quick, StorageError> {
+    ) -> Result<FastRead, StorageError> {
         for _ in 0..READ_RETRIES_MAX {
-            let Some(ticket) = self.arrive(gate, partition) else { return Ok(Quick::NoLease) };
+            let Some(ticket) = self.begin_lease_read(gate, partition) else {
+                return Ok(FastRead::NoLease);
+            };
             let generation = gate.generation();
             // Read the clock before the value. Otherwise a key whose TTL is extended in between could look expired.
             let clock_ms = gate.applied_clock_ms();
             let record = match self.database.get_cached(partition, generation, key)? {
-                CacheAnswer::Hit(record) => live_at(clock_ms, record),
-                CacheAnswer::NotInMemory => return Ok(Quick::Disk),
+                CacheLookup::Hit(record) => live_at(clock_ms, record),
+                CacheLookup::NotInMemory => return Ok(FastRead::Disk),
             };
             if gate.generation() != generation {
                 continue;
@@ -437,22 +448,22 @@ impl LocalStore {
             let has_expired =
                 record.as_ref().is_some_and(|it| expires_ms(it) <= gate.clock_ms(now));
             return Ok(match gate.still_held(&ticket, now) && !has_expired {
-                true => Quick::Value(record),
-                false => Quick::NoLease,
+                true => FastRead::Value(record),
+                false => FastRead::NoLease,
             });
         }
-        Ok(Quick::NoLease)
+        Ok(FastRead::NoLease)
     }
 
     /// Performs a linearizable read: from disk under the lease, or else after the core has confirmed leadership.
-    async fn read_confirmed(
+    async fn read_linearizable(
         &self,
         partition: PartitionId,
         key: &Bytes,
         deadline: Instant,
     ) -> Result<Option<Bytes>, Rejection> {
         if let Some(LocalReplica { gate, .. }) = self.replica(partition)
-            && let Some(ticket) = self.arrive(&gate, partition)
+            && let Some(ticket) = self.begin_lease_read(&gate, partition)
         {
             let (generation, clock_ms) = (gate.generation(), gate.applied_clock_ms());
             let record = live_at(clock_ms, self.read_disk(partition, generation, key).await?);
@@ -461,29 +472,29 @@ impl LocalStore {
                 return Ok(record);
             }
         }
-        self.confirm(partition, deadline).await?;
+        self.confirm_leadership(partition, deadline).await?;
         self.counters.round.increment(1);
-        self.read_current(partition, key).await
+        self.read_applied(partition, key).await
     }
 
     /// Waits until the core confirms that this replica is the leader and has applied everything committed before this call.
-    pub(crate) async fn confirm(
+    pub(crate) async fn confirm_leadership(
         &self,
         partition: PartitionId,
         deadline: Instant,
     ) -> Result<(), Rejection> {
-        let (reply, answer) = ReplyTo::task(None);
+        let (reply, receiver) = ReplyTo::task(None);
         self.core.read(partition, reply);
-        match timeout_at(deadline.into(), answer).await {
+        match timeout_at(deadline.into(), receiver).await {
             Ok(Ok((Reply::Readable, _))) => Ok(()),
             Ok(Ok((reply, _))) => Err(reply.into_rejection()),
             Ok(Err(_stopped)) => Err(Rejection::ShuttingDown),
-            Err(_elapsed) => Err(Rejection::Expired),
+            Err(_elapsed) => Err(Rejection::DeadlineExceeded),
         }
     }
 
     /// Reads a key from the replica's applied state, from memory or disk. Does not check leadership.
-    async fn read_current(
+    async fn read_applied(
         &self,
         partition: PartitionId,
         key: &Bytes,
@@ -494,9 +505,9 @@ impl LocalStore {
             let generation = replica.gate.generation();
             let clock_ms = replica.gate.applied_clock_ms();
             let cached = self.database.get_cached(partition, generation, key);
-            let record = match cached.map_err(|error| self.failed(partition, &error))? {
-                CacheAnswer::Hit(record) => record,
-                CacheAnswer::NotInMemory => self.read_disk(partition, generation, key).await?,
+            let record = match cached.map_err(|error| self.read_failed(partition, &error))? {
+                CacheLookup::Hit(record) => record,
+                CacheLookup::NotInMemory => self.read_disk(partition, generation, key).await?,
             };
             if self.is_current(partition, &replica, generation) {
                 return Ok(live_at(clock_ms, record));
@@ -510,15 +521,15 @@ impl LocalStore {
         &self,
         partition: PartitionId,
         key: &[u8],
-    ) -> Result<Option<Quick>, StorageError> {
+    ) -> Result<Option<FastRead>, StorageError> {
         let Some(replica) = self.replica(partition) else { return Ok(None) };
         let generation = replica.gate.generation();
-        let CacheAnswer::Hit(record) = self.database.get_cached(partition, generation, key)? else {
+        let CacheLookup::Hit(record) = self.database.get_cached(partition, generation, key)? else {
             return Ok(None);
         };
         let current = self.is_current(partition, &replica, generation);
         let record = live_at(replica.gate.clock_ms(clock::now()), record);
-        Ok(current.then_some(Quick::Value(record)))
+        Ok(current.then_some(FastRead::Value(record)))
     }
 
     /// Whether the replica and its generation are still current. Call it after a read, because the data of a removed replica or a replaced generation may be swept during the read.
@@ -548,7 +559,7 @@ impl LocalStore {
             (record.inspect(|_| pacer.note_disk_read(began.elapsed())), permit)
         };
         match tokio::task::spawn_blocking(read).await {
-            Ok((read, _permit)) => read.map_err(|error| self.failed(partition, &error)),
+            Ok((read, _permit)) => read.map_err(|error| self.read_failed(partition, &error)),
             Err(interrupted) => Err(Rejection::Storage { reason: interrupted.to_string() }),
         }
     }
@@ -567,22 +578,26 @@ impl LocalStore {
     }
 
     /// Logs a failed read, reports it to the core, and returns the rejection.
-    pub(crate) fn failed(&self, partition: PartitionId, error: &StorageError) -> Rejection {
+    pub(crate) fn read_failed(&self, partition: PartitionId, error: &StorageError) -> Rejection {
         let reason = error.to_string();
         if self.counters.failures.failed(partition, &reason) {
             tracing::error!(%partition, "a read failed: {reason}");
         }
         let group = GroupId::of_partition(partition);
-        self.core.hint(Event::DataUnreadable { group, reason: chain(error) });
+        self.core.try_deliver(Event::DataUnreadable { group, reason: chain(error) });
         Rejection::Storage { reason }
     }
 
     /// Returns the local replica's freshness for a stale read that starts now. Returns `None` if this node does not own the partition, or has not caught up since the process started.
-    fn as_of(&self, partition: PartitionId) -> Option<AsOf> {
+    fn staleness_bound(&self, partition: PartitionId) -> Option<StalenessBound> {
         let replica = self.replica(partition).filter(|_| self.owns(partition))?;
         let gate = Arc::clone(&replica.gate);
         let ticket = gate.arrive(clock::now(), Duration::ZERO);
         let complete_at = gate.complete_at();
-        (ticket.is_some() || complete_at.is_some()).then_some(AsOf { gate, ticket, complete_at })
+        (ticket.is_some() || complete_at.is_some()).then_some(StalenessBound {
+            gate,
+            ticket,
+            complete_at,
+        })
     }
 }

@@ -16,23 +16,23 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvapi::Consistency;
-use kvcore::partition::{Command, Record, Settled, Write, WriteOutcome, WriteResult};
+use kvcore::partition::{Command, Record, StoredResult, Write, WriteOutcome, WriteResult};
 use kvcore::{Level, Rejection, Reply};
 use kvredis::Context;
 use kvredis::multi::tag_of;
-use kvredis::transaction::{NotRun, Ran, Round, Transaction, Unreadable, Verdict};
+use kvredis::transaction::{NotRun, Round, RunResult, Transaction, Unreadable, Verdict};
 use placement::PartitionId;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-use super::scripts::Lease;
-use super::store::{LocalStore, Written};
+use super::scripts::PooledInterpreter;
+use super::store::{LocalStore, WriteResponse};
 use crate::core_handle::ReplyTo;
 use crate::observability::rejections;
 use crate::runtime::clock;
 pub(crate) use queues::TransactionQueues;
-use queues::{Waiting, cutoff};
+use queues::{QueuedTransaction, cutoff};
 
 /// A round starts no further transaction after this time, so that a slow script delays few other transactions.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(20);
@@ -43,10 +43,10 @@ const CONFIRM_TIME_MAX: Duration = Duration::from_secs(2);
 /// A round that has run, but is not committed yet.
 #[derive(Default)]
 struct Prepared {
-    ran: Vec<(Waiting, Ran)>,
+    ran: Vec<(QueuedTransaction, RunResult)>,
     batch: Vec<Write>,
     /// The transactions left for the next round.
-    rest: VecDeque<Waiting>,
+    rest: VecDeque<QueuedTransaction>,
 }
 
 impl LocalStore {
@@ -58,13 +58,13 @@ impl LocalStore {
         deadline: Instant,
     ) -> Result<Verdict, Rejection> {
         let anchor = transaction.anchor.as_ref().ok_or(Rejection::Malformed)?;
-        let placed = self.view.with(|view| view.map(|view| view.ring.partition_of(anchor)));
-        if placed.ok_or(Rejection::NotInitialised)? != partition {
+        let key_partition = self.view.with(|view| view.map(|view| view.ring.partition_of(anchor)));
+        if key_partition.ok_or(Rejection::NotInitialised)? != partition {
             return Err(Rejection::Malformed);
         }
-        if !self.groups.load().of_partition(partition).is_some_and(|group| group.leads_here) {
+        if !self.groups.load().of_partition(partition).is_some_and(|group| group.is_leader) {
             // Go through the core, so that the rejection names the leader.
-            self.confirm(partition, deadline).await?;
+            self.confirm_leadership(partition, deadline).await?;
         }
         let (tag, (reply, verdict)) = (tag_of(anchor), oneshot::channel());
         let memory = self.transactions.admit(partition, transaction.size(), deadline).await?;
@@ -82,23 +82,25 @@ impl LocalStore {
         deadline: Instant,
     ) -> Option<Verdict> {
         let (transaction, cutoff) = (Arc::new(transaction), cutoff(deadline));
-        let _turn = timeout_at(deadline.into(), self.scripts.turn(None)).await.ok()?;
+        let _script_permit =
+            timeout_at(deadline.into(), self.scripts.partition_permit(None)).await.ok()?;
         for is_large in [false, true] {
             let allowance = self.transactions.allowance(is_large);
             let allowance = timeout_at(deadline.into(), allowance).await.ok()?;
-            let mut lease = timeout_at(deadline.into(), self.scripts.lease(true)).await.ok()?;
-            lease.limit_memory(allowance.script_bytes);
-            lease.limit_time(cutoff);
+            let mut interpreter =
+                timeout_at(deadline.into(), self.scripts.interpreter(true)).await.ok()?;
+            interpreter.limit_memory(allowance.script_bytes);
+            interpreter.limit_time(cutoff);
             let (context, transaction) = (self.context(), Arc::clone(&transaction));
             let run = move || {
                 let mut source = |_: &Bytes| Err(Unreadable);
                 let mut round = Round::new(context, &mut source);
-                let ran = round.run(&transaction, &mut lease, &|_| Instant::now() < cutoff);
+                let ran = round.run(&transaction, &mut interpreter, &|_| Instant::now() < cutoff);
                 rejections::note_in_scripts(round.rejected());
-                if lease.is_late() || ran == Err(NotRun::Interrupted) {
+                if interpreter.has_timed_out() || ran == Err(NotRun::Interrupted) {
                     return Some(Ok(timed_out()));
                 }
-                (!lease.needs_more_memory()).then(|| ran.map(|ran| ran.verdict))
+                (!interpreter.needs_more_memory()).then(|| ran.map(|ran| ran.verdict))
             };
             if let Some(verdict) = tokio::task::spawn_blocking(run).await.ok()? {
                 return verdict.ok();
@@ -115,10 +117,10 @@ impl LocalStore {
     }
 
     async fn drive(self, partition: PartitionId, tag: Bytes) {
-        let mut again = VecDeque::new();
+        let mut retries = VecDeque::new();
         loop {
-            match self.transactions.next_round(&tag, again) {
-                Ok(waiting) => again = self.round(partition, &tag, waiting).await,
+            match self.transactions.next_round(&tag, retries) {
+                Ok(waiting) => retries = self.round(partition, &tag, waiting).await,
                 Err(held) => return self.release(partition, held),
             }
         }
@@ -129,57 +131,58 @@ impl LocalStore {
         &self,
         partition: PartitionId,
         tag: &Bytes,
-        mut waiting: VecDeque<Waiting>,
-    ) -> VecDeque<Waiting> {
+        mut waiting: VecDeque<QueuedTransaction>,
+    ) -> VecDeque<QueuedTransaction> {
         let deadline = waiting.iter().map(|it| it.deadline).max().unwrap_or_else(Instant::now);
         let is_large = waiting.iter().any(|it| it.is_large);
         let has_script = waiting.iter().any(|it| it.transaction.has_script());
-        let turn = if has_script { self.scripts.turn(Some(partition)).await } else { None };
+        let script_permit =
+            if has_script { self.scripts.partition_permit(Some(partition)).await } else { None };
         let allowance = self.transactions.allowance(is_large).await;
-        let mut lease = self.scripts.lease(has_script).await;
-        lease.limit_memory(allowance.script_bytes);
+        let mut interpreter = self.scripts.interpreter(has_script).await;
+        interpreter.limit_memory(allowance.script_bytes);
         let permit = self.transactions.thread().await;
-        waiting.retain(Waiting::is_awaited);
+        waiting.retain(QueuedTransaction::is_awaited);
         let read_bytes_max = allowance.read_bytes;
         let (store, runtime) = (self.clone(), Handle::current());
         let prepare = move || {
             let read = |key: &Bytes| store.read_blocking(&runtime, partition, key, deadline);
-            store.prepare(waiting, lease, read_bytes_max, read)
+            store.prepare(waiting, interpreter, read_bytes_max, read)
         };
         let Prepared { ran, batch, mut rest } =
             tokio::task::spawn_blocking(prepare).await.unwrap_or_default();
         let reply_bytes: usize = ran.iter().map(|(_, ran)| ran.verdict.size()).sum();
         let batch_bytes: usize = batch.iter().map(Write::size).sum();
         let _memory = self.transactions.charge(reply_bytes + batch_bytes);
-        drop((permit, allowance, turn));
+        drop((permit, allowance, script_permit));
         let committed = self.commit(partition, tag, batch, deadline).await;
         let has_writer = ran.iter().any(|(_, ran)| ran.has_written);
-        let mut again = VecDeque::new();
-        for (waiting, Ran { verdict, has_written }) in ran {
+        let mut retries = VecDeque::new();
+        for (waiting, RunResult { verdict, has_written }) in ran {
             match &committed {
-                Ok(true) => waiting.answer(Ok(verdict)),
-                Err(refusal) if has_written => waiting.answer(Err(refusal.clone())),
+                Ok(true) => waiting.respond(Ok(verdict)),
+                Err(rejection) if has_written => waiting.respond(Err(rejection.clone())),
                 // This transaction wrote nothing, so it is safe to retry whatever the batch's outcome.
-                Err(Rejection::OutcomeUnknown) => waiting.answer(Err(Rejection::NotNow)),
-                Err(refusal) if !has_writer => waiting.answer(Err(refusal.clone())),
-                Ok(false) | Err(_) => again.push_back(waiting),
+                Err(Rejection::OutcomeUnknown) => waiting.respond(Err(Rejection::NotNow)),
+                Err(rejection) if !has_writer => waiting.respond(Err(rejection.clone())),
+                Ok(false) | Err(_) => retries.push_back(waiting),
             }
         }
-        again.append(&mut rest);
-        again
+        retries.append(&mut rest);
+        retries
     }
 
     fn prepare(
         &self,
-        mut rest: VecDeque<Waiting>,
-        mut lease: Lease,
+        mut rest: VecDeque<QueuedTransaction>,
+        mut interpreter: PooledInterpreter,
         read_bytes_max: usize,
         read: impl Fn(&Bytes) -> Result<Option<Record>, Rejection>,
     ) -> Prepared {
         let (failure, read_bytes) = (Cell::new(None), Cell::new(0_usize));
         let mut source = |key: &Bytes| -> Result<Option<Record>, Unreadable> {
-            let record = read(key).map_err(|refusal| {
-                failure.set(Some(refusal));
+            let record = read(key).map_err(|rejection| {
+                failure.set(Some(rejection));
                 Unreadable
             })?;
             read_bytes.set(read_bytes.get() + record.as_ref().map_or(0, |it| it.value.len()));
@@ -196,24 +199,27 @@ impl LocalStore {
                 is_large.set(read_bytes.get() + extra_bytes > read_bytes_max);
                 !is_large.get() && Instant::now() < until && waiting.is_awaited()
             };
-            lease.limit_time(until);
-            let result = round.run(&waiting.transaction, &mut lease, &guard);
-            if is_large.get() || read_bytes.get() > read_bytes_max || lease.needs_more_memory() {
+            interpreter.limit_time(until);
+            let result = round.run(&waiting.transaction, &mut interpreter, &guard);
+            if is_large.get()
+                || read_bytes.get() > read_bytes_max
+                || interpreter.needs_more_memory()
+            {
                 // The transaction was stopped and left no writes in the round. Rerun it in a large round.
                 waiting.is_large = true;
                 rest.push_front(waiting);
                 break;
             }
-            match if lease.is_late() { Err(NotRun::Interrupted) } else { result } {
+            match if interpreter.has_timed_out() { Err(NotRun::Interrupted) } else { result } {
                 Ok(result) => {
                     commit_by = Some(until);
                     ran.push((waiting, result));
                 }
                 Err(NotRun::Interrupted) if Instant::now() >= waiting.cutoff => {
-                    waiting.answer(Ok(timed_out()));
+                    waiting.respond(Ok(timed_out()));
                 }
                 Err(NotRun::Unreadable) => {
-                    waiting.answer(Err(failure.take().unwrap_or(Rejection::NotNow)));
+                    waiting.respond(Err(failure.take().unwrap_or(Rejection::NotNow)));
                 }
                 Err(NotRun::Full | NotRun::Interrupted) => {
                     rest.push_front(waiting);
@@ -244,14 +250,14 @@ impl LocalStore {
         key: &Bytes,
         deadline: Instant,
     ) -> Result<Option<Record>, Rejection> {
-        let how = Consistency::Linearizable;
-        let stored = self.read_quickly(partition, key, how).unwrap_or_else(|| {
+        let consistency = Consistency::Linearizable;
+        let stored = self.read_fast(partition, key, consistency).unwrap_or_else(|| {
             let deadline = deadline.min(Instant::now() + self.view.scaled(CONFIRM_TIME_MAX));
             // Unlike `block_on`, a task does not panic if the runtime stops.
             let (store, key, (sender, receiver)) = (self.clone(), key.clone(), mpsc::channel());
-            runtime.spawn(
-                async move { sender.send(store.read(partition, &key, how, deadline).await) },
-            );
+            runtime.spawn(async move {
+                sender.send(store.read(partition, &key, consistency, deadline).await)
+            });
             receiver.recv().unwrap_or(Err(Rejection::ShuttingDown))
         });
         let record = match stored {
@@ -275,9 +281,9 @@ impl LocalStore {
             false => {
                 let command = Command::Batch(batch);
                 Some(self.admit(partition, &command, deadline).await.map(|reservation| {
-                    let (reply, answer) = ReplyTo::task(Some(reservation));
+                    let (reply, receiver) = ReplyTo::task(Some(reservation));
                     self.core.write(partition, command, reply);
-                    answer
+                    receiver
                 }))
             }
         };
@@ -287,15 +293,16 @@ impl LocalStore {
             // The next round must see these writes. If the tick fails, that round's conditions may fail too.
             let _ = self.tick(partition, deadline).await;
         }
-        let Some(answer) = proposed.transpose()? else { return Ok(true) };
-        let outcome = match self.outcome(answer, deadline).await? {
-            (Reply::Written(outcome), spent) => Written::of(outcome, spent)?.outcome,
+        let Some(receiver) = proposed.transpose()? else { return Ok(true) };
+        let outcome = match self.wait_for_reply(receiver, deadline).await? {
+            (Reply::Written(outcome), spent) => WriteResponse::of(outcome, spent)?.outcome,
             (reply, _) => return Err(reply.into_rejection()),
         };
         match outcome {
-            WriteOutcome::Settled { settled: Settled::All(_), .. } => Ok(true),
-            WriteOutcome::Settled {
-                settled: Settled::None { result: WriteResult::ConditionFailed(_), .. },
+            WriteOutcome::Completed { stored_result: StoredResult::Batch(_), .. } => Ok(true),
+            WriteOutcome::Completed {
+                stored_result:
+                    StoredResult::BatchAborted { result: WriteResult::ConditionFailed(_), .. },
                 ..
             } => Ok(false),
             _ => Err(Rejection::OutcomeUnknown),

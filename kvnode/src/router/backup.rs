@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 use backup::ContentDigest;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, TryStreamExt};
-use kvcore::partition::{ClockOffset, Command, PartitionState, Record, Restored};
+use kvcore::partition::{ClockOffset, Command, PartitionState, Record, RestoredRecord};
 use kvcore::{Generation, GroupId, LogIndex, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::contents::{Contents, ContentsWanted};
+use super::contents::{Contents, ContentsRequest};
 use super::request::Write;
-use super::route::{ATTEMPT, no_leader};
+use super::route::{ATTEMPT_TIMEOUT, no_leader};
 use super::{RequestOptions, Router};
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
@@ -32,20 +32,20 @@ pub(super) const READERS_MAX: usize = 4;
 /// Maximum snapshots held for digests. Snapshots beyond `READERS_MAX` wait to be read, so a client can request digests of the whole cluster at one instant.
 pub(super) const SNAPSHOTS_MAX: usize = 1024;
 /// Target size of a chunk.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum chunks queued for the client.
-const PIECES_MAX: usize = 4;
+const CHUNKS_MAX: usize = 4;
 /// A reader stops if its client accepts no chunk for this long.
 const STALL_MAX: Duration = Duration::from_secs(60);
 /// The client receives a chunk or a keepalive at least this often.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(2);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for polling a lagging replica or a missing leader. Also the shortest sleep of a throttled reader.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum record bytes in one restore entry. A larger record gets an entry of its own.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Maximum partitions that one call restores concurrently.
-const RESTORED_AT_ONCE: usize = 64;
+const RESTORES_MAX: usize = 64;
 
 impl Router {
     /// Streams all records of a partition from the local replica.
@@ -54,30 +54,30 @@ impl Router {
     /// [`RequestError::NotLeader`] if this node has no replica. [`RequestError::NoLeader`] if no leader returns a read index.
     pub async fn contents(
         &self,
-        wanted: ContentsWanted,
+        request: ContentsRequest,
         deadline: Instant,
     ) -> Result<Contents, RequestError> {
-        let partition = wanted.partition;
-        let index = match wanted.is_newest {
-            true => self.newest_index(partition, deadline).await?,
+        let partition = request.partition;
+        let index = match request.is_linearizable {
+            true => self.leader_read_index(partition, deadline).await?,
             false => LogIndex(0),
         };
         loop {
             let replica = self.store.replica(partition);
-            let replica = replica.ok_or_else(|| self.not_here(partition))?;
+            let replica = replica.ok_or_else(|| self.no_replica_error(partition))?;
             if replica.gate.applied() >= index {
                 break;
             }
-            if Instant::now() + LOOK_EVERY >= deadline {
+            if Instant::now() + POLL_INTERVAL >= deadline {
                 return Err(RequestError::Overloaded);
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         // Acquire the permit only here, so that it is not held while waiting for a leader.
-        let places = if wanted.is_digest { &self.snapshots } else { &self.readers };
+        let semaphore = if request.is_digest_only { &self.snapshots } else { &self.readers };
         // Wait instead of failing. A reader releases its permit only after its last chunk, when its client may already have sent the next request.
-        let place = timeout_at(deadline.into(), Arc::clone(places).acquire_owned()).await;
-        let Ok(Ok(place)) = place else { return Err(RequestError::Overloaded) };
+        let permit = timeout_at(deadline.into(), Arc::clone(semaphore).acquire_owned()).await;
+        let Ok(Ok(permit)) = permit else { return Err(RequestError::Overloaded) };
         let (database, group) = (self.store.database.clone(), GroupId::of_partition(partition));
         let opened = tokio::task::spawn_blocking(move || {
             let point = database.read_point();
@@ -86,14 +86,14 @@ impl Router {
         let unreadable = |reason: String| RequestError::Storage { reason };
         let opened = opened.await.map_err(|interrupted| unreadable(interrupted.to_string()))?;
         let opened = opened.map_err(|error| {
-            self.store.failed(partition, &error);
+            self.store.read_failed(partition, &error);
             unreadable(error.to_string())
         })?;
         // The replica may have been removed in the meantime.
-        let (point, (record, progress)) = opened.ok_or_else(|| self.not_here(partition))?;
+        let (point, (record, progress)) = opened.ok_or_else(|| self.no_replica_error(partition))?;
         let PartitionState { version, offset, .. } = progress.state;
         let clock_ms = progress.state.wall_ms();
-        let (pieces, unsent) = mpsc::channel(PIECES_MAX);
+        let (chunks, unsent) = mpsc::channel(CHUNKS_MAX);
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(forward(unsent, sender));
         let reader = Reader {
@@ -102,45 +102,46 @@ impl Router {
             generation: record.generation,
             clock_ms,
             offset,
-            wanted,
-            pieces,
-            _place: place,
+            request,
+            chunks,
+            _permit: permit,
         };
-        match wanted.is_digest {
+        match request.is_digest_only {
             true => drop(tokio::spawn(reader.wait_and_start(Arc::clone(&self.readers)))),
             false => reader.start(None).map_err(|error| unreadable(error.to_string()))?,
         }
-        Ok(Contents { index: progress.applied.index, version, clock_ms, pieces: receiver })
+        Ok(Contents { index: progress.applied.index, version, clock_ms, chunks: receiver })
     }
 
     /// Gets a read index from the partition's leader, retrying until the deadline.
-    async fn newest_index(
+    async fn leader_read_index(
         &self,
         partition: PartitionId,
         deadline: Instant,
     ) -> Result<LogIndex, RequestError> {
         loop {
-            let index = match self.store.followed(partition) {
+            let index = match self.store.remote_leader(partition) {
                 Some(leader) => {
-                    let give_up = Instant::now() + self.node.view().scaled(ATTEMPT);
-                    self.read_index(leader, partition, deadline.min(give_up)).await
+                    let attempt_deadline =
+                        Instant::now() + self.node.view().scaled(ATTEMPT_TIMEOUT);
+                    self.read_index(leader, partition, deadline.min(attempt_deadline)).await
                 }
                 None if self.store.replica(partition).is_none() => {
-                    return Err(self.not_here(partition));
+                    return Err(self.no_replica_error(partition));
                 }
                 None => self.store.read_index(partition, deadline).await.ok(),
             };
             if let Some(index) = index {
                 return Ok(index);
             }
-            if Instant::now() + LOOK_EVERY >= deadline {
+            if Instant::now() + POLL_INTERVAL >= deadline {
                 return Err(no_leader(GroupId::of_partition(partition)));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn not_here(&self, partition: PartitionId) -> RequestError {
+    fn no_replica_error(&self, partition: PartitionId) -> RequestError {
         let Some(view) = self.view() else { return RequestError::NotInitialised };
         let leader = self.known_leader(GroupId::of_partition(partition));
         let owners = view.owners(partition).collect();
@@ -154,11 +155,11 @@ impl Router {
     pub async fn restore(
         &self,
         above: Version,
-        records: Vec<Restored>,
+        records: Vec<RestoredRecord>,
         deadline: Instant,
     ) -> Result<(), RequestError> {
         let view = self.view().ok_or(RequestError::NotInitialised)?;
-        let mut by_partition: BTreeMap<PartitionId, Vec<Restored>> = BTreeMap::new();
+        let mut by_partition: BTreeMap<PartitionId, Vec<RestoredRecord>> = BTreeMap::new();
         if records.is_empty() {
             let all = view.ring.partition_bits().partitions();
             by_partition.extend(all.map(|partition| (partition, Vec::new())));
@@ -169,7 +170,7 @@ impl Router {
         let options = RequestOptions { direct: false, deadline };
         let restored = by_partition.into_iter().map(Ok).collect::<Vec<_>>();
         stream::iter(restored)
-            .try_for_each_concurrent(RESTORED_AT_ONCE, async |(partition, records)| {
+            .try_for_each_concurrent(RESTORES_MAX, async |(partition, records)| {
                 for records in entries(records) {
                     let command = Command::Restore { above, records };
                     let group = GroupId::of_partition(partition);
@@ -182,21 +183,21 @@ impl Router {
 }
 
 /// Forwards chunks until the client disconnects or stalls. The reader then finds its channel closed.
-async fn forward(mut pieces: mpsc::Receiver<Bytes>, client: mpsc::Sender<Bytes>) {
+async fn forward(mut chunks: mpsc::Receiver<Bytes>, client: mpsc::Sender<Bytes>) {
     loop {
-        let piece = tokio::select! {
-            piece = pieces.recv() => piece,
+        let chunk = tokio::select! {
+            chunk = chunks.recv() => chunk,
             () = client.closed() => None,
         };
-        let Some(piece) = piece else { return };
-        if client.send_timeout(piece, STALL_MAX).await.is_err() {
+        let Some(chunk) = chunk else { return };
+        if client.send_timeout(chunk, STALL_MAX).await.is_err() {
             return;
         }
     }
 }
 
 /// Splits records into log entries. Returns one empty entry if there are no records.
-fn entries(records: Vec<Restored>) -> Vec<Vec<Restored>> {
+fn entries(records: Vec<RestoredRecord>) -> Vec<Vec<RestoredRecord>> {
     let mut entries = vec![Vec::new()];
     let mut bytes = 0;
     for record in records {
@@ -218,36 +219,38 @@ struct Reader {
     /// The partition's time at the snapshot, as wall time.
     clock_ms: u64,
     offset: ClockOffset,
-    wanted: ContentsWanted,
-    pieces: mpsc::Sender<Bytes>,
-    _place: OwnedSemaphorePermit,
+    request: ContentsRequest,
+    chunks: mpsc::Sender<Bytes>,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Reader {
     /// Waits for a read permit while sending keepalives, then starts reading. Stops if the client disconnects.
-    async fn wait_and_start(self, turns: Arc<Semaphore>) {
+    async fn wait_and_start(self, readers: Arc<Semaphore>) {
         loop {
-            if let Ok(turn) = timeout(SIGN_OF_LIFE, Arc::clone(&turns).acquire_owned()).await {
+            if let Ok(read_permit) =
+                timeout(KEEPALIVE_INTERVAL, Arc::clone(&readers).acquire_owned()).await
+            {
                 // If the thread cannot start, the client sees a truncated response.
-                let _ = self.start(turn.ok());
+                let _ = self.start(read_permit.ok());
                 return;
             }
-            let mut nothing = BytesMut::new();
-            backup::encode_nothing(&mut nothing);
-            if self.pieces.send(nothing.freeze()).await.is_err() {
+            let mut keepalive = BytesMut::new();
+            backup::encode_keepalive(&mut keepalive);
+            if self.chunks.send(keepalive.freeze()).await.is_err() {
                 return;
             }
         }
     }
 
-    fn start(self, turn: Option<OwnedSemaphorePermit>) -> io::Result<()> {
-        let partition = self.wanted.partition;
+    fn start(self, read_permit: Option<OwnedSemaphorePermit>) -> io::Result<()> {
+        let partition = self.request.partition;
         let thread = std::thread::Builder::new().name(format!("contents-{partition}"));
         let started = thread.spawn(move || {
             let _abort = AbortOnPanic("a thread that reads a partition");
-            let _turn = turn;
+            let _read_permit = read_permit;
             if let Err(error) = self.read() {
-                self.store.failed(partition, &error);
+                self.store.read_failed(partition, &error);
             }
         });
         started.map(drop)
@@ -255,60 +258,60 @@ impl Reader {
 
     /// Reads and sends the records. Stops early if the client disconnects.
     fn read(&self) -> Result<(), StorageError> {
-        let ContentsWanted { partition, is_digest, alive_at_ms, bytes_per_second, .. } =
-            self.wanted;
+        let ContentsRequest { partition, is_digest_only, alive_at_ms, bytes_per_second, .. } =
+            self.request;
         let (point, generation) = (&self.point, self.generation);
         let alive_at_ms = alive_at_ms.max(self.clock_ms);
         let (started, mut read, mut sent_at) = (Instant::now(), 0, Instant::now());
         let mut paced = 0;
-        let (mut piece, mut digest) = (BytesMut::new(), ContentDigest::default());
+        let (mut chunk, mut digest) = (BytesMut::new(), ContentDigest::default());
         let is_complete = point.records(partition, generation, |key, record: Record| {
             // Some clients need only the snapshot's index and version, and disconnect immediately.
-            if self.pieces.is_closed() {
+            if self.chunks.is_closed() {
                 return ControlFlow::Break(());
             }
-            let record = self.offset.show(record);
+            let record = self.offset.record_to_wall(record);
             read += key.len() + record.value.len();
             if record.head().is_live(alive_at_ms) {
-                let begins = piece.len();
-                backup::encode(&mut piece, key, Some(content(&record)));
-                digest.add(&piece[begins..]);
+                let start = chunk.len();
+                backup::encode(&mut chunk, key, Some(content(&record)));
+                digest.add(&chunk[start..]);
             }
-            if is_digest {
-                piece.clear();
+            if is_digest_only {
+                chunk.clear();
             }
-            if read - paced >= PIECE_BYTES {
+            if read - paced >= CHUNK_BYTES {
                 let bytes = read - std::mem::replace(&mut paced, read);
-                self.store.core.pacer().pace_thread(bytes as u64, || !self.pieces.is_closed());
+                self.store.core.pacer().pace_thread(bytes as u64, || !self.chunks.is_closed());
             }
             let due = Duration::from_secs_f64(read as f64 / bytes_per_second as f64);
             let early = due.saturating_sub(started.elapsed());
-            if early >= LOOK_EVERY {
+            if early >= POLL_INTERVAL {
                 std::thread::sleep(early);
             }
-            if piece.len() < PIECE_BYTES && sent_at.elapsed() < SIGN_OF_LIFE {
+            if chunk.len() < CHUNK_BYTES && sent_at.elapsed() < KEEPALIVE_INTERVAL {
                 return ControlFlow::Continue(());
             }
-            if piece.is_empty() {
-                backup::encode_nothing(&mut piece);
+            if chunk.is_empty() {
+                backup::encode_keepalive(&mut chunk);
             }
             sent_at = Instant::now();
-            self.hand_on(&mut piece)
+            self.send_chunk(&mut chunk)
         })?;
         if is_complete {
-            backup::encode_end(&mut piece, &digest);
-            let _ = self.hand_on(&mut piece);
+            backup::encode_end(&mut chunk, &digest);
+            let _ = self.send_chunk(&mut chunk);
         }
         Ok(())
     }
 
     /// Sends a chunk. A large record is sent in slices, so that the queue cannot hold several such records.
-    fn hand_on(&self, piece: &mut BytesMut) -> ControlFlow<()> {
-        let mut rest = piece.split().freeze();
+    fn send_chunk(&self, chunk: &mut BytesMut) -> ControlFlow<()> {
+        let mut rest = chunk.split().freeze();
         let _memory = self.store.core.memory().pool(Purpose::Scans).charge(rest.len());
         while !rest.is_empty() {
-            let slice = rest.split_to(rest.len().min(2 * PIECE_BYTES));
-            if self.pieces.blocking_send(slice).is_err() {
+            let slice = rest.split_to(rest.len().min(2 * CHUNK_BYTES));
+            if self.chunks.blocking_send(slice).is_err() {
                 return ControlFlow::Break(());
             }
         }

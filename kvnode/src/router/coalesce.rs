@@ -11,7 +11,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
 
 /// A request is sent when the previous request completes, or after this long, since the previous request may hang.
-const PATIENCE: Duration = Duration::from_millis(10);
+const IN_FLIGHT_WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// Requests that callers can join, by key.
 #[derive(Debug)]
@@ -23,14 +23,14 @@ pub(super) struct Coalesced<K, V> {
 #[derive(Debug)]
 struct Lane<V> {
     /// Held by the request in flight.
-    turn: Semaphore,
+    in_flight: Semaphore,
     /// The request that has not been sent yet.
     next: Mutex<Option<Arc<OnceCell<V>>>>,
 }
 
 /// A caller's reference to a lane. Dropping the last guard removes the lane.
-struct Place<'a, K: Hash + Eq, V> {
-    joined: &'a Coalesced<K, V>,
+struct LaneGuard<'a, K: Hash + Eq, V> {
+    coalesced: &'a Coalesced<K, V>,
     key: &'a K,
     lane: Arc<Lane<V>>,
 }
@@ -43,12 +43,12 @@ impl<K, V> Default for Coalesced<K, V> {
 
 impl<K: Hash + Eq + Clone, V: Clone> Coalesced<K, V> {
     /// Returns the response to `request`, or to an identical request that is sent after this call starts.
-    pub async fn ask(&self, key: &K, request: impl Future<Output = V>) -> V {
-        let place = self.enter(key);
-        let lane = &place.lane;
+    pub async fn call(&self, key: &K, request: impl Future<Output = V>) -> V {
+        let guard = self.enter(key);
+        let lane = &guard.lane;
         let shared = Arc::clone(lock(&lane.next).get_or_insert_default());
         let send = async || {
-            let _turn = timeout(PATIENCE, lane.turn.acquire()).await;
+            let _permit = timeout(IN_FLIGHT_WAIT_MAX, lane.in_flight.acquire()).await;
             // From this point on, no caller can join the request.
             lock(&lane.next).take_if(|next| Arc::ptr_eq(next, &shared));
             request.await
@@ -56,23 +56,23 @@ impl<K: Hash + Eq + Clone, V: Clone> Coalesced<K, V> {
         shared.get_or_init(send).await.clone()
     }
 
-    fn enter<'a>(&'a self, key: &'a K) -> Place<'a, K, V> {
+    fn enter<'a>(&'a self, key: &'a K) -> LaneGuard<'a, K, V> {
         let mut lanes = lock(&self.lanes);
         let lane = match lanes.get(key) {
             Some(lane) => Arc::clone(lane),
             None => {
-                let lane = Arc::new(Lane { turn: Semaphore::new(1), next: Mutex::default() });
+                let lane = Arc::new(Lane { in_flight: Semaphore::new(1), next: Mutex::default() });
                 lanes.insert(key.clone(), Arc::clone(&lane));
                 lane
             }
         };
-        Place { joined: self, key, lane }
+        LaneGuard { coalesced: self, key, lane }
     }
 }
 
-impl<K: Hash + Eq, V> Drop for Place<'_, K, V> {
+impl<K: Hash + Eq, V> Drop for LaneGuard<'_, K, V> {
     fn drop(&mut self) {
-        let mut lanes = lock(&self.joined.lanes);
+        let mut lanes = lock(&self.coalesced.lanes);
         // Only the map and this guard refer to the lane.
         if Arc::strong_count(&self.lane) == 2 {
             lanes.remove(self.key);
@@ -95,39 +95,39 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_answer_is_never_older_than_its_question() {
-        let (joined, clock) = (Coalesced::default(), AtomicU64::new(0));
+    async fn a_response_is_never_older_than_its_request() {
+        let (coalesced, clock) = (Coalesced::default(), AtomicU64::new(0));
         let sent = AtomicU64::new(0);
-        let ask = async |caller: u64| {
+        let call = async |caller: u64| {
             for _ in 0..200 {
-                let asked = clock.fetch_add(1, Ordering::SeqCst);
-                let answer = joined.ask(&"key", async {
+                let requested_at = clock.fetch_add(1, Ordering::SeqCst);
+                let response = coalesced.call(&"key", async {
                     sent.fetch_add(1, Ordering::SeqCst);
                     let read = clock.fetch_add(1, Ordering::SeqCst);
                     sleep(Duration::from_micros(caller % 7 * 100)).await;
                     read
                 });
-                assert!(answer.await > asked);
+                assert!(response.await > requested_at);
             }
         };
-        join_all((0..16).map(ask)).await;
+        join_all((0..16).map(call)).await;
         assert!(sent.load(Ordering::SeqCst) < 16 * 200 / 4, "few were shared: {sent:?}");
-        assert!(lock(&joined.lanes).is_empty());
+        assert!(lock(&coalesced.lanes).is_empty());
     }
 
     #[tokio::test]
-    async fn when_the_sender_gives_up_another_caller_sends() {
-        let joined = Coalesced::default();
+    async fn another_caller_sends_when_the_sender_is_canceled() {
+        let coalesced = Coalesced::default();
         // The request in flight holds the permit, so the next two callers share one request.
-        let mut in_flight = Box::pin(joined.ask(&1, std::future::pending()));
-        let mut sender = Box::pin(joined.ask(&1, async { "from the sender" }));
-        let mut waiter = Box::pin(joined.ask(&1, async { "from the waiter" }));
+        let mut in_flight = Box::pin(coalesced.call(&1, std::future::pending()));
+        let mut sender = Box::pin(coalesced.call(&1, async { "from the sender" }));
+        let mut waiter = Box::pin(coalesced.call(&1, async { "from the waiter" }));
         assert_eq!(in_flight.as_mut().now_or_never(), None::<&str>);
         assert_eq!(sender.as_mut().now_or_never(), None);
         assert_eq!(waiter.as_mut().now_or_never(), None);
         drop(sender);
         assert_eq!(timeout(Duration::from_secs(20), waiter).await, Ok("from the waiter"));
         drop(in_flight);
-        assert!(lock(&joined.lanes).is_empty());
+        assert!(lock(&coalesced.lanes).is_empty());
     }
 }

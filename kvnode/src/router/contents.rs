@@ -7,12 +7,12 @@ use tokio::sync::mpsc::Receiver;
 
 /// Options for exporting a partition.
 #[derive(Clone, Copy, Debug)]
-pub struct ContentsWanted {
+pub struct ContentsRequest {
     pub partition: PartitionId,
     /// Whether to get a read index from the leader first, so that the export includes every committed write.
-    pub is_newest: bool,
+    pub is_linearizable: bool,
     /// Whether to return only the record count and the digest.
-    pub is_digest: bool,
+    pub is_digest_only: bool,
     /// Records that expire before this time, in Unix milliseconds, are omitted.
     pub alive_at_ms: u64,
     /// The maximum read rate.
@@ -28,5 +28,5 @@ pub struct Contents {
     /// The partition's time, in Unix milliseconds.
     pub clock_ms: u64,
     /// The records in the `backup` encoding. The stream ends with their digest, unless the read failed.
-    pub pieces: Receiver<Bytes>,
+    pub chunks: Receiver<Bytes>,
 }

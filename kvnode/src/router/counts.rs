@@ -12,10 +12,10 @@ use metrics::{Counter, Histogram, counter, histogram};
 const ROUTED_MIN: u64 = 50;
 
 /// Only one in this many ring lookups is timed, because reading the clock costs as much as a lookup.
-const TIMED_EVERY: u32 = 64;
+const SAMPLE_EVERY: u32 = 64;
 
 thread_local! {
-    static LOOKS: Cell<u32> = const { Cell::new(0) };
+    static LOOKUPS: Cell<u32> = const { Cell::new(0) };
 }
 
 /// Metrics for ring lookups and for routed requests. Reads served on the local fast path are not counted.
@@ -64,14 +64,14 @@ impl RouteCounts {
     }
 
     /// Runs a ring lookup, and samples its latency.
-    pub fn time<T>(&self, look: impl FnOnce() -> T) -> T {
-        let number = LOOKS.get();
-        LOOKS.set(number.wrapping_add(1));
-        if !number.is_multiple_of(TIMED_EVERY) {
-            return look();
+    pub fn time<T>(&self, lookup: impl FnOnce() -> T) -> T {
+        let number = LOOKUPS.get();
+        LOOKUPS.set(number.wrapping_add(1));
+        if !number.is_multiple_of(SAMPLE_EVERY) {
+            return lookup();
         }
         let began = Instant::now();
-        let found = look();
+        let found = lookup();
         self.lookups.record(began.elapsed().as_secs_f64());
         found
     }
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_share_is_that_of_the_requests_since_the_last_look() {
+    fn the_misrouted_share_covers_the_requests_since_the_last_call() {
         let counts = RouteCounts::default();
         for number in 0..100 {
             counts.note(number % 10 == 0, false);

@@ -14,24 +14,24 @@ use super::request::{Read, Request};
 use super::{Consistency, RequestOptions, Router};
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
-use crate::rpc::events::{EventCursor, EventsFound, Kept, ON_THE_WAY, Probe};
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::events::{EventCursor, EventsFound, Probe, RESPONSE_MARGIN, Retention};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 
 /// Number of peers queried at a time about leaders that this node cannot reach.
-const WITNESSES: usize = 4;
+const QUERIED_PEERS: usize = 4;
 
 /// A request to retain a partition's events.
 #[derive(Clone, Copy, Debug)]
-struct Keep {
+struct KeepEvents {
     partition: PartitionId,
 }
 
-impl Request for Keep {
-    type Answer = Kept;
+impl Request for KeepEvents {
+    type Response = Retention;
     /// Not a read, but repeating the request is harmless.
     const IS_READ: bool = true;
 
-    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Kept, Rejection> {
+    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Retention, Rejection> {
         store.keep_events(self.partition, deadline).await
     }
 
@@ -39,11 +39,13 @@ impl Request for Keep {
         PeerRequest::KeepEvents { partition: self.partition }
     }
 
-    fn answer(answer: PeerAnswer) -> Result<Kept, Rejection> {
-        match answer {
-            PeerAnswer::Written(outcome) => Kept::of(outcome).ok_or(Rejection::OutcomeUnknown),
-            PeerAnswer::Kept(kept) => Ok(kept),
-            other => Err(other.into_refusal()),
+    fn from_peer(response: PeerResponse) -> Result<Retention, Rejection> {
+        match response {
+            PeerResponse::Written(outcome) => {
+                Retention::of(outcome).ok_or(Rejection::OutcomeUnknown)
+            }
+            PeerResponse::Retention(kept) => Ok(kept),
+            other => Err(other.into_rejection()),
         }
     }
 }
@@ -54,9 +56,9 @@ impl Router {
         &self,
         partition: PartitionId,
         deadline: Instant,
-    ) -> Result<(Kept, NodeId), RequestError> {
+    ) -> Result<(Retention, NodeId), RequestError> {
         let options = RequestOptions { direct: false, deadline };
-        self.route(GroupId::of_partition(partition), Keep { partition }, options).await
+        self.route(GroupId::of_partition(partition), KeepEvents { partition }, options).await
     }
 
     /// Requests events from a node, which waits for new events until `wait_until`. If a peer has not responded `grace` after that, all partitions are returned as `unserved`.
@@ -70,21 +72,24 @@ impl Router {
         if node == self.node.id() {
             return self.store.events(cursors, wait_until).await;
         }
-        let elsewhere = cursors.iter().map(|cursor| cursor.partition).collect();
+        let unserved = cursors.iter().map(|cursor| cursor.partition).collect();
         // The peer derives its wait from the deadline of the call.
-        let call = self.peers.call(node, PeerRequest::Events { cursors }, wait_until + ON_THE_WAY);
+        let call =
+            self.peers.call(node, PeerRequest::Events { cursors }, wait_until + RESPONSE_MARGIN);
         match timeout_at((wait_until + grace).into(), call).await {
-            Ok(Ok(PeerAnswer::Events(found))) => found,
-            Ok(Ok(PeerAnswer::AnchoredEvents(found, anchors))) => EventsFound { anchors, ..found },
-            Ok(Ok(PeerAnswer::ConfirmedEvents(found, anchors, confirmations))) => {
+            Ok(Ok(PeerResponse::Events(found))) => found,
+            Ok(Ok(PeerResponse::AnchoredEvents(found, anchors))) => {
+                EventsFound { anchors, ..found }
+            }
+            Ok(Ok(PeerResponse::ConfirmedEvents(found, anchors, confirmations))) => {
                 EventsFound { anchors, confirmations: Some(confirmations), ..found }
             }
-            Ok(Ok(_) | Err(_)) | Err(_) => EventsFound { elsewhere, ..EventsFound::default() },
+            Ok(Ok(_) | Err(_)) | Err(_) => EventsFound { unserved, ..EventsFound::default() },
         }
     }
 
     /// Returns the partitions whose leader is reachable from a peer. Queries a few random peers.
-    pub(crate) async fn with_leaders_elsewhere(
+    pub(crate) async fn find_leaders_via_peers(
         &self,
         partitions: Vec<PartitionId>,
         deadline: Instant,
@@ -99,11 +104,11 @@ impl Router {
         let query = async |node: NodeId| {
             let request = PeerRequest::FindLeaders { partitions: partitions.clone() };
             match self.peers.call(node, request, deadline).await {
-                Ok(PeerAnswer::Leaders(found)) => found,
+                Ok(PeerResponse::Leaders(found)) => found,
                 Ok(_) | Err(_) => Vec::new(),
             }
         };
-        let responses = join_all(peers.into_iter().take(WITNESSES).map(query)).await;
+        let responses = join_all(peers.into_iter().take(QUERIED_PEERS).map(query)).await;
         responses.into_iter().flatten().collect()
     }
 
@@ -114,10 +119,10 @@ impl Router {
         last: NodeId,
         failed: &[NodeId],
     ) -> Option<NodeId> {
-        let here = self.node.id();
-        let is_unchanged = failed.is_empty() && last == here;
-        if is_unchanged || (!failed.contains(&here) && self.store.has_current_events(partition)) {
-            return Some(here);
+        let local = self.node.id();
+        let is_unchanged = failed.is_empty() && last == local;
+        if is_unchanged || (!failed.contains(&local) && self.store.has_current_events(partition)) {
+            return Some(local);
         }
         if failed.is_empty() {
             return Some(last);
@@ -137,8 +142,9 @@ impl Router {
         let responses = join_all(requests).await;
         let mut probe = Probe::default();
         for (node, found) in owners.into_iter().zip(responses) {
-            probe.has_leader |= found.elsewhere.is_empty();
-            probe.newest = probe.newest.max(found.news.first().map(|news| (news.through, node)));
+            probe.has_leader |= found.unserved.is_empty();
+            probe.newest =
+                probe.newest.max(found.updates.first().map(|update| (update.through, node)));
         }
         probe
     }
@@ -153,13 +159,13 @@ impl Router {
     ) -> Option<Option<Record>> {
         let consistency = Consistency::Stale;
         let stored = if node == self.node.id() {
-            match self.store.read_quickly(partition, key, consistency) {
+            match self.store.read_fast(partition, key, consistency) {
                 Some(stored) => stored,
                 None => self.store.read(partition, key, consistency, deadline).await,
             }
         } else {
             let request = Read { partition, key: key.clone(), consistency }.to_peer();
-            Read::answer(self.peers.call(node, request, deadline).await.ok()?)
+            Read::from_peer(self.peers.call(node, request, deadline).await.ok()?)
         };
         stored.ok()?.record.map(Record::decode).transpose().ok()
     }

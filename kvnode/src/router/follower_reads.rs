@@ -12,51 +12,52 @@ use tokio::time::{sleep, timeout_at};
 use super::request::Read;
 use super::route::no_leader;
 use super::{Consistency, RequestOptions, Router};
-use crate::replica::store::Stored;
+use crate::replica::store::ReadResponse;
 use crate::rpc::error::RequestError;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 
 /// Timeout for a read index. After it, the read is routed as usual: to the leader, then to other nodes. Scaled with the election timeout.
 const INDEX_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The longest that a follower waits to apply the read index before it forwards the read.
-const BEHIND_MAX: Duration = Duration::from_millis(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(10);
 /// Interval for checking whether the follower has caught up.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Router {
     /// Performs a linearizable read that the local fast path could not serve.
-    pub(super) async fn read_elsewhere(
+    pub(super) async fn read_slow(
         &self,
         partition: PartitionId,
         key: Bytes,
         options: RequestOptions,
-    ) -> Result<(Stored, NodeId), RequestError> {
+    ) -> Result<(ReadResponse, NodeId), RequestError> {
         // The sender of a shared request may have a later deadline than this caller.
-        let read = timeout_at(options.deadline.into(), self.read_together(partition, key, options));
+        let read =
+            timeout_at(options.deadline.into(), self.read_coalesced(partition, key, options));
         read.await.unwrap_or_else(|_elapsed| Err(no_leader(GroupId::of_partition(partition))))
     }
 
-    async fn read_together(
+    async fn read_coalesced(
         &self,
         partition: PartitionId,
         key: Bytes,
         options: RequestOptions,
-    ) -> Result<(Stored, NodeId), RequestError> {
+    ) -> Result<(ReadResponse, NodeId), RequestError> {
         let replica = self.store.replica(partition);
         let waiting = replica.as_ref().map(|replica| replica.wait_for_leader());
-        let is_busy = waiting.as_ref().is_some_and(|waiting| waiting.is_joined());
+        let is_busy = waiting.as_ref().is_some_and(|waiting| waiting.has_other_waiters());
         if is_busy && let Some(record) = self.read_as_follower(partition, &key, options).await {
-            return Ok((Stored { record, staleness_ms: None }, self.node.id()));
+            return Ok((ReadResponse { record, staleness_ms: None }, self.node.id()));
         }
         let (group, consistency) = (GroupId::of_partition(partition), Consistency::Linearizable);
         let request = Read { partition, key: key.clone(), consistency };
         // Boxed, because the future is large and is moved several times.
-        let alone = Box::pin(self.route(group, request.clone(), options));
-        match self.reads.ask(&key, alone).await {
+        let routed = Box::pin(self.route(group, request.clone(), options));
+        match self.reads.call(&key, routed).await {
             // The sender of the shared request may have had an earlier deadline, so retry with this caller's.
             Err(RequestError::NoLeader { .. }) => self.route(group, request, options).await,
-            answer => answer,
+            response => response,
         }
     }
 
@@ -74,25 +75,25 @@ impl Router {
         {
             return None;
         }
-        let leader = self.store.followed(partition)?;
+        let leader = self.store.remote_leader(partition)?;
         let index = match self.store.faults.follower_unasked() {
             true => LogIndex(0),
             false => {
-                let give_up = Instant::now() + self.node.view().scaled(INDEX_TIMEOUT);
-                let index = self.read_index(leader, partition, options.deadline.min(give_up));
-                self.indexes.ask(&(partition, leader), index).await?
+                let step_deadline = Instant::now() + self.node.view().scaled(INDEX_TIMEOUT);
+                let index = self.read_index(leader, partition, options.deadline.min(step_deadline));
+                self.indexes.call(&(partition, leader), index).await?
             }
         };
-        let give_up = Instant::now() + BEHIND_MAX;
+        let step_deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while self.store.replica(partition)?.gate.applied() < index {
-            if Instant::now() >= give_up {
+            if Instant::now() >= step_deadline {
                 return None;
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         let record = self.store.read_as_follower(partition, key, index).await?;
         // The read index is valid only for this leader's log, so check that the replica still follows it.
-        (self.store.followed(partition) == Some(leader)).then_some(record)
+        (self.store.remote_leader(partition) == Some(leader)).then_some(record)
     }
 
     /// Requests a read index from the leader.
@@ -103,7 +104,7 @@ impl Router {
         deadline: Instant,
     ) -> Option<LogIndex> {
         match self.peers.call(leader, PeerRequest::ReadIndex { partition }, deadline).await {
-            Ok(PeerAnswer::ReadIndex(index)) => Some(index),
+            Ok(PeerResponse::ReadIndex(index)) => Some(index),
             Ok(_) | Err(_) => None,
         }
     }

@@ -13,7 +13,7 @@ pub struct Merge<S, T> {
     /// The first key of each non-empty list, with the list's index.
     heads: BTreeSet<(Bytes, usize)>,
     /// Sources whose lists are exhausted but which have more keys.
-    used_up: Vec<(S, Option<Bytes>)>,
+    exhausted: Vec<(S, Option<Bytes>)>,
 }
 
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub enum Next<S, T> {
     /// The next key and its value.
     Item(Bytes, T),
     /// The caller must first fetch more keys from this source, after this key, and add them.
-    Missing(S, Option<Bytes>),
+    Refill(S, Option<Bytes>),
     /// All sources are exhausted.
     End,
 }
@@ -37,7 +37,7 @@ pub enum Next<S, T> {
 impl<S, T> Merge<S, T> {
     /// Creates a merge of ascending lists, or of descending lists if `reverse` is set.
     pub fn new(reverse: bool) -> Self {
-        Self { reverse, lists: Vec::new(), heads: BTreeSet::new(), used_up: Vec::new() }
+        Self { reverse, lists: Vec::new(), heads: BTreeSet::new(), exhausted: Vec::new() }
     }
 
     /// Adds a list. If its source has more keys, `rest` is the source and the key to continue after.
@@ -47,30 +47,30 @@ impl<S, T> Merge<S, T> {
                 self.heads.insert((key.clone(), self.lists.len()));
                 self.lists.push(List { items: items.into(), rest });
             }
-            None => self.used_up.extend(rest),
+            None => self.exhausted.extend(rest),
         }
     }
 
     pub fn next(&mut self) -> Next<S, T> {
-        if let Some((from, after)) = self.used_up.pop() {
-            return Next::Missing(from, after);
+        if let Some((from, after)) = self.exhausted.pop() {
+            return Next::Refill(from, after);
         }
         let head = if self.reverse { self.heads.pop_last() } else { self.heads.pop_first() };
-        let Some((_, place)) = head else { return Next::End };
-        let list = &mut self.lists[place];
+        let Some((_, index)) = head else { return Next::End };
+        let list = &mut self.lists[index];
         let (key, item) = list.items.pop_front().expect("a list in heads is not empty");
         match list.items.front() {
             Some((next, _)) => {
-                self.heads.insert((next.clone(), place));
+                self.heads.insert((next.clone(), index));
             }
-            None => self.used_up.extend(list.rest.take()),
+            None => self.exhausted.extend(list.rest.take()),
         }
         Next::Item(key, item)
     }
 
     /// Whether there may be more keys.
     pub fn has_more(&self) -> bool {
-        !self.heads.is_empty() || !self.used_up.is_empty()
+        !self.heads.is_empty() || !self.exhausted.is_empty()
     }
 }
 
@@ -83,25 +83,25 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_keys_come_once_and_in_order(
+        fn all_keys_are_returned_once_and_in_order(
             lists in vec(btree_set(any::<u16>(), 0..40), 0..8),
             share in 1_usize..5,
             reverse in any::<bool>(),
         ) {
             // The list's index is appended, so that each key is in only one list.
-            let of = |place: usize, key: u16| -> Bytes {
-                [&key.to_be_bytes()[..], &[u8::try_from(place).unwrap()]].concat().into()
+            let key_in = |index: usize, key: u16| -> Bytes {
+                [&key.to_be_bytes()[..], &[u8::try_from(index).unwrap()]].concat().into()
             };
             let mut lists: Vec<Vec<Bytes>> = (0..).zip(&lists)
-                .map(|(place, keys)| keys.iter().map(|key| of(place, *key)).collect())
+                .map(|(index, keys)| keys.iter().map(|key| key_in(index, *key)).collect())
                 .collect();
             let order = |one: &Bytes, other: &Bytes| if reverse { other.cmp(one) } else { one.cmp(other) };
             lists.iter_mut().for_each(|list| list.sort_by(order));
             let mut merge = Merge::new(reverse);
             let fill = |merge: &mut Merge<usize, ()>, from: usize, after: Option<Bytes>| {
-                let mut left = lists[from].iter().filter(|key| after.as_ref().is_none_or(|it| order(key, it).is_gt()));
-                let items: Vec<_> = left.by_ref().take(share).map(|key| (key.clone(), ())).collect();
-                let more = left.next().is_some();
+                let mut remaining = lists[from].iter().filter(|key| after.as_ref().is_none_or(|it| order(key, it).is_gt()));
+                let items: Vec<_> = remaining.by_ref().take(share).map(|key| (key.clone(), ())).collect();
+                let more = remaining.next().is_some();
                 let last = items.last().map(|(key, ())| key.clone()).or(after);
                 merge.add(items, more.then_some((from, last)));
             };
@@ -110,7 +110,7 @@ mod tests {
             loop {
                 match merge.next() {
                     Next::Item(key, ()) => found.push(key),
-                    Next::Missing(from, after) => fill(&mut merge, from, after),
+                    Next::Refill(from, after) => fill(&mut merge, from, after),
                     Next::End => break,
                 }
             }

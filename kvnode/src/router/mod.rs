@@ -13,14 +13,14 @@ mod events;
 mod follower_reads;
 mod hints;
 mod merge;
+mod multi_key;
 mod outages;
 mod read_only;
 mod request;
 mod route;
 mod scan;
-mod several;
-mod silent;
 mod transactions;
+mod unresponsive;
 
 #[cfg(test)]
 mod tests;
@@ -40,8 +40,8 @@ use tokio::sync::Semaphore;
 use crate::identity::local::LocalNode;
 use crate::rate_limits::RatesByPrefix;
 use crate::replica::sizes::{check_command, check_key};
-use crate::replica::store::Written;
-use crate::replica::store::{LocalStore, Stored};
+use crate::replica::store::WriteResponse;
+use crate::replica::store::{LocalStore, ReadResponse};
 use crate::rpc::error::RequestError;
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::clock;
@@ -52,9 +52,9 @@ use counts::RouteCounts;
 use hints::LeaderHints;
 pub use kvapi::Consistency;
 use outages::Outages;
-use request::{Order, Read, Shares, Transfer, Write};
+use request::{ClusterRequest, RateShares, Read, TransferLeadership, Write};
 pub use scan::KeyPage;
-use silent::SilentNodes;
+use unresponsive::UnresponsiveNodes;
 
 /// Per-request routing options.
 #[derive(Clone, Copy, Debug)]
@@ -76,7 +76,7 @@ pub struct Served<T> {
     /// For a stale read: milliseconds since the serving replica last had every committed entry, or 0 on the leader. Later writes may be missing.
     pub staleness_ms: Option<u64>,
     /// The latency breakdown of a slow write.
-    pub spent: Option<WriteTimings>,
+    pub timings: Option<WriteTimings>,
 }
 
 /// A key's placement and its partition's leader.
@@ -95,18 +95,18 @@ pub struct Router {
     store: LocalStore,
     peers: Peers,
     hints: LeaderHints,
-    silent: SilentNodes,
+    unresponsive: UnresponsiveNodes,
     outages: Outages,
     routed: RouteCounts,
-    listings: Semaphore,
+    scans: Semaphore,
     /// Limits the concurrent scans that do not fit in the scan pool.
-    large_listings: Semaphore,
+    large_scans: Semaphore,
     /// Limits concurrent reads of whole partitions.
     readers: Arc<Semaphore>,
     /// Limits the store snapshots held for partition digests, including those still waiting to be read.
     snapshots: Arc<Semaphore>,
     /// Coalesces concurrent forwarded reads of the same key.
-    reads: Coalesced<Bytes, Result<(Stored, NodeId), RequestError>>,
+    reads: Coalesced<Bytes, Result<(ReadResponse, NodeId), RequestError>>,
     /// Coalesces concurrent read index requests to a partition's leader.
     indexes: Coalesced<(PartitionId, NodeId), Option<LogIndex>>,
     /// Whether the node has been ready at any time since it started.
@@ -115,8 +115,8 @@ pub struct Router {
 
 impl Router {
     pub(crate) fn new(node: LocalNode, store: LocalStore, peers: Peers) -> Self {
-        let (hints, silent) = (LeaderHints::default(), SilentNodes::default());
-        let (routed, listings) = (RouteCounts::default(), Semaphore::new(scan::LISTINGS_MAX));
+        let (hints, unresponsive) = (LeaderHints::default(), UnresponsiveNodes::default());
+        let (routed, scans) = (RouteCounts::default(), Semaphore::new(scan::SCANS_MAX));
         let (reads, indexes) = (Coalesced::default(), Coalesced::default());
         let readers = Arc::new(Semaphore::new(backup::READERS_MAX));
         let snapshots = Arc::new(Semaphore::new(backup::SNAPSHOTS_MAX));
@@ -126,11 +126,11 @@ impl Router {
             store,
             peers,
             hints,
-            silent,
+            unresponsive,
             outages,
             routed,
-            listings,
-            large_listings: Semaphore::new(scan::LARGE_LISTINGS_MAX),
+            scans,
+            large_scans: Semaphore::new(scan::LARGE_SCANS_MAX),
             readers,
             snapshots,
             reads,
@@ -153,8 +153,8 @@ impl Router {
         let partition = self.partition_of(key)?;
         let group = GroupId::of_partition(partition);
         let (written, node) = self.route(group, Write { partition, command }, options).await?;
-        let Written { outcome, spent } = written;
-        Ok(Served { spent, ..self.served(outcome, partition, node, None) })
+        let WriteResponse { outcome, timings } = written;
+        Ok(Served { timings, ..self.served(outcome, partition, node, None) })
     }
 
     /// Reads a key's record with the requested consistency.
@@ -166,18 +166,18 @@ impl Router {
     ) -> Result<Served<Option<Record>>, RequestError> {
         check_key(&key)?;
         let partition = self.partition_of(&key)?;
-        let (stored, node) = match self.read_here(partition, &key, consistency, options).await {
+        let (stored, node) = match self.read_local(partition, &key, consistency, options).await {
             Some(stored) => (stored, self.node.id()),
             None if !options.direct && consistency == Consistency::Linearizable => {
                 // Box the slow paths, to keep the future small for reads served from memory.
-                Box::pin(self.read_elsewhere(partition, key, options)).await?
+                Box::pin(self.read_slow(partition, key, options)).await?
             }
             None => {
                 let request = Read { partition, key, consistency };
                 Box::pin(self.route(GroupId::of_partition(partition), request, options)).await?
             }
         };
-        let Stored { record, staleness_ms } = stored;
+        let ReadResponse { record, staleness_ms } = stored;
         let record = record.map(Record::decode).transpose();
         let record = record.map_err(|error| RequestError::Storage { reason: error.to_string() })?;
         Ok(self.served(record, partition, node, staleness_ms))
@@ -190,18 +190,18 @@ impl Router {
         deadline: Instant,
     ) -> Result<ClusterOutcome, RequestError> {
         let options = RequestOptions { direct: false, deadline };
-        let (outcome, _) = self.route(GroupId::CLUSTER, Order(command), options).await?;
+        let (outcome, _) = self.route(GroupId::CLUSTER, ClusterRequest(command), options).await?;
         Ok(outcome)
     }
 
     /// Requests this node's shares of the rate limits from group 0's leader, given its clients' demand.
     pub(crate) async fn rate_shares(
         &self,
-        asked: RatesByPrefix,
+        demand: RatesByPrefix,
         deadline: Instant,
     ) -> Result<RatesByPrefix, RequestError> {
         let options = RequestOptions { direct: false, deadline };
-        let request = Shares { node: self.node.id(), asked };
+        let request = RateShares { node: self.node.id(), demand };
         Ok(self.route(GroupId::CLUSTER, request, options).await?.0)
     }
 
@@ -209,7 +209,7 @@ impl Router {
     ///
     /// # Errors
     /// [`RequestError::NoLeader`] if no leader performed the transfer in time. After [`RequestError::OutcomeUnknown`], the transfer may still happen.
-    pub async fn transfer(
+    pub async fn transfer_leadership(
         &self,
         partition: PartitionId,
         to: NodeId,
@@ -220,7 +220,7 @@ impl Router {
             return Ok(());
         }
         let options = RequestOptions { direct: false, deadline };
-        self.route(group, Transfer { group, to }, options).await?;
+        self.route(group, TransferLeadership { group, to }, options).await?;
         Ok(())
     }
 
@@ -297,27 +297,27 @@ impl Router {
     }
 
     fn partition_of(&self, key: &[u8]) -> Result<PartitionId, RequestError> {
-        let look = || self.node.view().with(|view| view.map(|view| view.ring.partition_of(key)));
-        self.routed.time(look).ok_or(RequestError::NotInitialised)
+        let lookup = || self.node.view().with(|view| view.map(|view| view.ring.partition_of(key)));
+        self.routed.time(lookup).ok_or(RequestError::NotInitialised)
     }
 
     /// Tries to serve a read locally: a linearizable read from memory under the lease, or a stale read.
-    async fn read_here(
+    async fn read_local(
         &self,
         partition: PartitionId,
         key: &Bytes,
         consistency: Consistency,
         options: RequestOptions,
-    ) -> Option<Stored> {
-        let answer = match (self.store.read_quickly(partition, key, consistency), consistency) {
-            (Some(answer), _) => answer,
+    ) -> Option<ReadResponse> {
+        let response = match (self.store.read_fast(partition, key, consistency), consistency) {
+            (Some(response), _) => response,
             // The value is not in memory, but the local disk is still closer than another node.
             (None, Consistency::Stale) => {
                 Box::pin(self.store.read(partition, key, consistency, options.deadline)).await
             }
             (None, Consistency::Linearizable) => return None,
         };
-        answer.ok()
+        response.ok()
     }
 
     fn served<T>(
@@ -334,7 +334,7 @@ impl Router {
                 Some(_) | None => own,
             };
             let epoch = view.map_or(Epoch::ZERO, View::epoch);
-            Served { value, partition, served_by: name.clone(), epoch, staleness_ms, spent: None }
+            Served { value, partition, served_by: name.clone(), epoch, staleness_ms, timings: None }
         })
     }
 }

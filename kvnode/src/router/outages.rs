@@ -17,17 +17,17 @@ use tokio::time::{sleep, timeout_at};
 
 use super::Router;
 use super::coalesce::Coalesced;
-use super::route::{ATTEMPT, no_leader};
+use super::route::{ATTEMPT_TIMEOUT, no_leader};
 use crate::rpc::error::RequestError;
 use crate::rpc::events::LEADER_SEARCHES_MAX;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
 use crate::transport::CallError;
 
 /// A partition is unavailable after it has failed all requests for this long, which is more than two election timeouts. Scaled with the election timeout.
 const UNAVAILABLE_AFTER: Duration = Duration::from_secs(2);
 /// Failures further apart than this belong to different outages. Longer than any attempt. Scaled with the election timeout.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
+const OUTAGE_RESET_AFTER: Duration = Duration::from_secs(10);
 /// How long a probe waits for a node that is up, and for a node that is down. Scaled with the election timeout.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const PROBE_TIMEOUT_DOWN: Duration = Duration::from_millis(50);
@@ -71,12 +71,12 @@ impl Router {
         if partitions.is_empty() {
             return;
         }
-        let (now, forgotten_after) = (Instant::now(), self.node.view().scaled(FORGOTTEN_AFTER));
+        let (now, reset_after) = (Instant::now(), self.node.view().scaled(OUTAGE_RESET_AFTER));
         let new = Outage { first_failure: now, last_failure: now };
         let mut outages = self.outages.by_partition.write().unwrap_or_else(PoisonError::into_inner);
         for partition in partitions {
             let outage = outages.entry(*partition).or_insert(new);
-            if now.saturating_duration_since(outage.last_failure) >= forgotten_after {
+            if now.saturating_duration_since(outage.last_failure) >= reset_after {
                 *outage = new;
             }
             outage.last_failure = now;
@@ -100,7 +100,7 @@ impl Router {
     pub(super) fn first_unavailable(&self, partitions: &[PartitionId]) -> Option<PartitionId> {
         self.find_outage(partitions, |outage| {
             outage.first_failure.elapsed() >= self.node.view().scaled(UNAVAILABLE_AFTER)
-                && outage.last_failure.elapsed() < self.node.view().scaled(FORGOTTEN_AFTER)
+                && outage.last_failure.elapsed() < self.node.view().scaled(OUTAGE_RESET_AFTER)
         })
     }
 
@@ -136,7 +136,7 @@ impl Router {
         partition: PartitionId,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        let probe = self.outages.probes.ask(&partition, Box::pin(self.find_leader(partition)));
+        let probe = self.outages.probes.call(&partition, Box::pin(self.find_leader(partition)));
         let found = timeout_at(deadline.into(), probe).await;
         if found.unwrap_or(false) {
             self.note_successes(&[partition]);
@@ -147,9 +147,9 @@ impl Router {
     }
 
     /// Returns the partitions whose leader this node can reach. Concurrent callers share probes.
-    pub(crate) async fn with_leaders(&self, partitions: Vec<PartitionId>) -> Vec<PartitionId> {
+    pub(crate) async fn find_leaders(&self, partitions: Vec<PartitionId>) -> Vec<PartitionId> {
         let probe = async |partition: PartitionId| {
-            let found = self.outages.probes.ask(&partition, Box::pin(self.find_leader(partition)));
+            let found = self.outages.probes.call(&partition, Box::pin(self.find_leader(partition)));
             found.await.then_some(partition)
         };
         let is_valid = |partition: &PartitionId| {
@@ -203,12 +203,12 @@ impl Router {
         partition: PartitionId,
         request: PeerRequest,
         deadline: Instant,
-    ) -> Result<PeerAnswer, CallError> {
+    ) -> Result<PeerResponse, CallError> {
         let bytes = request.size();
         let abandoned = async {
-            sleep(self.node.view().scaled(ATTEMPT)).await;
-            while self.leads(node, partition, ATTEMPT).await {
-                sleep(self.node.view().scaled(ATTEMPT)).await;
+            sleep(self.node.view().scaled(ATTEMPT_TIMEOUT)).await;
+            while self.leads(node, partition, ATTEMPT_TIMEOUT).await {
+                sleep(self.node.view().scaled(ATTEMPT_TIMEOUT)).await;
             }
             if let Some(_permit) = self.outages.waiting.try_reserve(REQUEST_BYTES + bytes) {
                 pending::<()>().await;

@@ -13,7 +13,7 @@ use super::{RequestOptions, Router};
 use crate::rpc::error::RequestError;
 
 /// Maximum partitions switched concurrently.
-const ASKED_AT_ONCE: usize = 256;
+const CONCURRENCY_MAX: usize = 256;
 
 impl Router {
     /// Makes all partitions reject client writes for `millis` milliseconds. 0 makes them writable again. Returns each partition's version at the switch.
@@ -27,7 +27,7 @@ impl Router {
     ) -> Result<Vec<Version>, RequestError> {
         let view = self.view().ok_or(RequestError::NotInitialised)?;
         let options = RequestOptions { direct: false, deadline };
-        let asked = view.ring.partition_bits().partitions().map(async |partition| {
+        let requests = view.ring.partition_bits().partitions().map(async |partition| {
             let command = Command::SetReadOnly { millis };
             let group = GroupId::of_partition(partition);
             let (written, _) = self.route(group, Write { partition, command }, options).await?;
@@ -36,6 +36,6 @@ impl Router {
                 _ => Err(RequestError::OutcomeUnknown),
             }
         });
-        stream::iter(asked).buffered(ASKED_AT_ONCE).try_collect().await
+        stream::iter(requests).buffered(CONCURRENCY_MAX).try_collect().await
     }
 }

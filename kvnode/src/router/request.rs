@@ -11,18 +11,18 @@ use placement::{NodeId, PartitionId};
 
 use super::Consistency;
 use crate::rate_limits::RatesByPrefix;
-use crate::replica::store::{LocalStore, Stored, Written};
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::replica::store::{LocalStore, ReadResponse, WriteResponse};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 
 /// A request to the leader of a group.
 pub(super) trait Request: Clone + Send + Sync {
-    type Answer: Send;
+    type Response: Send;
 
     /// Whether the request has no side effects.
     const IS_READ: bool = false;
 
     /// Whether the request may be retried after an attempt with an unknown outcome.
-    fn is_repeatable(&self) -> bool {
+    fn is_idempotent(&self) -> bool {
         Self::IS_READ
     }
 
@@ -41,13 +41,13 @@ pub(super) trait Request: Clone + Send + Sync {
         self,
         store: &LocalStore,
         deadline: Instant,
-    ) -> impl Future<Output = Result<Self::Answer, Rejection>> + Send;
+    ) -> impl Future<Output = Result<Self::Response, Rejection>> + Send;
 
     /// Converts the request to an RPC request.
     fn to_peer(self) -> PeerRequest;
 
     /// Converts another node's RPC response to this request's result.
-    fn answer(answer: PeerAnswer) -> Result<Self::Answer, Rejection>;
+    fn from_peer(response: PeerResponse) -> Result<Self::Response, Rejection>;
 }
 
 /// A client write.
@@ -58,17 +58,21 @@ pub(super) struct Write {
 }
 
 impl Request for Write {
-    type Answer = Written;
+    type Response = WriteResponse;
 
-    fn is_repeatable(&self) -> bool {
-        self.command.is_once()
+    fn is_idempotent(&self) -> bool {
+        self.command.is_idempotent()
     }
 
     fn bytes(&self) -> usize {
         self.command.size()
     }
 
-    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Written, Rejection> {
+    async fn execute(
+        self,
+        store: &LocalStore,
+        deadline: Instant,
+    ) -> Result<WriteResponse, Rejection> {
         store.write(self.partition, self.command, deadline).await
     }
 
@@ -77,11 +81,13 @@ impl Request for Write {
         PeerRequest::Write { partition, command }
     }
 
-    fn answer(answer: PeerAnswer) -> Result<Written, Rejection> {
-        match answer {
-            PeerAnswer::Written(outcome) => Written::of(outcome, None),
-            PeerAnswer::WrittenSlowly { outcome, spent } => Written::of(outcome, Some(spent)),
-            other => Err(other.into_refusal()),
+    fn from_peer(response: PeerResponse) -> Result<WriteResponse, Rejection> {
+        match response {
+            PeerResponse::Written(outcome) => WriteResponse::of(outcome, None),
+            PeerResponse::WrittenSlowly { outcome, timings } => {
+                WriteResponse::of(outcome, Some(timings))
+            }
+            other => Err(other.into_rejection()),
         }
     }
 }
@@ -95,14 +101,18 @@ pub(super) struct Read {
 }
 
 impl Request for Read {
-    type Answer = Stored;
+    type Response = ReadResponse;
     const IS_READ: bool = true;
 
     fn needs_leader(&self) -> bool {
         self.consistency == Consistency::Linearizable
     }
 
-    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Stored, Rejection> {
+    async fn execute(
+        self,
+        store: &LocalStore,
+        deadline: Instant,
+    ) -> Result<ReadResponse, Rejection> {
         store.read(self.partition, &self.key, self.consistency, deadline).await
     }
 
@@ -111,20 +121,22 @@ impl Request for Read {
         PeerRequest::Read { partition, key, consistency }
     }
 
-    fn answer(answer: PeerAnswer) -> Result<Stored, Rejection> {
-        match answer {
-            PeerAnswer::Value { record, staleness_ms } => Ok(Stored { record, staleness_ms }),
-            other => Err(other.into_refusal()),
+    fn from_peer(response: PeerResponse) -> Result<ReadResponse, Rejection> {
+        match response {
+            PeerResponse::Value { record, staleness_ms } => {
+                Ok(ReadResponse { record, staleness_ms })
+            }
+            other => Err(other.into_rejection()),
         }
     }
 }
 
 /// A command for group 0.
 #[derive(Clone, Debug)]
-pub(super) struct Order(pub ClusterCommand);
+pub(super) struct ClusterRequest(pub ClusterCommand);
 
-impl Request for Order {
-    type Answer = ClusterOutcome;
+impl Request for ClusterRequest {
+    type Response = ClusterOutcome;
 
     async fn execute(
         self,
@@ -138,53 +150,53 @@ impl Request for Order {
         PeerRequest::Cluster(self.0)
     }
 
-    fn answer(answer: PeerAnswer) -> Result<ClusterOutcome, Rejection> {
-        match answer {
-            PeerAnswer::Cluster(outcome) => Ok(outcome),
-            other => Err(other.into_refusal()),
+    fn from_peer(response: PeerResponse) -> Result<ClusterOutcome, Rejection> {
+        match response {
+            PeerResponse::Cluster(outcome) => Ok(outcome),
+            other => Err(other.into_rejection()),
         }
     }
 }
 
 /// A node's request for its shares of the rate limits.
 #[derive(Clone, Debug)]
-pub(super) struct Shares {
+pub(super) struct RateShares {
     pub node: NodeId,
-    pub asked: RatesByPrefix,
+    pub demand: RatesByPrefix,
 }
 
-impl Request for Shares {
-    type Answer = RatesByPrefix;
+impl Request for RateShares {
+    type Response = RatesByPrefix;
     const IS_READ: bool = true;
 
     async fn execute(self, store: &LocalStore, _: Instant) -> Result<RatesByPrefix, Rejection> {
-        store.rate_shares(self.node, self.asked)
+        store.rate_shares(self.node, self.demand)
     }
 
     fn to_peer(self) -> PeerRequest {
-        PeerRequest::RateShares { asked: self.asked }
+        PeerRequest::RateShares { demand: self.demand }
     }
 
-    fn answer(answer: PeerAnswer) -> Result<RatesByPrefix, Rejection> {
-        match answer {
-            PeerAnswer::RateShares(shares) => Ok(shares),
-            other => Err(other.into_refusal()),
+    fn from_peer(response: PeerResponse) -> Result<RatesByPrefix, Rejection> {
+        match response {
+            PeerResponse::RateShares(shares) => Ok(shares),
+            other => Err(other.into_rejection()),
         }
     }
 }
 
 /// A request to transfer a group's leadership.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Transfer {
+pub(super) struct TransferLeadership {
     pub group: GroupId,
     pub to: NodeId,
 }
 
-impl Request for Transfer {
-    type Answer = ();
+impl Request for TransferLeadership {
+    type Response = ();
 
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<(), Rejection> {
-        store.transfer(self.group, self.to, deadline).await
+        store.transfer_leadership(self.group, self.to, deadline).await
     }
 
     fn to_peer(self) -> PeerRequest {
@@ -192,10 +204,10 @@ impl Request for Transfer {
         PeerRequest::TransferLeadership { group, to }
     }
 
-    fn answer(answer: PeerAnswer) -> Result<(), Rejection> {
-        match answer {
-            PeerAnswer::Transferred => Ok(()),
-            other => Err(other.into_refusal()),
+    fn from_peer(response: PeerResponse) -> Result<(), Rejection> {
+        match response {
+            PeerResponse::Transferred => Ok(()),
+            other => Err(other.into_rejection()),
         }
     }
 }

@@ -18,28 +18,28 @@ use tokio::time::{sleep, timeout_at};
 
 use super::Router;
 use super::merge::{Merge, Next};
-use super::route::{ATTEMPT, PAUSE_FIRST, PAUSE_LONGEST, no_leader};
+use super::route::{ATTEMPT_TIMEOUT, BACKOFF_MAX, BACKOFF_MIN, no_leader};
 use crate::rpc::error::RequestError;
-use crate::rpc::listing::{KeyRange, Listed};
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
+use crate::rpc::scan::{KeyRange, ScanResult};
 use crate::runtime::memory::{Permit, Pool, Purpose};
 use crate::transport::{CallError, NotSent};
 
 /// Maximum scans that a node coordinates concurrently. Further scans wait, because each holds several pages in memory.
-pub(super) const LISTINGS_MAX: usize = 32;
+pub(super) const SCANS_MAX: usize = 32;
 /// Maximum concurrent scans that may exceed the scan pool.
-pub(super) const LARGE_LISTINGS_MAX: usize = 2;
+pub(super) const LARGE_SCANS_MAX: usize = 2;
 /// A scan may hold this much even if the pool is full.
-const SMALL_LISTING_BYTES: usize = 128 << 10;
+const SMALL_SCAN_BYTES: usize = 128 << 10;
 /// The most that a large scan fetches from several partitions concurrently, assuming that each returns a value of the maximum size.
 const LARGE_FETCH_BYTES_MAX: usize = 16 << 20;
 /// Maximum concurrent scans that may wait for unavailable partitions.
-const WAITING_LISTINGS_MAX: usize = LISTINGS_MAX / 4;
+const WAITING_SCANS_MAX: usize = SCANS_MAX / 4;
 /// Maximum partitions queried concurrently. The concurrency doubles up to this limit while the page is not full.
-const PARTITIONS_AT_ONCE_MAX: usize = 32;
+const CONCURRENCY_MAX: usize = 32;
 
 /// Maximum timeout for one node's response. It is long because a share of a large scan can be slow.
-const PATIENCE_LONGEST: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// A page of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,10 +50,10 @@ pub struct KeyPage {
 }
 
 /// One node's result, with the partitions that it covers.
-type Answered = (Vec<PartitionId>, Listed);
+type NodeResult = (Vec<PartitionId>, ScanResult);
 
 /// One attempt to assemble a page.
-struct Listing<'a> {
+struct Scan<'a> {
     deadline: Instant,
     /// Whether the scan holds a permit for large scans.
     is_large: bool,
@@ -61,18 +61,18 @@ struct Listing<'a> {
     memory: Mutex<Permit>,
 }
 
-impl Listing<'_> {
+impl Scan<'_> {
     /// Charges a node's result to the pool. Fails with `Overloaded` if it does not fit.
-    fn admit(&self, listed: Listed) -> Result<Listed, RequestError> {
-        let bytes: usize = listed.records.iter().map(|(key, it)| key.len() + it.len()).sum();
+    fn admit(&self, result: ScanResult) -> Result<ScanResult, RequestError> {
+        let bytes: usize = result.records.iter().map(|(key, it)| key.len() + it.len()).sum();
         let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
         let total = memory.bytes() + bytes;
-        let fits = total <= SMALL_LISTING_BYTES || self.pool.used() + bytes <= self.pool.limit();
+        let fits = total <= SMALL_SCAN_BYTES || self.pool.used() + bytes <= self.pool.limit();
         if !fits && !self.is_large {
             return Err(RequestError::Overloaded);
         }
         memory.resize(total);
-        Ok(listed)
+        Ok(result)
     }
 }
 
@@ -81,7 +81,7 @@ impl Router {
     ///
     /// # Errors
     /// An unavailable partition fails the scan, unless it is in `skipped`.
-    pub async fn list(
+    pub async fn scan(
         &self,
         range: KeyRange,
         order: ScanOrder,
@@ -89,11 +89,13 @@ impl Router {
         deadline: Instant,
     ) -> Result<KeyPage, RequestError> {
         let pool = self.store.core.memory().pool(Purpose::Scans);
-        for (turns, is_large) in [(&self.listings, false), (&self.large_listings, true)] {
-            let is_contended = is_large || turns.available_permits() == 0;
-            let Ok(Ok(_turn)) = timeout_at(deadline.into(), turns.acquire()).await else { break };
-            let listing = Listing { deadline, is_large, pool, memory: Mutex::new(pool.charge(0)) };
-            match self.list_once(range.clone(), order, skipped, &listing).await {
+        for (permits, is_large) in [(&self.scans, false), (&self.large_scans, true)] {
+            let is_contended = is_large || permits.available_permits() == 0;
+            let Ok(Ok(_permit)) = timeout_at(deadline.into(), permits.acquire()).await else {
+                break;
+            };
+            let scan = Scan { deadline, is_large, pool, memory: Mutex::new(pool.charge(0)) };
+            match self.try_scan(range.clone(), order, skipped, &scan).await {
                 Err(RequestError::Overloaded) if Instant::now() < deadline => {}
                 // The scan spent its time queuing, so the timeout does not imply that the leader is missing.
                 Err(RequestError::NoLeader { partition })
@@ -107,12 +109,12 @@ impl Router {
         Err(RequestError::Overloaded)
     }
 
-    async fn list_once(
+    async fn try_scan(
         &self,
         range: KeyRange,
         order: ScanOrder,
         skipped: &BTreeSet<PartitionId>,
-        listing: &Listing<'_>,
+        scan: &Scan<'_>,
     ) -> Result<KeyPage, RequestError> {
         let view = self.view().ok_or(RequestError::NotInitialised)?;
         let all = view.ring.partition_bits().partitions();
@@ -122,27 +124,27 @@ impl Router {
         };
         partitions.retain(|partition| !skipped.contains(partition));
         match order {
-            ScanOrder::Key => self.list_by_key(partitions, range, listing).await,
-            ScanOrder::Partition => self.list_by_partition(partitions, range, listing).await,
+            ScanOrder::Key => self.scan_by_key(partitions, range, scan).await,
+            ScanOrder::Partition => self.scan_by_partition(partitions, range, scan).await,
         }
     }
 
-    async fn list_by_key(
+    async fn scan_by_key(
         &self,
         partitions: Vec<PartitionId>,
         range: KeyRange,
-        listing: &Listing<'_>,
+        scan: &Scan<'_>,
     ) -> Result<KeyPage, RequestError> {
-        let mut page = PageInMaking::new(&range);
+        let mut page = PageBuilder::new(&range);
         let mut merge = Merge::new(range.reverse);
         let mut wanted = Some((partitions, range.start().cloned()));
         loop {
             if let Some((partitions, start)) = wanted.take() {
                 let range = page.rest(&range).with_start(start);
-                for (partitions, listed) in self.ask(partitions, &range, listing).await? {
-                    let last = listed.records.last().map(|(key, _)| key.clone());
-                    let rest = listed.more.then(|| (partitions, last.or(range.start().cloned())));
-                    merge.add(listed.records, rest);
+                for (partitions, result) in self.fetch(partitions, &range, scan).await? {
+                    let last = result.records.last().map(|(key, _)| key.clone());
+                    let rest = result.more.then(|| (partitions, last.or(range.start().cloned())));
+                    merge.add(result.records, rest);
                 }
             }
             if page.is_full() {
@@ -150,94 +152,95 @@ impl Router {
             }
             match merge.next() {
                 Next::Item(key, record) => page.add(key, record)?,
-                Next::Missing(partitions, start) => wanted = Some((partitions, start)),
+                Next::Refill(partitions, start) => wanted = Some((partitions, start)),
                 Next::End => return Ok(page.finish(false)),
             }
         }
     }
 
-    async fn list_by_partition(
+    async fn scan_by_partition(
         &self,
         mut partitions: Vec<PartitionId>,
         range: KeyRange,
-        listing: &Listing<'_>,
+        scan: &Scan<'_>,
     ) -> Result<KeyPage, RequestError> {
-        let mut page = PageInMaking::new(&range);
+        let mut page = PageBuilder::new(&range);
         if range.reverse {
             partitions.reverse();
         }
-        let (mut start, mut is_begun) = (range.start().cloned(), false);
+        let (mut start, mut is_resuming) = (range.start().cloned(), false);
         if let Some(start) = &start {
             // The previous page's last key identifies the partition to resume in.
             let reached = self.partition_of(start)?;
             partitions.retain(|it| if range.reverse { *it <= reached } else { *it >= reached });
-            is_begun = partitions.first() == Some(&reached);
+            is_resuming = partitions.first() == Some(&reached);
         }
-        start = start.filter(|_| is_begun);
-        let at_once_max = match listing.is_large && !range.keys_only {
+        start = start.filter(|_| is_resuming);
+        let concurrency_max = match scan.is_large && !range.keys_only {
             true => LARGE_FETCH_BYTES_MAX / self.store.value_bytes_max.max(1),
-            false => PARTITIONS_AT_ONCE_MAX,
+            false => CONCURRENCY_MAX,
         };
-        let mut at_once = 1;
-        let mut left = &partitions[..];
-        while !left.is_empty() {
-            let now = &left[..at_once.min(left.len())];
+        let mut concurrency = 1;
+        let mut remaining = &partitions[..];
+        while !remaining.is_empty() {
+            let batch = &remaining[..concurrency.min(remaining.len())];
             let share = page.rest(&range);
-            let asked = now.iter().enumerate().map(|(place, partition)| {
-                let start = start.clone().filter(|_| place == 0);
-                let bytes_max = share.bytes_max / u32::try_from(now.len()).unwrap_or(u32::MAX);
+            let attempts = batch.iter().enumerate().map(|(index, partition)| {
+                let start = start.clone().filter(|_| index == 0);
+                let bytes_max = share.bytes_max / u32::try_from(batch.len()).unwrap_or(u32::MAX);
                 let range = KeyRange { bytes_max, ..share.clone() }.with_start(start);
-                async move { self.list_one(*partition, &range, listing).await }
+                async move { self.scan_partition(*partition, &range, scan).await }
             });
-            for (place, listed) in join_all(asked).await.into_iter().enumerate() {
-                let mut listed = listed?;
+            for (index, result) in join_all(attempts).await.into_iter().enumerate() {
+                let mut result = result?;
                 let mut reached = start.take();
                 loop {
-                    reached = listed.records.last().map(|(key, _)| key.clone()).or(reached);
-                    for (key, record) in listed.records {
+                    reached = result.records.last().map(|(key, _)| key.clone()).or(reached);
+                    for (key, record) in result.records {
                         if page.is_full() {
                             return Ok(page.finish(true));
                         }
                         page.add(key, record)?;
                     }
                     if page.is_full() {
-                        return Ok(page.finish(listed.more || left.len() > place + 1));
+                        return Ok(page.finish(result.more || remaining.len() > index + 1));
                     }
-                    if !listed.more {
+                    if !result.more {
                         break;
                     }
                     let range = page.rest(&range).with_start(reached.clone());
-                    listed = self.list_one(now[place], &range, listing).await?;
+                    result = self.scan_partition(batch[index], &range, scan).await?;
                 }
             }
-            left = &left[now.len()..];
-            at_once = (2 * at_once).min(at_once_max.clamp(1, PARTITIONS_AT_ONCE_MAX));
+            remaining = &remaining[batch.len()..];
+            concurrency = (2 * concurrency).min(concurrency_max.clamp(1, CONCURRENCY_MAX));
         }
         Ok(page.finish(false))
     }
 
-    async fn list_one(
+    async fn scan_partition(
         &self,
         partition: PartitionId,
         range: &KeyRange,
-        listing: &Listing<'_>,
-    ) -> Result<Listed, RequestError> {
-        let mut answers = self.ask(vec![partition], range, listing).await?;
-        Ok(answers.pop().map(|(_, listed)| listed).unwrap_or_default())
+        scan: &Scan<'_>,
+    ) -> Result<ScanResult, RequestError> {
+        let mut results = self.fetch(vec![partition], range, scan).await?;
+        Ok(results.pop().map(|(_, result)| result).unwrap_or_default())
     }
 
     /// Fetches a share of the range from the leaders of these partitions, and retries until every partition is covered.
-    async fn ask(
+    async fn fetch(
         &self,
         mut partitions: Vec<PartitionId>,
         range: &KeyRange,
-        listing: &Listing<'_>,
-    ) -> Result<Vec<Answered>, RequestError> {
+        scan: &Scan<'_>,
+    ) -> Result<Vec<NodeResult>, RequestError> {
         // The permit is needed to keep waiting for an unavailable partition.
-        let (deadline, mut permit) = (listing.deadline, None);
-        let mut answers = Vec::new();
-        let mut asked: BTreeMap<PartitionId, Vec<NodeId>> = BTreeMap::new();
-        let (mut pause, mut patience) = (PAUSE_FIRST, self.node.view().scaled(ATTEMPT));
+        let (deadline, mut permit) = (scan.deadline, None);
+        let mut results = Vec::new();
+        let mut attempts: BTreeMap<PartitionId, Vec<NodeId>> = BTreeMap::new();
+        let (mut backoff, mut attempt_timeout) =
+            (BACKOFF_MIN, self.node.view().scaled(ATTEMPT_TIMEOUT));
         while let Some(first) = partitions.first().copied() {
             let no_leader = || no_leader(GroupId::of_partition(first));
             if Instant::now() >= deadline {
@@ -246,111 +249,112 @@ impl Router {
             if permit.is_none()
                 && let Some(partition) = self.first_unavailable(&partitions)
             {
-                permit = Box::pin(self.admit_listing_in_outage(partition, listing)).await?;
+                permit = Box::pin(self.admit_scan_in_outage(partition, scan)).await?;
             }
             let view = self.view().ok_or(RequestError::NotInitialised)?;
             let mut by_node: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
-            let mut in_vain = false;
+            let mut needs_backoff = false;
             let groups = self.store.groups.load_full();
             for partition in partitions.drain(..) {
                 // Fast path: thousands of partitions share a few leaders, so reuse a leader that was already chosen.
                 let leader = groups.of_partition(partition).and_then(|group| group.leader);
                 if let Some(chosen) =
-                    leader.filter(|_| asked.is_empty()).and_then(|it| by_node.get_mut(&it))
+                    leader.filter(|_| attempts.is_empty()).and_then(|it| by_node.get_mut(&it))
                 {
                     chosen.push(partition);
                     continue;
                 }
-                let choose = |asked: &[NodeId]| {
-                    self.choose(&view, GroupId::of_partition(partition), None, asked)
+                let choose = |attempts: &[NodeId]| {
+                    self.choose(&view, GroupId::of_partition(partition), None, attempts)
                 };
-                let node = choose(asked.get(&partition).map_or(&[], Vec::as_slice)).or_else(|| {
-                    // Every candidate has been tried: an election is in progress, or no node is reachable.
-                    in_vain = true;
-                    asked.remove(&partition);
-                    choose(&[])
-                });
+                let node =
+                    choose(attempts.get(&partition).map_or(&[], Vec::as_slice)).or_else(|| {
+                        // Every candidate has been tried: an election is in progress, or no node is reachable.
+                        needs_backoff = true;
+                        attempts.remove(&partition);
+                        choose(&[])
+                    });
                 by_node.entry(node.ok_or_else(no_leader)?).or_default().push(partition);
             }
-            if in_vain {
-                sleep(pause).await;
-                pause = (pause * 2).min(PAUSE_LONGEST);
+            if needs_backoff {
+                sleep(backoff).await;
+                backoff = (backoff * 2).min(BACKOFF_MAX);
             }
             let share = share_of(range, by_node.len());
             // Sort the partitions, so that each node can match them to its cursor from the previous page.
             by_node.values_mut().for_each(|partitions| partitions.sort_unstable());
-            let give_up = deadline.min(Instant::now() + patience);
-            patience = (patience * 2).min(PATIENCE_LONGEST);
+            let attempt_deadline = deadline.min(Instant::now() + attempt_timeout);
+            attempt_timeout = (attempt_timeout * 2).min(RESPONSE_TIMEOUT_MAX);
             let calls = by_node.into_iter().map(async |(node, partitions)| {
-                let listed = self.ask_node(node, &partitions, &share, give_up).await;
-                (node, partitions, listed.and_then(|listed| listing.admit(listed)))
+                let result = self.fetch_from(node, &partitions, &share, attempt_deadline).await;
+                (node, partitions, result.and_then(|result| scan.admit(result)))
             });
-            for (node, mut served, listed) in join_all(calls).await {
-                let mut listed = listed?;
-                for (partition, leader) in std::mem::take(&mut listed.elsewhere) {
+            for (node, mut served, result) in join_all(calls).await {
+                let mut result = result?;
+                for (partition, leader) in std::mem::take(&mut result.unserved) {
                     self.note_leader(GroupId::of_partition(partition), leader);
-                    asked.entry(partition).or_default().push(node);
+                    attempts.entry(partition).or_default().push(node);
                     partitions.push(partition);
                 }
                 let unserved: BTreeSet<&PartitionId> = partitions.iter().collect();
                 served.retain(|partition| !unserved.contains(partition));
                 if !served.is_empty() {
                     self.note_successes(&served);
-                    answers.push((served, listed));
+                    results.push((served, result));
                 }
             }
             self.note_failures(&partitions);
         }
-        Ok(answers)
+        Ok(results)
     }
 
     /// Admits a scan of an unavailable partition. Only a few scans may keep their permits while they wait, and no large scan may.
-    async fn admit_listing_in_outage(
+    async fn admit_scan_in_outage(
         &self,
         partition: PartitionId,
-        listing: &Listing<'_>,
+        scan: &Scan<'_>,
     ) -> Result<Option<Permit>, RequestError> {
-        if listing.is_large {
-            return self.require_leader(partition, listing.deadline).await.map(|()| None);
+        if scan.is_large {
+            return self.require_leader(partition, scan.deadline).await.map(|()| None);
         }
-        let bytes = self.outages.waiting.limit() / WAITING_LISTINGS_MAX;
-        self.admit_in_outage(partition, bytes, listing.deadline).await
+        let bytes = self.outages.waiting.limit() / WAITING_SCANS_MAX;
+        self.admit_in_outage(partition, bytes, scan.deadline).await
     }
 
     /// Scans partitions on one node. If the node does not respond, all of them are returned as `unserved`.
-    async fn ask_node(
+    async fn fetch_from(
         &self,
         node: NodeId,
         partitions: &[PartitionId],
         range: &KeyRange,
         deadline: Instant,
-    ) -> Result<Listed, RequestError> {
+    ) -> Result<ScanResult, RequestError> {
         let (partitions, range) = (partitions.to_vec(), range.clone());
-        let elsewhere = partitions.iter().map(|partition| (*partition, None)).collect();
-        let answer = if node == self.node.id() {
-            Ok(self.store.list(partitions, &range, deadline).await)
+        let unserved = partitions.iter().map(|partition| (*partition, None)).collect();
+        let response = if node == self.node.id() {
+            Ok(self.store.scan(partitions, &range, deadline).await)
         } else {
             let request = match range.to_forward() {
-                Some(range) => PeerRequest::List { partitions, range },
-                None => PeerRequest::ListRange { partitions, range },
+                Some(range) => PeerRequest::Scan { partitions, range },
+                None => PeerRequest::ScanRange { partitions, range },
             };
-            self.peers.call(node, request, deadline).await.map(|answer| match answer {
-                PeerAnswer::Listed(listed) => Ok(listed),
-                other => Err(other.into_refusal()),
+            self.peers.call(node, request, deadline).await.map(|response| match response {
+                PeerResponse::Scanned(result) => Ok(result),
+                other => Err(other.into_rejection()),
             })
         };
-        match answer {
-            Ok(Ok(listed)) => {
-                self.silent.remove(node);
-                return Ok(listed);
+        match response {
+            Ok(Ok(result)) => {
+                self.unresponsive.remove(node);
+                return Ok(result);
             }
             Ok(Err(Rejection::Overloaded)) | Err(CallError::NotSent(NotSent::Overloaded)) => {
                 return Err(RequestError::Overloaded);
             }
-            Err(CallError::Lost | CallError::Deadline) => self.silent.add(node),
+            Err(CallError::Lost | CallError::Deadline) => self.unresponsive.add(node),
             Ok(Err(_)) | Err(CallError::NotSent(_)) => {}
         }
-        Ok(Listed { elsewhere, ..Listed::default() })
+        Ok(ScanResult { unserved, ..ScanResult::default() })
     }
 }
 
@@ -373,22 +377,22 @@ fn share_of(range: &KeyRange, nodes: usize) -> KeyRange {
 
 /// A page under construction.
 #[derive(Debug)]
-struct PageInMaking {
+struct PageBuilder {
     records: Vec<(Bytes, Record)>,
     keys_left: u32,
     bytes_left: u32,
     /// Whether a record did not fit.
-    is_cut: bool,
+    is_truncated: bool,
 }
 
-impl PageInMaking {
+impl PageBuilder {
     fn new(range: &KeyRange) -> Self {
         let (keys_left, bytes_left) = (range.keys_max, range.bytes_max);
-        Self { records: Vec::new(), keys_left, bytes_left, is_cut: false }
+        Self { records: Vec::new(), keys_left, bytes_left, is_truncated: false }
     }
 
     fn is_full(&self) -> bool {
-        self.keys_left == 0 || self.bytes_left == 0 || self.is_cut
+        self.keys_left == 0 || self.bytes_left == 0 || self.is_truncated
     }
 
     /// Returns `range` with its limits reduced to the page's remaining capacity.
@@ -400,7 +404,7 @@ impl PageInMaking {
     fn add(&mut self, key: Bytes, record: Bytes) -> Result<(), RequestError> {
         let bytes = u32::try_from(key.len() + record.len()).unwrap_or(u32::MAX);
         if bytes > self.bytes_left && !self.records.is_empty() {
-            self.is_cut = true;
+            self.is_truncated = true;
             return Ok(());
         }
         let record = Record::decode(record)
@@ -412,7 +416,7 @@ impl PageInMaking {
     }
 
     fn finish(self, more: bool) -> KeyPage {
-        KeyPage { records: self.records, more: more || self.is_cut }
+        KeyPage { records: self.records, more: more || self.is_truncated }
     }
 }
 
@@ -423,14 +427,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_last_record_without_room_is_on_the_next_page() {
+    fn a_record_that_does_not_fit_is_left_for_the_next_page() {
         let range = KeyRange { keys_max: 10, bytes_max: 1000, ..KeyRange::default() };
         let record = |bytes| {
             let value = vec![7; bytes].into();
             let version = Version(1);
             Record { version, expires_at_ms: None, content_type: None, value }.encode()
         };
-        let mut page = PageInMaking::new(&range);
+        let mut page = PageBuilder::new(&range);
         page.add("a".into(), record(900)).unwrap();
         assert!(!page.is_full());
         page.add("b".into(), record(900)).unwrap();
@@ -438,7 +442,7 @@ mod tests {
         let page = page.finish(false);
         assert_eq!((page.records.len(), page.more), (1, true));
 
-        let mut page = PageInMaking::new(&range);
+        let mut page = PageBuilder::new(&range);
         page.add("long".into(), record(5000)).unwrap();
         let page = page.finish(false);
         assert_eq!((page.records.len(), page.more), (1, false));

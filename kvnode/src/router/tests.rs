@@ -8,29 +8,29 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use kvapi::scan::ScanOrder;
 use kvcore::message::PeerMessage;
-use kvcore::partition::{Action, Command, Condition, Once, Write, WriteOutcome};
+use kvcore::partition::{Action, Command, Condition, IdempotencyKey, Write, WriteOutcome};
 use kvcore::{Event, Faults, GroupId, Rejection, Reply, Version};
 use placement::{Epoch, NodeId};
 use storage::{Database, StorageSettings};
 use tempfile::TempDir;
 
-use super::route::ATTEMPT;
-use super::scan::LISTINGS_MAX;
+use super::route::ATTEMPT_TIMEOUT;
+use super::scan::SCANS_MAX;
 use super::{Consistency, RequestOptions, Router};
 use crate::core_handle::groups::GroupTable;
 use crate::core_handle::{CoreHandle, Input, ReplyTo};
 use crate::observability::hot_keys::HotKeys;
 use crate::rate_limits::Limiter;
-use crate::replica::scan::Listings;
+use crate::replica::scan::Scans;
 use crate::replica::scripts::Scripts;
 use crate::replica::store::LocalStore;
 use crate::replica::transactions::TransactionQueues;
 use crate::rpc::error::{Outcome, RequestError};
-use crate::rpc::listing::KeyRange;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
+use crate::rpc::scan::KeyRange;
 use crate::runtime::memory::Pool;
 use crate::transport::tests::support::{CLUSTER, member, registration, socket, state};
-use crate::transport::{Answerer, Listener, PeerService, Peers};
+use crate::transport::{Listener, PeerService, Peers, Responder};
 
 /// How a node handles its next request.
 #[derive(Debug)]
@@ -38,21 +38,21 @@ enum Reaction {
     /// Applies the request.
     Apply,
     /// Responds to a read with "not found" after this delay.
-    Late(Duration),
+    Delay(Duration),
     /// Responds with `NotLeader` and this leader hint.
-    Name(Option<u128>),
+    NotLeader(Option<u128>),
     /// Rejects the request.
-    Refuse(Rejection),
+    Reject(Rejection),
     /// Accepts the request and never responds.
-    Hold,
+    Hang,
 }
 
 /// A node's reactions, in order. Once they run out, the node responds with `NotLeader` and no hint.
 #[derive(Clone, Debug, Default)]
 struct Script {
     reactions: Arc<Mutex<VecDeque<Reaction>>>,
-    asked: Arc<Mutex<usize>>,
-    held: Arc<Mutex<Vec<Answerer>>>,
+    requests: Arc<Mutex<usize>>,
+    held: Arc<Mutex<Vec<Responder>>>,
 }
 
 impl Script {
@@ -62,13 +62,13 @@ impl Script {
     }
 
     fn next(&self) -> Reaction {
-        *self.asked.lock().unwrap() += 1;
+        *self.requests.lock().unwrap() += 1;
         let mut reactions = self.reactions.lock().unwrap();
-        reactions.pop_front().unwrap_or(Reaction::Name(None))
+        reactions.pop_front().unwrap_or(Reaction::NotLeader(None))
     }
 
-    fn asked(&self) -> usize {
-        *self.asked.lock().unwrap()
+    fn requests(&self) -> usize {
+        *self.requests.lock().unwrap()
     }
 }
 
@@ -80,26 +80,26 @@ struct Peer {
 impl PeerService for Peer {
     fn messages(&self, _: NodeId, _: Vec<PeerMessage>) {}
 
-    fn request(&self, _: NodeId, request: PeerRequest, _: Instant, answerer: Answerer) {
+    fn request(&self, _: NodeId, request: PeerRequest, _: Instant, responder: Responder) {
         match self.script.next() {
             Reaction::Apply if matches!(request, PeerRequest::Read { .. }) => {
-                answerer.answer(PeerAnswer::Value { record: None, staleness_ms: None });
+                responder.respond(PeerResponse::Value { record: None, staleness_ms: None });
             }
             Reaction::Apply => {
-                answerer.answer(PeerAnswer::Written(WriteOutcome::Put(Version(7))));
+                responder.respond(PeerResponse::Written(WriteOutcome::Put(Version(7))));
             }
-            Reaction::Name(leader) => {
+            Reaction::NotLeader(leader) => {
                 let leader = leader.map(NodeId::from_u128);
-                answerer.refuse(Rejection::NotLeader { leader, epoch: Epoch::new(1) });
+                responder.reject(Rejection::NotLeader { leader, epoch: Epoch::new(1) });
             }
-            Reaction::Late(by) => {
+            Reaction::Delay(by) => {
                 tokio::spawn(async move {
                     tokio::time::sleep(by).await;
-                    answerer.answer(PeerAnswer::Value { record: None, staleness_ms: None });
+                    responder.respond(PeerResponse::Value { record: None, staleness_ms: None });
                 });
             }
-            Reaction::Refuse(refusal) => answerer.refuse(refusal),
-            Reaction::Hold => self.script.held.lock().unwrap().push(answerer),
+            Reaction::Reject(rejection) => responder.reject(rejection),
+            Reaction::Hang => self.script.held.lock().unwrap().push(responder),
         }
     }
 
@@ -122,20 +122,20 @@ fn fake_core(script: Script) -> CoreHandle {
             let Input::Event(Event::Write { reply, .. } | Event::Read { reply, .. }) = input else {
                 continue;
             };
-            let answer = match script.next() {
+            let response = match script.next() {
                 Reaction::Apply => Reply::Written(WriteOutcome::Put(Version(7))),
-                Reaction::Name(leader) => {
+                Reaction::NotLeader(leader) => {
                     let leader = leader.map(NodeId::from_u128);
-                    Reply::Refused(Rejection::NotLeader { leader, epoch: Epoch::new(1) })
+                    Reply::Rejected(Rejection::NotLeader { leader, epoch: Epoch::new(1) })
                 }
-                Reaction::Refuse(Rejection::Overwritten) => Reply::Refused(Rejection::Overwritten),
-                Reaction::Refuse(_) => Reply::Refused(Rejection::Overloaded),
-                Reaction::Hold | Reaction::Late(_) => {
+                Reaction::Reject(Rejection::Overwritten) => Reply::Rejected(Rejection::Overwritten),
+                Reaction::Reject(_) => Reply::Rejected(Rejection::Overloaded),
+                Reaction::Hang | Reaction::Delay(_) => {
                     held.push(reply);
                     continue;
                 }
             };
-            reply.answer(answer, None);
+            reply.respond(response, None);
         }
     });
     handle
@@ -166,9 +166,9 @@ async fn setup(scripts: [Script; 3]) -> Setup {
     }
     let state = state(CLUSTER, registrations.clone());
     let mut listeners = Vec::new();
-    for (place, socket) in (1..).zip(sockets) {
-        let service = Arc::new(Peer { script: scripts[place].clone() });
-        let local = member(registrations[place].clone(), &state);
+    for (index, socket) in (1..).zip(sockets) {
+        let service = Arc::new(Peer { script: scripts[index].clone() });
+        let local = member(registrations[index].clone(), &state);
         listeners.push(Listener::start(socket, local, service).unwrap());
     }
     let local = member(registrations.swap_remove(0), &state);
@@ -188,7 +188,7 @@ async fn setup(scripts: [Script; 3]) -> Setup {
         transactions: TransactionQueues::new(Pool::new(32 << 20)),
         scripts: Scripts::new(&Pool::new(32 << 20)),
         event_reads: Default::default(),
-        listings: Listings::new().unwrap(),
+        scans: Scans::new().unwrap(),
         limiter: Limiter::default(),
         faults: Faults::NONE,
         closing: Arc::default(),
@@ -227,39 +227,39 @@ const LONG: Duration = Duration::from_secs(10);
 const SHORT: Duration = Duration::from_millis(300);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_goes_to_the_leader_that_a_refusal_names() {
-    let named = Script::new([Reaction::Name(Some(3))]);
+async fn a_write_follows_the_leader_hint_in_a_rejection() {
+    let follower = Script::new([Reaction::NotLeader(Some(3))]);
     let leader = Script::new([Reaction::Apply, Reaction::Apply]);
-    let setup = setup([Script::default(), named, leader]).await;
+    let setup = setup([Script::default(), follower, leader]).await;
     let key = key_of(&setup.router, &[2]);
     let served = setup.router.write(put(&key), within(LONG)).await.unwrap();
     assert_eq!(served.value, WriteOutcome::Put(Version(7)));
     assert_eq!(served.served_by.as_str(), "n3");
     // The next write goes directly to the leader.
     setup.router.write(put(&key), within(LONG)).await.unwrap();
-    assert_eq!(setup.scripts.each_ref().map(Script::asked), [0, 1, 2]);
+    assert_eq!(setup.scripts.each_ref().map(Script::requests), [0, 1, 2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_whose_outcome_is_unknown_is_not_sent_to_another_node() {
-    let unknown = Script::new([Reaction::Refuse(Rejection::OutcomeUnknown)]);
+    let unknown = Script::new([Reaction::Reject(Rejection::OutcomeUnknown)]);
     let setup = setup([Script::default(), unknown, Script::new([Reaction::Apply])]).await;
     let key = key_of(&setup.router, &[2]);
     let error = setup.router.write(put(&key), within(LONG)).await.unwrap_err();
     assert_eq!(error, RequestError::OutcomeUnknown);
     assert_eq!(error.outcome(), Outcome::Unknown);
-    assert_eq!(setup.scripts.each_ref().map(Script::asked), [0, 1, 0]);
+    assert_eq!(setup.scripts.each_ref().map(Script::requests), [0, 1, 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_whose_connection_breaks_after_it_was_sent_is_unknown() {
-    let holding = Script::new([Reaction::Hold]);
+    let holding = Script::new([Reaction::Hang]);
     let mut setup = setup([Script::default(), holding, Script::new([Reaction::Apply])]).await;
     let key = key_of(&setup.router, &[2]);
     let listener = setup.listeners.remove(0);
     let script = setup.scripts[1].clone();
     let breaking = tokio::spawn(async move {
-        while script.asked() == 0 {
+        while script.requests() == 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         drop(listener);
@@ -267,24 +267,24 @@ async fn a_write_whose_connection_breaks_after_it_was_sent_is_unknown() {
     let error = setup.router.write(put(&key), within(LONG)).await.unwrap_err();
     breaking.await.unwrap();
     assert_eq!(error, RequestError::OutcomeUnknown);
-    assert_eq!(setup.scripts[2].asked(), 0);
+    assert_eq!(setup.scripts[2].requests(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_hangs_keeps_one_write_waiting_and_not_the_next() {
-    let hanging = Script::new([Reaction::Hold, Reaction::Hold]);
+async fn a_hung_node_delays_only_the_first_write() {
+    let hanging = Script::new([Reaction::Hang, Reaction::Hang]);
     let setup = setup([Script::default(), hanging, Script::new([Reaction::Apply])]).await;
     let key = key_of(&setup.router, &[2, 3]);
     let first = setup.router.write(put(&key), within(SHORT)).await;
     assert_eq!(first.unwrap_err(), RequestError::OutcomeUnknown);
     let served = setup.router.write(put(&key), within(LONG)).await.unwrap();
     assert_eq!(served.served_by.as_str(), "n3");
-    assert_eq!(setup.scripts.each_ref().map(Script::asked), [0, 1, 1]);
+    assert_eq!(setup.scripts.each_ref().map(Script::requests), [0, 1, 1]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_whose_answer_was_lost_is_asked_of_another_node() {
-    let unknown = Script::new([Reaction::Refuse(Rejection::OutcomeUnknown)]);
+async fn a_read_whose_response_was_lost_is_retried_on_another_node() {
+    let unknown = Script::new([Reaction::Reject(Rejection::OutcomeUnknown)]);
     let setup = setup([Script::default(), unknown, Script::new([Reaction::Apply])]).await;
     let key = key_of(&setup.router, &[2, 3]);
     let served = setup.router.read(key, Consistency::Linearizable, within(LONG)).await.unwrap();
@@ -293,8 +293,8 @@ async fn a_read_whose_answer_was_lost_is_asked_of_another_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_that_hangs_is_asked_of_another_node() {
-    let hanging = Script::new([Reaction::Hold]);
+async fn a_read_that_hangs_is_retried_on_another_node() {
+    let hanging = Script::new([Reaction::Hang]);
     let setup = setup([Script::default(), hanging, Script::new([Reaction::Apply])]).await;
     let key = key_of(&setup.router, &[2, 3]);
     let served = setup.router.read(key, Consistency::Linearizable, within(LONG)).await.unwrap();
@@ -303,23 +303,25 @@ async fn a_read_that_hangs_is_asked_of_another_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_from_a_leader_that_is_always_slow_is_served() {
-    let slow = Script::new((0..100).map(|_| Reaction::Late(ATTEMPT + ATTEMPT / 4)));
+    let slow =
+        Script::new((0..100).map(|_| Reaction::Delay(ATTEMPT_TIMEOUT + ATTEMPT_TIMEOUT / 4)));
     let setup = setup([Script::default(), slow, Script::default()]).await;
     let key = key_of(&setup.router, &[2, 3]);
-    let served = setup.router.read(key, Consistency::Linearizable, within(10 * ATTEMPT)).await;
+    let served =
+        setup.router.read(key, Consistency::Linearizable, within(10 * ATTEMPT_TIMEOUT)).await;
     assert_eq!(served.unwrap().served_by.as_str(), "n2");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_an_outdated_route_counts_as_misrouting_and_a_way_around_a_silent_leader_does_not() {
+async fn an_outdated_route_counts_as_misrouting_but_avoiding_an_unresponsive_leader_does_not() {
     let times = |reaction: fn() -> Reaction| Script::new((0..200).map(|_| reaction()));
-    let follower = || times(|| Reaction::Name(Some(2)));
+    let follower = || times(|| Reaction::NotLeader(Some(2)));
     let setup = setup([follower(), times(|| Reaction::Apply), follower()]).await;
     let (router, key) = (&setup.router, key_of(&setup.router, &[2, 3]));
     router.write(put(&key), within(LONG)).await.unwrap();
     for _ in 0..50 {
         // As if a request with a short timeout had just timed out.
-        router.silent.add(NodeId::from_u128(2));
+        router.unresponsive.add(NodeId::from_u128(2));
         router.write(put(&key), within(LONG)).await.unwrap();
     }
     assert_eq!(router.take_misrouted_per_mille(), 0);
@@ -332,18 +334,18 @@ async fn only_an_outdated_route_counts_as_misrouting_and_a_way_around_a_silent_l
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_about_to_stop_sends_requests_elsewhere() {
-    let here = Script::new([Reaction::Apply]);
-    let setup = setup([here, Script::new([Reaction::Apply]), Script::default()]).await;
+async fn a_node_that_is_shutting_down_forwards_requests() {
+    let local_node = Script::new([Reaction::Apply]);
+    let setup = setup([local_node, Script::new([Reaction::Apply]), Script::default()]).await;
     let key = key_of(&setup.router, &[1, 2]);
     setup.router.close();
     let served = setup.router.write(put(&key), within(LONG)).await.unwrap();
     assert_eq!(served.served_by.as_str(), "n2");
-    assert_eq!(setup.scripts[0].asked(), 0);
+    assert_eq!(setup.scripts[0].requests(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_that_cannot_be_reached_is_passed_over() {
+async fn an_unreachable_primary_is_skipped() {
     let mut setup =
         setup([Script::default(), Script::default(), Script::new([Reaction::Apply])]).await;
     let key = key_of(&setup.router, &[2, 3]);
@@ -353,7 +355,7 @@ async fn a_primary_that_cannot_be_reached_is_passed_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_leader_a_write_is_refused_as_not_applied() {
+async fn without_a_leader_a_write_is_rejected_as_not_applied() {
     let setup = setup([Script::default(), Script::default(), Script::default()]).await;
     let key = key_of(&setup.router, &[2]);
     let began = Instant::now();
@@ -361,18 +363,18 @@ async fn without_a_leader_a_write_is_refused_as_not_applied() {
     assert!(matches!(error, RequestError::NoLeader { .. }), "{error:?}");
     assert_eq!(error.outcome(), Outcome::NotApplied);
     assert!(began.elapsed() < SHORT + Duration::from_secs(1));
-    assert!(setup.scripts.iter().all(|script| (2..40).contains(&script.asked())));
+    assert!(setup.scripts.iter().all(|script| (2..40).contains(&script.requests())));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_so_many_requests_keep_waiting_for_a_partition_without_a_leader() {
+async fn the_requests_waiting_for_a_leaderless_partition_are_bounded() {
     let setup = setup([Script::default(), Script::default(), Script::default()]).await;
     let (router, key) = (&setup.router, key_of(&setup.router, &[2]));
     let others = router.outages.waiting.charge(router.outages.waiting.limit());
-    let patient = within(12 * LONG);
-    let error = router.write(put(&key), patient).await.unwrap_err();
+    let long_timeout = within(12 * LONG);
+    let error = router.write(put(&key), long_timeout).await.unwrap_err();
     assert!(matches!(error, RequestError::NoLeader { .. }), "{error:?}");
-    assert!(Instant::now() + LONG < patient.deadline, "the write waited until its deadline");
+    assert!(Instant::now() + LONG < long_timeout.deadline, "the write waited until its deadline");
 
     drop(others);
     let partitions = [router.partition_of(&key).unwrap()];
@@ -383,15 +385,15 @@ async fn only_so_many_requests_keep_waiting_for_a_partition_without_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listing_that_times_out_after_queuing_does_not_blame_the_leader() {
+async fn a_scan_that_times_out_after_queuing_does_not_blame_the_leader() {
     let setup = setup([Script::default(), Script::default(), Script::default()]).await;
     let (router, skipped) = (&setup.router, BTreeSet::new());
     let range = KeyRange { keys_max: 1, bytes_max: 1, keys_only: true, ..KeyRange::default() };
-    let list = |time| router.list(range.clone(), ScanOrder::Key, &skipped, Instant::now() + time);
+    let list = |time| router.scan(range.clone(), ScanOrder::Key, &skipped, Instant::now() + time);
     let error = list(Duration::ZERO).await.unwrap_err();
     assert!(matches!(error, RequestError::NoLeader { .. }), "{error:?}");
 
-    let others = router.listings.try_acquire_many(LISTINGS_MAX as u32).unwrap();
+    let others = router.scans.try_acquire_many(SCANS_MAX as u32).unwrap();
     let mut queued = Box::pin(list(SHORT));
     let first_poll = queued.as_mut().now_or_never();
     drop(others);
@@ -403,66 +405,74 @@ async fn a_listing_that_times_out_after_queuing_does_not_blame_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_waits_for_a_leader_however_often_it_has_to_ask() {
-    let refusals = std::iter::repeat_with(|| Reaction::Name(None)).take(40);
-    let here = Script::new(refusals.chain([Reaction::Apply]));
-    let setup = setup([here, Script::default(), Script::default()]).await;
+async fn a_write_retries_until_there_is_a_leader() {
+    let rejections = std::iter::repeat_with(|| Reaction::NotLeader(None)).take(40);
+    let local_node = Script::new(rejections.chain([Reaction::Apply]));
+    let setup = setup([local_node, Script::default(), Script::default()]).await;
     let key = key_of(&setup.router, &[2]);
     let served = setup.router.write(put(&key), within(LONG)).await.unwrap();
     assert_eq!(served.served_by.as_str(), "n1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_proposed_here_and_not_decided_in_time_is_unknown() {
-    let setup = setup([Script::new([Reaction::Hold]), Script::default(), Script::default()]).await;
+async fn a_local_proposal_that_times_out_has_an_unknown_outcome() {
+    let setup = setup([Script::new([Reaction::Hang]), Script::default(), Script::default()]).await;
     let key = key_of(&setup.router, &[1]);
     let error = setup.router.write(put(&key), within(SHORT)).await.unwrap_err();
     assert_eq!(error, RequestError::OutcomeUnknown);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_takes_effect_once_does_not_wait_for_a_leader_that_hangs() {
-    let once = |key: &Bytes| {
-        let once = Once { name: "n".to_owned(), place: 0, taken_ms: 0, window_ms: 1000 };
+async fn an_idempotent_write_does_not_wait_for_a_hung_leader() {
+    let idempotent = |key: &Bytes| {
+        let idempotent =
+            IdempotencyKey { text: "n".to_owned(), position: 0, received_ms: 0, window_ms: 1000 };
         let (key, condition) = (key.clone(), Condition::Always);
-        Command::Write(Write { key, action: Action::Delete, condition, once: Some(once) })
+        Command::Write(Write {
+            key,
+            action: Action::Delete,
+            condition,
+            idempotency_key: Some(idempotent),
+        })
     };
-    let hangs = || Script::new([Reaction::Hold]);
+    let hangs = || Script::new([Reaction::Hang]);
     let setup = setup([Script::default(), hangs(), Script::new([Reaction::Apply])]).await;
     let key = key_of(&setup.router, &[2, 3]);
-    let served = setup.router.write(once(&key), within(LONG)).await.unwrap();
+    let served = setup.router.write(idempotent(&key), within(LONG)).await.unwrap();
     assert_eq!(served.served_by.as_str(), "n3");
 
     // If no other node can serve the retry, the outcome stays unknown.
     let setup = self::setup([Script::default(), hangs(), Script::default()]).await;
     let key = key_of(&setup.router, &[2, 3]);
-    let error = setup.router.write(once(&key), within(2 * ATTEMPT)).await.unwrap_err();
+    let error =
+        setup.router.write(idempotent(&key), within(2 * ATTEMPT_TIMEOUT)).await.unwrap_err();
     assert_eq!(error, RequestError::OutcomeUnknown);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overwritten_command_is_tried_again() {
-    let here = Script::new([Reaction::Refuse(Rejection::Overwritten), Reaction::Name(Some(2))]);
-    let setup = setup([here, Script::new([Reaction::Apply]), Script::default()]).await;
+    let local_node =
+        Script::new([Reaction::Reject(Rejection::Overwritten), Reaction::NotLeader(Some(2))]);
+    let setup = setup([local_node, Script::new([Reaction::Apply]), Script::default()]).await;
     let key = key_of(&setup.router, &[1, 2]);
     let served = setup.router.write(put(&key), within(LONG)).await.unwrap();
     assert_eq!(served.served_by.as_str(), "n2");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_queue_elsewhere_is_said_at_once() {
-    let full = Script::new([Reaction::Refuse(Rejection::Overloaded)]);
+async fn an_overloaded_peer_fails_the_write_immediately() {
+    let full = Script::new([Reaction::Reject(Rejection::Overloaded)]);
     let setup = setup([Script::default(), full, Script::new([Reaction::Apply])]).await;
     let key = key_of(&setup.router, &[2]);
     let error = setup.router.write(put(&key), within(LONG)).await.unwrap_err();
     assert_eq!(error, RequestError::Overloaded);
-    assert_eq!(setup.scripts[2].asked(), 0);
+    assert_eq!(setup.scripts[2].requests(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_direct_write_is_executed_here_or_refused() {
-    let here = Script::new([Reaction::Name(Some(3)), Reaction::Apply]);
-    let setup = setup([here, Script::new([Reaction::Apply]), Script::default()]).await;
+async fn a_direct_write_is_executed_here_or_rejected() {
+    let local_node = Script::new([Reaction::NotLeader(Some(3)), Reaction::Apply]);
+    let setup = setup([local_node, Script::new([Reaction::Apply]), Script::default()]).await;
     let key = key_of(&setup.router, &[2]);
     let direct = RequestOptions { direct: true, ..within(LONG) };
     let error = setup.router.write(put(&key), direct).await.unwrap_err();
@@ -470,11 +480,11 @@ async fn a_direct_write_is_executed_here_or_refused() {
     assert_eq!(leader, Some(NodeId::from_u128(3)));
     assert_eq!(owners.len(), 3);
     setup.router.write(put(&key), direct).await.unwrap();
-    assert_eq!(setup.scripts[1].asked(), 0);
+    assert_eq!(setup.scripts[1].requests(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_exceeds_a_limit_goes_nowhere() {
+async fn a_request_that_exceeds_a_limit_is_not_routed() {
     let setup = setup([Script::default(), Script::default(), Script::default()]).await;
     let key = key_of(&setup.router, &[2]);
     let long = Command::Put {
@@ -491,5 +501,5 @@ async fn what_exceeds_a_limit_goes_nowhere() {
     let long_key = Bytes::from(vec![b'k'; 4097]);
     let read = setup.router.read(long_key, Consistency::Stale, within(LONG)).await;
     assert_eq!(read.unwrap_err(), RequestError::KeyLength { bytes: 4097 });
-    assert_eq!(setup.scripts.each_ref().map(Script::asked), [0, 0, 0]);
+    assert_eq!(setup.scripts.each_ref().map(Script::requests), [0, 0, 0]);
 }

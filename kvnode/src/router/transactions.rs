@@ -10,12 +10,12 @@ use kvredis::transaction::{Transaction, Verdict};
 use placement::PartitionId;
 
 use super::request::Request;
-use super::route::ATTEMPT;
+use super::route::ATTEMPT_TIMEOUT;
 use super::{RequestOptions, Router};
 use crate::replica::sizes::check_key;
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 
 #[derive(Clone, Debug)]
 struct Transact {
@@ -24,7 +24,7 @@ struct Transact {
 }
 
 impl Request for Transact {
-    type Answer = Verdict;
+    type Response = Verdict;
 
     fn bytes(&self) -> usize {
         self.transaction.size()
@@ -39,10 +39,10 @@ impl Request for Transact {
         PeerRequest::Transact { partition, transaction }
     }
 
-    fn answer(answer: PeerAnswer) -> Result<Verdict, Rejection> {
-        match answer {
-            PeerAnswer::Transacted(verdict) => Ok(verdict),
-            other => Err(other.into_refusal()),
+    fn from_peer(response: PeerResponse) -> Result<Verdict, Rejection> {
+        match response {
+            PeerResponse::Transacted(verdict) => Ok(verdict),
+            other => Err(other.into_rejection()),
         }
     }
 }
@@ -69,9 +69,9 @@ impl Router {
         if let Some(script) = self.store.scripts.get(id) {
             return Some(script);
         }
-        let mut answers = self.ask_all(&PeerRequest::FindScript(id));
-        while let Some(answer) = answers.next().await {
-            if let Some(PeerAnswer::Script(Some(text))) = answer
+        let mut responses = self.broadcast(&PeerRequest::FindScript(id));
+        while let Some(response) = responses.next().await {
+            if let Some(PeerResponse::Script(Some(text))) = response
                 && let Some(script) = Script::parse(text).ok().filter(|script| script.id() == id)
             {
                 self.store.scripts.insert(&script);
@@ -83,19 +83,20 @@ impl Router {
 
     /// Empties the script caches of all nodes that respond.
     pub(crate) async fn flush_scripts(&self) {
-        self.ask_all(&PeerRequest::FlushScripts).count().await;
+        self.broadcast(&PeerRequest::FlushScripts).count().await;
         self.store.scripts.flush();
     }
 
     /// Sends a request to all other nodes that are up.
-    fn ask_all(
+    fn broadcast(
         &self,
         request: &PeerRequest,
-    ) -> FuturesUnordered<impl Future<Output = Option<PeerAnswer>> + use<'_>> {
-        let (view, deadline) = (self.view(), Instant::now() + self.node.view().scaled(ATTEMPT));
+    ) -> FuturesUnordered<impl Future<Output = Option<PeerResponse>> + use<'_>> {
+        let (view, deadline) =
+            (self.view(), Instant::now() + self.node.view().scaled(ATTEMPT_TIMEOUT));
         let nodes = view.iter().flat_map(|view| &view.state.nodes);
         let others = nodes.filter(|(id, node)| **id != self.node.id() && node.health == Health::Up);
-        let ask = |id, request| async move { self.peers.call(id, request, deadline).await.ok() };
-        others.map(|(id, _)| ask(*id, request.clone())).collect()
+        let call = |id, request| async move { self.peers.call(id, request, deadline).await.ok() };
+        others.map(|(id, _)| call(*id, request.clone())).collect()
     }
 }

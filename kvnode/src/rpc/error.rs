@@ -4,7 +4,7 @@ use kvcore::partition::Limits;
 use placement::{Epoch, NodeId, PartitionId};
 use thiserror::Error;
 
-use crate::rate_limits::UsedUp;
+use crate::rate_limits::LimitExceeded;
 
 /// Whether a failed request took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub enum RequestError {
     BatchTooLarge,
     /// The rate limit of a key prefix is exceeded.
     #[error(transparent)]
-    RateLimited(#[from] UsedUp),
+    RateLimited(#[from] LimitExceeded),
     /// The content type is too long.
     #[error(
         "the content type is {bytes} bytes, more than the limit of {}",
@@ -72,7 +72,7 @@ pub enum RequestError {
     #[error("not enough free disk space")]
     DiskFull,
     /// The cluster is in read-only mode.
-    #[error("the cluster is read-only{}", ending(*until_ms))]
+    #[error("the cluster is read-only{}", until_suffix(*until_ms))]
     ReadOnly {
         /// The end of read-only mode in Unix milliseconds, or [`u64::MAX`] if it lasts until it is switched off.
         until_ms: u64,
@@ -109,7 +109,7 @@ impl RequestError {
     }
 }
 
-fn ending(until_ms: u64) -> String {
+fn until_suffix(until_ms: u64) -> String {
     match until_ms {
         u64::MAX => String::new(),
         until_ms => format!(" until {}", kvapi::moment::utc(until_ms)),

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvcore::outline::{Anchor, AppliedLog};
+use kvcore::log_summary::{Anchor, AppliedLog};
 use kvcore::partition::{KeyEvent, WriteOutcome};
 use kvcore::{LogIndex, Time, Version};
 use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
 /// Time allowed for a response to reach the requester. A long poll responds this long before the requester's deadline.
-pub const ON_THE_WAY: Duration = Duration::from_millis(1500);
+pub const RESPONSE_MARGIN: Duration = Duration::from_millis(1500);
 
 /// A replica without leader contact for longer than this may be missing events, and reports that. Scaled with the election timeout.
 pub const SILENCE_MAX: Duration = Duration::from_secs(3);
@@ -19,7 +19,7 @@ pub const LEADER_SEARCHES_MAX: usize = 16;
 
 /// The range of versions for which a partition retains events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct Retention {
     /// All events after this version are retained.
     pub after: Version,
     /// A replica that has reached this version retains the events too.
@@ -44,11 +44,11 @@ pub struct EventCursor {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventsFound {
     /// The partitions that have advanced.
-    pub news: Vec<PartitionNews>,
+    pub updates: Vec<PartitionUpdate>,
     /// The partitions that have discarded some of the requested events.
-    pub gone: Vec<PartitionId>,
+    pub truncated: Vec<PartitionId>,
     /// The partitions whose replica on this node is missing or has no leader. Such a replica may still appear in `updates`.
-    pub elsewhere: Vec<PartitionId>,
+    pub unserved: Vec<PartitionId>,
     /// For partitions in `updates`, a log entry at least as new as their events. Encoded separately on the wire.
     #[serde(skip)]
     pub anchors: BTreeMap<PartitionId, Anchor>,
@@ -83,7 +83,7 @@ impl Confirmation {
 
 /// The new events of one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PartitionNews {
+pub struct PartitionUpdate {
     pub partition: PartitionId,
     /// The events, in version order.
     pub events: Vec<KeyEvent>,
@@ -116,7 +116,7 @@ impl EventCursor {
     }
 }
 
-impl Kept {
+impl Retention {
     /// Extracts the retention from the command's outcome. `log` is left unset.
     #[must_use]
     pub fn of(outcome: WriteOutcome) -> Option<Self> {
@@ -129,15 +129,18 @@ impl EventsFound {
     /// Whether there is nothing to report.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.news.is_empty() && self.gone.is_empty() && self.elsewhere.is_empty()
+        self.updates.is_empty() && self.truncated.is_empty() && self.unserved.is_empty()
     }
 
     /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
-        let events = self.news.iter().flat_map(|news| &news.events);
+        let events = self.updates.iter().flat_map(|update| &update.events);
         let events: usize = events.map(|event| 24 + event.key.len()).sum();
         let confirmations = 8 * self.confirmations.as_ref().map_or(0, Vec::len);
-        events + confirmations + 32 * self.news.len() + 4 * (self.gone.len() + self.elsewhere.len())
+        events
+            + confirmations
+            + 32 * self.updates.len()
+            + 4 * (self.truncated.len() + self.unserved.len())
     }
 }

@@ -8,20 +8,20 @@ use bytes::Bytes;
 use kvapi::Consistency;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterState, Registration};
 use kvcore::identity::Fence;
-use kvcore::outline::Anchor;
+use kvcore::log_summary::Anchor;
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::report::NodeReport;
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Rejection, Revision, SnapshotId};
 use kvredis::Reply;
+use kvredis::multi_key::KeysRead;
 use kvredis::script::ScriptId;
-use kvredis::several::KeysRead;
 use kvredis::transaction::{Transaction, Verdict};
 use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
 use super::compaction::{CompactionCall, CompactionReport};
-use super::events::{Confirmation, EventCursor, EventsFound, Kept};
-use super::listing::{ForwardRange, KeyRange, Listed};
+use super::events::{Confirmation, EventCursor, EventsFound, Retention};
+use super::scan::{ForwardRange, KeyRange, ScanResult};
 use super::timings::WriteTimings;
 use crate::observability::hot_keys::HottestKeys;
 use crate::observability::traffic::{History, StepNumber};
@@ -46,7 +46,7 @@ pub enum PeerRequest {
     /// Return the receiver's identity.
     Identify,
     /// Permanently accept this bootstrap state, and create the receiver's initial replicas.
-    AcceptFounding(Box<ClusterState>),
+    AcceptBootstrap(Box<ClusterState>),
     /// Add a node to the cluster's node directory.
     Register(Registration),
     /// A command for group 0. The receiver must lead group 0.
@@ -70,7 +70,7 @@ pub enum PeerRequest {
         to: NodeId,
     },
     /// Return the bootstrap state that the receiver accepted.
-    FetchFounding,
+    FetchBootstrap,
     /// Return the receiver's report on its disk and replicas.
     Report,
     /// Return the newest feature level that the receiver supports. A node that rejects this request as malformed supports only level 1.
@@ -78,12 +78,12 @@ pub enum PeerRequest {
     /// Recover group 0, which has lost its majority, from the receiver's replica alone. Since feature level 2.
     RecoverGroup0 {
         /// The nodes that the recovery evicts.
-        gone: BTreeSet<NodeId>,
+        evicted: BTreeSet<NodeId>,
     },
     /// Replace the receiver's replicas of these partitions with data from other nodes. Since feature level 3.
     ReplaceData { partitions: Vec<PartitionId> },
     /// Scan those of the given partitions that the receiver leads. Since feature level 4.
-    List { partitions: Vec<PartitionId>, range: ForwardRange },
+    Scan { partitions: Vec<PartitionId>, range: ForwardRange },
     /// Start or renew the retention of a partition's events. The receiver must lead the partition. Since feature level 4.
     KeepEvents { partition: PartitionId },
     /// Return the events after these cursors, or wait for new events. Since feature level 4.
@@ -95,7 +95,7 @@ pub enum PeerRequest {
     /// Return the sender's shares of the rate limits. The receiver must lead group 0. Since feature level 4.
     RateShares {
         /// The request rates of the sender's clients.
-        asked: RatesByPrefix,
+        demand: RatesByPrefix,
     },
     /// Return how many client requests the receiver served in each time step after `after`. Since feature level 5.
     Traffic {
@@ -124,7 +124,7 @@ pub enum PeerRequest {
     /// Return which of these partitions have a leader that the receiver can reach. Since feature level 14.
     FindLeaders { partitions: Vec<PartitionId> },
     /// Like [`PeerRequest::Scan`], but in reverse or with an upper bound. Since feature level 14.
-    ListRange { partitions: Vec<PartitionId>, range: KeyRange },
+    ScanRange { partitions: Vec<PartitionId>, range: KeyRange },
     /// Read several keys from one snapshot. The receiver must lead the partition. Since feature level 14.
     ReadKeys {
         /// The tag's partition according to the sender's ring.
@@ -135,7 +135,7 @@ pub enum PeerRequest {
 
 /// The response to a [`PeerRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PeerAnswer {
+pub enum PeerResponse {
     /// The command was applied.
     Written(WriteOutcome),
     /// The value that was read.
@@ -148,7 +148,7 @@ pub enum PeerAnswer {
     /// The responder's identity.
     Identity(Box<Identity>),
     /// The bootstrap state was durably accepted.
-    FoundingAccepted,
+    BootstrapAccepted,
     /// The command for group 0 was applied, with this outcome.
     Cluster(ClusterOutcome),
     /// The node was added to the node directory. Contains the state of the cluster that it has joined.
@@ -163,21 +163,21 @@ pub enum PeerAnswer {
     /// A chunk of a snapshot.
     Chunk(Bytes),
     /// The request was not served.
-    Refused(Rejection),
+    Rejected(Rejection),
     /// The leadership was transferred.
     Transferred,
     /// The bootstrap state that the responder accepted, or `None` if it joined its cluster later.
-    Founding(Option<Box<ClusterState>>),
+    Bootstrap(Option<Box<ClusterState>>),
     /// The responder's report on its disk and replicas.
     Report(Box<NodeReport>),
     /// The newest feature level that the responder supports. It is a raw number, because it may be newer than any level that this binary knows.
     SupportedLevel(u8),
     /// The command was applied, but slowly. Since feature level 2.
-    WrittenSlowly { outcome: WriteOutcome, spent: WriteTimings },
+    WrittenSlowly { outcome: WriteOutcome, timings: WriteTimings },
     /// The requested operation has completed or started. Since feature level 2.
     Done,
     /// The result of a scan. Since feature level 4.
-    Listed(Listed),
+    Scanned(ScanResult),
     /// The events after the requested cursors. Since feature level 4.
     Events(EventsFound),
     /// The hottest keys. Since feature level 4.
@@ -191,7 +191,7 @@ pub enum PeerAnswer {
     /// The state of the last manual compaction. Since feature level 7.
     Compaction(CompactionReport),
     /// The partition retains its events. Since feature level 8.
-    Kept(Kept),
+    Retention(Retention),
     /// Events, with [`EventsFound::anchors`]. Since feature level 8.
     AnchoredEvents(EventsFound, BTreeMap<PartitionId, Anchor>),
     /// The result of a transaction. Since feature level 11.
@@ -226,14 +226,14 @@ impl PeerRequest {
                 Self::Read { partition: _, key, consistency: _ } => key.len(),
                 Self::Transact { partition: _, transaction } => transaction.size(),
                 Self::ReadKeys { partition: _, read } => read.size(),
-                Self::AcceptFounding(state) => state_size(state),
+                Self::AcceptBootstrap(state) => state_size(state),
                 Self::Identify
                 | Self::Register(_)
                 | Self::Cluster(_)
                 | Self::FetchView { .. }
                 | Self::SnapshotChunk { .. }
                 | Self::TransferLeadership { .. }
-                | Self::FetchFounding
+                | Self::FetchBootstrap
                 | Self::Report
                 | Self::KeepEvents { .. }
                 | Self::HotKeys
@@ -244,30 +244,30 @@ impl PeerRequest {
                 | Self::FindScript(_)
                 | Self::FlushScripts
                 | Self::SupportedLevel => 512,
-                Self::RecoverGroup0 { gone } => 16 * gone.len(),
+                Self::RecoverGroup0 { evicted } => 16 * evicted.len(),
                 Self::ReplaceData { partitions } | Self::FindLeaders { partitions } => {
                     4 * partitions.len()
                 }
-                Self::List { partitions, range } => 4 * partitions.len() + range.size(),
-                Self::ListRange { partitions, range } => 4 * partitions.len() + range.size(),
+                Self::Scan { partitions, range } => 4 * partitions.len() + range.size(),
+                Self::ScanRange { partitions, range } => 4 * partitions.len() + range.size(),
                 Self::Events { cursors } => 28 * cursors.len(),
-                Self::RateShares { asked } => rates_size(asked),
+                Self::RateShares { demand } => rates_size(demand),
             }
     }
 }
 
-impl From<Kept> for PeerAnswer {
-    fn from(kept: Kept) -> Self {
-        match kept {
-            Kept { after, since: version, log: None } => {
+impl From<Retention> for PeerResponse {
+    fn from(retention: Retention) -> Self {
+        match retention {
+            Retention { after, since: version, log: None } => {
                 Self::Written(WriteOutcome::EventsKept { after, version })
             }
-            Kept { log: Some(_), .. } => Self::Kept(kept),
+            Retention { log: Some(_), .. } => Self::Retention(retention),
         }
     }
 }
 
-impl From<EventsFound> for PeerAnswer {
+impl From<EventsFound> for PeerResponse {
     fn from(mut found: EventsFound) -> Self {
         let anchors = std::mem::take(&mut found.anchors);
         match found.confirmations.take() {
@@ -278,11 +278,11 @@ impl From<EventsFound> for PeerAnswer {
     }
 }
 
-impl PeerAnswer {
+impl PeerResponse {
     /// Converts an unexpected response to a rejection. Any response other than `Rejected` becomes `OutcomeUnknown`.
     #[must_use]
-    pub fn into_refusal(self) -> Rejection {
-        if let Self::Refused(refusal) = self { refusal } else { Rejection::OutcomeUnknown }
+    pub fn into_rejection(self) -> Rejection {
+        if let Self::Rejected(rejection) = self { rejection } else { Rejection::OutcomeUnknown }
     }
 
     /// Returns the newest feature level that both nodes support, given the response to [`PeerRequest::SupportedLevel`]. A binary that does not know that request supports only level 1.
@@ -309,10 +309,10 @@ impl PeerAnswer {
                 Self::Script(text) => text.as_ref().map_or(0, Bytes::len),
                 Self::Registered(state)
                 | Self::View { newer: Some(state), .. }
-                | Self::Founding(Some(state)) => state_size(state),
-                Self::Listed(listed) => {
+                | Self::Bootstrap(Some(state)) => state_size(state),
+                Self::Scanned(result) => {
                     let record = |(key, record): &(Bytes, Bytes)| 16 + key.len() + record.len();
-                    24 * listed.elsewhere.len() + listed.records.iter().map(record).sum::<usize>()
+                    24 * result.unserved.len() + result.records.iter().map(record).sum::<usize>()
                 }
                 Self::Events(found) => found.size(),
                 Self::AnchoredEvents(found, anchors) => found.size() + 28 * anchors.len(),
@@ -320,7 +320,9 @@ impl PeerAnswer {
                     found.size() + 28 * anchors.len() + 8 * confirmations.len()
                 }
                 Self::Leaders(partitions) => 4 * partitions.len(),
-                Self::Kept(kept) => kept.log.as_ref().map_or(0, |it| size_of_val(&it.tenures[..])),
+                Self::Retention(retention) => {
+                    retention.log.as_ref().map_or(0, |it| size_of_val(&it.term_ranges[..]))
+                }
                 Self::HotKeys(keys) => keys.size(),
                 Self::RateShares(shares) => rates_size(shares),
                 Self::Traffic(history) => history.size(),
@@ -328,15 +330,15 @@ impl PeerAnswer {
                 Self::Written(_)
                 | Self::WrittenSlowly { .. }
                 | Self::Identity(_)
-                | Self::FoundingAccepted
+                | Self::BootstrapAccepted
                 | Self::Cluster(_)
                 | Self::View { newer: None, .. }
-                | Self::Refused(_)
+                | Self::Rejected(_)
                 | Self::Transferred
                 | Self::Done
                 | Self::ReadIndex(_)
                 | Self::Compaction(_)
-                | Self::Founding(None)
+                | Self::Bootstrap(None)
                 | Self::SupportedLevel(_) => 128,
             }
     }

@@ -3,6 +3,6 @@
 pub mod compaction;
 pub mod error;
 pub mod events;
-pub mod listing;
 pub mod messages;
+pub mod scan;
 pub mod timings;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use kvcore::Time;
-use kvcore::event::Steps;
+use kvcore::event::CommitTimes;
 use serde::{Deserialize, Serialize};
 
 /// Faster writes get no breakdown.
-const WORTH_TELLING: Duration = Duration::from_millis(100);
+const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// The phases of a write, in milliseconds. The rest of its latency was spent queuing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,8 +23,8 @@ pub struct WriteTimings {
 impl WriteTimings {
     /// Returns the timings of a write that completes at `now`, or `None` if it was fast.
     #[must_use]
-    pub fn of(steps: &Steps, now: Time) -> Option<Self> {
-        if now.since(steps.proposed) < WORTH_TELLING {
+    pub fn of(steps: &CommitTimes, now: Time) -> Option<Self> {
+        if now.since(steps.proposed) < SLOW_WRITE_THRESHOLD {
             return None;
         }
         let millis = |part: Duration| u32::try_from(part.as_millis()).unwrap_or(u32::MAX);

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn times_have_a_unit() {
+    fn durations_require_a_unit() {
         let table = [
             ("30s", Some(Duration::from_secs(30))),
             ("500ms", Some(Duration::from_millis(500))),

@@ -6,7 +6,7 @@ pub(crate) struct AbortOnPanic(pub &'static str);
 impl Drop for AbortOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            storage::last_words(Some(format!("{} panicked, stopping", self.0)));
+            storage::flush_log_and_print(Some(format!("{} panicked, stopping", self.0)));
             std::process::abort();
         }
     }

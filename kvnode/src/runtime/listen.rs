@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpSocket};
 const BACKLOG: u32 = 1024;
 
 /// Binds a socket without listening. Port 0 picks a free port.
-pub fn take(address: SocketAddr) -> io::Result<TcpSocket> {
+pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // Allow a port that still has connections in `TIME_WAIT`.
     socket.set_reuseaddr(true)?;

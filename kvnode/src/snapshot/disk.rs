@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use placement::PartitionId;
 use storage::{Database, DiskGuard};
 
-use super::receive::CopyError;
+use super::receive::ReceiveError;
 use crate::runtime::threads::Threads;
 
 /// Transfers leave an extra 1/16 of the reserve free, for concurrent writes.
@@ -63,7 +63,7 @@ impl DiskClaims {
         partition: PartitionId,
         bytes: u64,
         threads: &Threads,
-    ) -> Result<Claim, CopyError> {
+    ) -> Result<Claim, ReceiveError> {
         let chunk = bytes.min(self.database.settings().snapshot_chunk_bytes as u64);
         let database = self.database.clone();
         let old = threads.run(move || database.partition_bytes_on_disk(partition)).await?;
@@ -71,7 +71,7 @@ impl DiskClaims {
         let deadline = Instant::now() + SPACE_TIMEOUT;
         match self.claim().wait_until(expected, deadline, threads).await {
             // The new data may compress better. The first chunk gives a better estimate.
-            Err(CopyError::DiskFull) if expected > chunk => {
+            Err(ReceiveError::DiskFull) if expected > chunk => {
                 self.claim().wait_until(chunk, deadline, threads).await
             }
             outcome => outcome,
@@ -81,7 +81,7 @@ impl DiskClaims {
 
 impl Claim {
     /// Resizes the claim. If it does not fit, waits while space is being reclaimed, up to `SPACE_TIMEOUT`.
-    pub async fn wait_for(self, bytes: u64, threads: &Threads) -> Result<Self, CopyError> {
+    pub async fn wait_for(self, bytes: u64, threads: &Threads) -> Result<Self, ReceiveError> {
         self.wait_until(bytes, Instant::now() + SPACE_TIMEOUT, threads).await
     }
 
@@ -90,7 +90,7 @@ impl Claim {
         bytes: u64,
         deadline: Instant,
         threads: &Threads,
-    ) -> Result<Self, CopyError> {
+    ) -> Result<Self, ReceiveError> {
         loop {
             let may_wait = Instant::now() < deadline;
             let resize = move || {
@@ -99,10 +99,10 @@ impl Claim {
             };
             let fit;
             (self, fit) = threads.run(resize).await?;
-            match fit.map_err(CopyError::DiskUnknown)? {
+            match fit.map_err(ReceiveError::DiskUnknown)? {
                 Fit::Now => return Ok(self),
                 Fit::Later => tokio::time::sleep(SPACE_POLL).await,
-                Fit::No => return Err(CopyError::DiskFull),
+                Fit::No => return Err(ReceiveError::DiskFull),
             }
         }
     }
@@ -126,12 +126,12 @@ impl Claim {
                 compactions.min(disk.reserve()) + margin + others + bytes
             }
         };
-        if disk.has_room_for(needed)? {
+        if disk.has_space_for(needed)? {
             return Ok(Fit::Now);
         }
         total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
         // The claim may fit once the other transfers have freed the old data of their partitions.
-        let can_improve = is_reclaiming || (may_wait && others > 0 && disk.has_room_for(0)?);
+        let can_improve = is_reclaiming || (may_wait && others > 0 && disk.has_space_for(0)?);
         if can_improve {
             return Ok(Fit::Later);
         }

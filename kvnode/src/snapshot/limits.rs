@@ -3,59 +3,59 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use kvcore::Event;
-use kvcore::cluster::CopyLimits;
+use kvcore::cluster::TransferLimits;
 use tokio::sync::{Notify, watch};
 
 use crate::core_handle::CoreHandle;
 
 /// Sets the limits of a node's snapshot transfers. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct CopyControl {
-    limits: Arc<watch::Sender<CopyLimits>>,
+pub struct TransferControl {
+    limits: Arc<watch::Sender<TransferLimits>>,
     core: CoreHandle,
 }
 
-impl CopyControl {
+impl TransferControl {
     /// Starts with the default limits.
     #[must_use]
     pub fn new(core: CoreHandle) -> Self {
-        Self { limits: Arc::new(watch::Sender::new(CopyLimits::default())), core }
+        Self { limits: Arc::new(watch::Sender::new(TransferLimits::default())), core }
     }
 
     /// Applies new limits immediately, including to running transfers. If a limit was raised, transfers that are backing off after a failure are retried immediately.
-    pub fn set(&self, limits: CopyLimits) {
-        let mut more = false;
+    pub fn set(&self, limits: TransferLimits) {
+        let mut is_raised = false;
         self.limits.send_if_modified(|current| {
-            more = limits.bytes_per_second > current.bytes_per_second
+            is_raised = limits.bytes_per_second > current.bytes_per_second
                 || limits.moves_per_node > current.moves_per_node;
             std::mem::replace(current, limits) != limits
         });
-        if more {
-            self.core.hint(Event::RetryCopies);
+        if is_raised {
+            self.core.try_deliver(Event::RetryTransfers);
         }
     }
 
     #[must_use]
-    pub fn get(&self) -> CopyLimits {
+    pub fn get(&self) -> TransferLimits {
         *self.limits.borrow()
     }
 
-    pub(crate) fn watch(&self) -> watch::Receiver<CopyLimits> {
+    pub(crate) fn watch(&self) -> watch::Receiver<TransferLimits> {
         self.limits.subscribe()
     }
 }
 
 /// Returns the limits for transfers that restore a voter. A pause or a rate of 0 does not affect them: until the voter has caught up, the next failure may make its partition unavailable.
 #[must_use]
-pub(crate) fn of_voters() -> watch::Receiver<CopyLimits> {
+pub(crate) fn voter_limits() -> watch::Receiver<TransferLimits> {
     // These limits never change, so the sender is dropped.
-    watch::Sender::new(CopyLimits::PACED).subscribe()
+    watch::Sender::new(TransferLimits::PACED).subscribe()
 }
 
 /// A semaphore for concurrent transfers, whose size follows the limits.
 #[derive(Clone, Debug)]
 pub(super) struct Slots {
-    limits: watch::Receiver<CopyLimits>,
+    limits: watch::Receiver<TransferLimits>,
     used: Arc<Used>,
 }
 
@@ -70,7 +70,7 @@ struct Used {
 pub(super) struct Slot(Arc<Used>);
 
 impl Slots {
-    pub fn new(limits: watch::Receiver<CopyLimits>) -> Self {
+    pub fn new(limits: watch::Receiver<TransferLimits>) -> Self {
         Self { limits, used: Arc::default() }
     }
 

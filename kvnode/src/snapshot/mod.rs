@@ -13,7 +13,7 @@ mod throttle;
 #[cfg(test)]
 mod tests;
 
-pub use limits::CopyControl;
+pub use limits::TransferControl;
 pub(crate) use receive::{ReceiverParts, SnapshotReceiver};
 pub(crate) use serve::{ChunkFault, SnapshotSource};
 

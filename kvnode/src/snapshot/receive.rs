@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
-use kvcore::cluster::{CopyLimits, Health};
-use kvcore::message::CopyFailure;
+use kvcore::cluster::{Health, TransferLimits};
+use kvcore::message::TransferFailure;
 use kvcore::snapshot::SnapshotManifest;
 use kvcore::{Event, Generation, GroupId, Rejection, SnapshotId};
 use metrics::{counter, gauge};
@@ -28,13 +28,13 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
 use super::disk::{DiskClaims, disk_bytes_left};
-use super::limits::{Slots, of_voters};
+use super::limits::{Slots, voter_limits};
 use super::memory::ChunkMemory;
 use super::stalled::StalledSources;
 use super::throttle::{Direction, Throttle};
 use crate::core_handle::CoreHandle;
 use crate::observability::log_once::LogOnce;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::threads::{Stopping, Threads};
 use crate::transport::{CallError, NotSent, Peers};
 use crate::view::{View, ViewHandle};
@@ -49,11 +49,11 @@ const CHUNK_BYTES_MAX: usize = 32 << 20;
 /// An attempt ends if a chunk takes longer. Time in which this node or the source waits for its budget does not count.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// A source that is unreachable for this long is considered down, not restarting. Another source takes over.
-const AWAY_TIMEOUT: Duration = Duration::from_secs(1);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between attempts to fetch a chunk.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The most retries for a chunk that arrives corrupt.
-const DAMAGE_RETRIES_MAX: u32 = 3;
+const CORRUPT_RETRIES_MAX: u32 = 3;
 
 /// The dependencies of a `SnapshotReceiver`.
 #[derive(Clone, Debug)]
@@ -70,13 +70,13 @@ pub(crate) struct ReceiverParts {
 /// Starts incoming transfers for the core. Owned by a shard's thread.
 #[derive(Debug)]
 pub(crate) struct SnapshotReceiver {
-    copier: Copier,
+    fetcher: Fetcher,
     runtime: Handle,
     running: HashMap<GroupId, (Generation, AbortHandle)>,
 }
 
 #[derive(Clone, Debug)]
-struct Copier {
+struct Fetcher {
     parts: ReceiverParts,
     /// The budget for the moves of plans.
     moves: Budget,
@@ -97,7 +97,7 @@ struct Budget {
 }
 
 impl Budget {
-    fn new(limits: watch::Receiver<CopyLimits>, core: &CoreHandle) -> Self {
+    fn new(limits: watch::Receiver<TransferLimits>, core: &CoreHandle) -> Self {
         let throttle = Arc::new(Throttle::new(Direction::In, limits.clone()));
         let memory = ChunkMemory::share_of(core.memory());
         Self { slots: Slots::new(limits), memory, throttle, stalled: StalledSources::default() }
@@ -106,7 +106,7 @@ impl Budget {
 
 /// One incoming transfer.
 #[derive(Clone, Debug)]
-struct Copy {
+struct Transfer {
     group: GroupId,
     source: NodeId,
     id: SnapshotId,
@@ -130,9 +130,9 @@ struct Forecast {
 
 /// The reason why a transfer attempt failed.
 #[derive(Debug, Error)]
-pub(super) enum CopyError {
+pub(super) enum ReceiveError {
     #[error("the snapshot is no longer available on the source node")]
-    Gone,
+    NoSnapshot,
     #[error("no chunk received for {} s; last attempt: {last}", CHUNK_TIMEOUT.as_secs())]
     Stalled { last: String },
     #[error("the source node is down")]
@@ -149,19 +149,19 @@ pub(super) enum CopyError {
     NotAPartition,
 }
 
-impl CopyError {
-    fn into_failure(self) -> CopyFailure {
+impl ReceiveError {
+    fn into_failure(self) -> TransferFailure {
         match self {
-            Self::Gone => CopyFailure::SourceGone,
+            Self::NoSnapshot => TransferFailure::SnapshotMissing,
             // A node that is stopping deals with its transfers after the restart.
-            Self::Stalled { .. } | Self::SourceDown | Self::Stopping(_) => CopyFailure::Stalled,
-            Self::DiskFull => CopyFailure::DiskFull,
+            Self::Stalled { .. } | Self::SourceDown | Self::Stopping(_) => TransferFailure::Stalled,
+            Self::DiskFull => TransferFailure::DiskFull,
             Self::Install(InstallError::Chunk { number, .. }) => {
-                CopyFailure::Damaged { chunk: number }
+                TransferFailure::CorruptChunk { chunk: number }
             }
-            Self::Install(ref error) if is_out_of_space(error) => CopyFailure::DiskFull,
+            Self::Install(ref error) if is_out_of_space(error) => TransferFailure::DiskFull,
             Self::Install(_) | Self::DiskUnknown(_) | Self::NotAPartition => {
-                CopyFailure::storage(chain(&self))
+                TransferFailure::storage(chain(&self))
             }
         }
     }
@@ -182,20 +182,24 @@ fn is_out_of_space(error: &InstallError) -> bool {
 
 impl SnapshotReceiver {
     /// Creates a receiver. Must be called within the tokio runtime on which the transfers run.
-    pub fn new(parts: ReceiverParts, limits: watch::Receiver<CopyLimits>) -> Self {
-        let copier = Copier {
+    pub fn new(parts: ReceiverParts, limits: watch::Receiver<TransferLimits>) -> Self {
+        let fetcher = Fetcher {
             moves: Budget::new(limits, &parts.core),
-            voters: Budget::new(of_voters(), &parts.core),
+            voters: Budget::new(voter_limits(), &parts.core),
             claims: DiskClaims::new(parts.database.clone(), Arc::clone(&parts.disk)),
             failures: LogOnce::default(),
             parts,
         };
-        Self { copier, runtime: Handle::current(), running: HashMap::new() }
+        Self { fetcher, runtime: Handle::current(), running: HashMap::new() }
     }
 
     /// Creates a receiver for another shard, which shares the same budgets.
-    pub fn another(&self) -> Self {
-        Self { copier: self.copier.clone(), runtime: self.runtime.clone(), running: HashMap::new() }
+    pub fn for_another_shard(&self) -> Self {
+        Self {
+            fetcher: self.fetcher.clone(),
+            runtime: self.runtime.clone(),
+            running: HashMap::new(),
+        }
     }
 
     /// Starts a transfer, and aborts any earlier transfer of the same group.
@@ -203,14 +207,14 @@ impl SnapshotReceiver {
         if let Some((_, earlier)) = self.running.remove(&group) {
             earlier.abort();
         }
-        let copier = self.copier.clone();
+        let fetcher = self.fetcher.clone();
         let task = self.runtime.spawn(async move {
             let source = manifest.source;
-            let taken = Box::pin(copier.take(group, manifest, generation)).await;
-            copier.tell(group, source, taken.as_ref().err());
-            let outcome = taken.map_err(CopyError::into_failure);
+            let result = Box::pin(fetcher.run(group, manifest, generation)).await;
+            fetcher.log_result(group, source, result.as_ref().err());
+            let outcome = result.map_err(ReceiveError::into_failure);
             let event = Event::SnapshotReceived { group, generation, outcome };
-            copier.parts.core.deliver(event).await;
+            fetcher.parts.core.deliver(event).await;
         });
         self.running.retain(|_, (_, task)| !task.is_finished());
         self.running.insert(group, (generation, task.abort_handle()));
@@ -218,7 +222,7 @@ impl SnapshotReceiver {
 
     /// Aborts the transfer into a generation that is not needed any more.
     pub fn cancel(&mut self, group: GroupId, generation: Generation) {
-        if self.running.get(&group).is_some_and(|(of, _)| *of == generation)
+        if self.running.get(&group).is_some_and(|(current, _)| *current == generation)
             && let Some((_, task)) = self.running.remove(&group)
         {
             task.abort();
@@ -250,15 +254,15 @@ impl Drop for Running {
     }
 }
 
-impl Copier {
-    async fn take(
+impl Fetcher {
+    async fn run(
         &self,
         group: GroupId,
         manifest: SnapshotManifest,
         generation: Generation,
-    ) -> Result<(), CopyError> {
-        let partition: PartitionId = group.partition().ok_or(CopyError::NotAPartition)?;
-        let restores = self.parts.views.restores(self.parts.node, group);
+    ) -> Result<(), ReceiveError> {
+        let partition: PartitionId = group.partition().ok_or(ReceiveError::NotAPartition)?;
+        let restores = self.parts.views.restores_redundancy(self.parts.node, group);
         let budget = if restores { &self.voters } else { &self.moves };
         let (_slot, probe) = budget.stalled.admit(manifest.source, &budget.slots).await;
         let _running = Running::new();
@@ -268,7 +272,7 @@ impl Copier {
             true => (u32::MAX, full_chunk.min(bytes / WINDOW as u64)),
             false => (manifest.chunks, bytes.div_ceil(u64::from(manifest.chunks.max(1)))),
         };
-        let copy = Copy {
+        let transfer = Transfer {
             group,
             source: manifest.source,
             id: manifest.id,
@@ -283,9 +287,9 @@ impl Copier {
         let begin = move || SnapshotInstaller::begin(&database, manifest, partition, generation);
         let mut installer = self.parts.threads.run(begin).await??;
         let first = installer.resume_point();
-        let (partition, from) = (group.label(), self.parts.peers.name_of(copy.source));
+        let (partition, from) = (group.label(), self.parts.peers.name_of(transfer.source));
         tracing::debug!(%partition, %from, bytes, first, "copying");
-        self.tell_taken(&copy, &installer);
+        self.report_progress(&transfer, &installer);
         let mut forecast =
             Forecast { chunk_bytes: chunk_bytes as usize, is_uncertain: bytes > full_chunk };
         while !installer.is_complete() && installer.resume_point() < chunks {
@@ -294,7 +298,7 @@ impl Copier {
                 let left = disk_bytes_left(bytes, installer.bytes(), installer.bytes_on_disk());
                 claim = claim.wait_for(left, &self.parts.threads).await?;
             }
-            installer = Box::pin(self.round(&copy, installer, &mut forecast)).await?;
+            installer = Box::pin(self.round(&transfer, installer, &mut forecast)).await?;
             if installer.resume_point() == next {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
@@ -310,32 +314,32 @@ impl Copier {
     /// busy.
     async fn round(
         &self,
-        copy: &Copy,
+        transfer: &Transfer,
         mut installer: SnapshotInstaller,
         forecast: &mut Forecast,
-    ) -> Result<SnapshotInstaller, CopyError> {
-        let Budget { memory, stalled, .. } = &copy.budget;
+    ) -> Result<SnapshotInstaller, ReceiveError> {
+        let Budget { memory, stalled, .. } = &transfer.budget;
         let expected = forecast.chunk_bytes.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
         let window = (memory.limit() / expected).clamp(1, WINDOW);
-        let is_probing = copy.is_probe && stalled.contains(copy.source);
+        let is_probing = transfer.is_probe && stalled.contains(transfer.source);
         let mut reserved = match is_probing {
             // Transfers from other sources must not wait for this one.
             true => memory.charge(expected),
             false => memory.reserve(window * expected).await,
         };
-        if !is_probing && stalled.contains(copy.source) {
+        if !is_probing && stalled.contains(transfer.source) {
             let last = "another transfer from this node timed out".to_owned();
-            return Err(CopyError::Stalled { last });
+            return Err(ReceiveError::Stalled { last });
         }
         let first = installer.resume_point();
-        let end = if is_probing || forecast.is_uncertain { first + 1 } else { copy.chunks };
+        let end = if is_probing || forecast.is_uncertain { first + 1 } else { transfer.chunks };
         let (until, mut next, mut largest) = (Instant::now() + ROUND, first, 0_usize);
         let mut fetches = FuturesOrdered::new();
         forecast.is_uncertain = false;
         while !installer.is_complete() {
             let may_continue = next == first || (Instant::now() < until && largest <= 2 * expected);
             while may_continue && next < end && fetches.len() < window {
-                fetches.push_back(self.fetch(copy, next));
+                fetches.push_back(self.fetch(transfer, next));
                 next += 1;
             }
             let Some(fetched) = fetches.next().await else { break };
@@ -346,8 +350,8 @@ impl Copier {
             let (number, received) = (installer.resume_point(), chunk.len());
             largest = largest.max(received);
             reserved.cover(received);
-            installer = self.add(copy, installer, number, chunk).await?;
-            self.tell_taken(copy, &installer);
+            installer = self.add(transfer, installer, number, chunk).await?;
+            self.report_progress(transfer, &installer);
             self.parts.core.pacer().pace_transfer(received as u64).await;
         }
         if largest > 0 {
@@ -357,7 +361,7 @@ impl Copier {
     }
 
     /// Logs a failed transfer. Repeats of the same failure from the same source are logged at debug level.
-    fn tell(&self, group: GroupId, source: NodeId, error: Option<&CopyError>) {
+    fn log_result(&self, group: GroupId, source: NodeId, error: Option<&ReceiveError>) {
         let Some(error) = error else {
             self.failures.succeeded(&source);
             return;
@@ -371,19 +375,23 @@ impl Copier {
         }
     }
 
-    fn tell_taken(&self, copy: &Copy, installer: &SnapshotInstaller) {
-        let (generation, bytes) = (copy.generation, installer.bytes());
-        self.parts.core.hint(Event::SnapshotTaken { group: copy.group, generation, bytes });
+    fn report_progress(&self, transfer: &Transfer, installer: &SnapshotInstaller) {
+        let (generation, bytes) = (transfer.generation, installer.bytes());
+        self.parts.core.try_deliver(Event::SnapshotChunkReceived {
+            group: transfer.group,
+            generation,
+            bytes,
+        });
     }
 
     /// Adds a chunk, and fetches it again if it is corrupt.
     async fn add(
         &self,
-        copy: &Copy,
+        transfer: &Transfer,
         mut installer: SnapshotInstaller,
         number: u32,
         mut chunk: Bytes,
-    ) -> Result<SnapshotInstaller, CopyError> {
+    ) -> Result<SnapshotInstaller, ReceiveError> {
         let mut attempts = 0;
         loop {
             let disk = Arc::clone(&self.parts.disk);
@@ -392,24 +400,24 @@ impl Copier {
                 .parts
                 .threads
                 .run(move || {
-                    let added = refuse_full_disk(&disk).and_then(|()| {
-                        installer.add_chunk(number, &chunk).map_err(CopyError::from)
+                    let added = reject_full_disk(&disk).and_then(|()| {
+                        installer.add_chunk(number, &chunk).map_err(ReceiveError::from)
                     });
                     (installer, added)
                 })
                 .await?;
             match added {
                 Ok(()) => return Ok(installer),
-                Err(CopyError::Install(InstallError::Chunk { source, .. }))
-                    if attempts < DAMAGE_RETRIES_MAX =>
+                Err(ReceiveError::Install(InstallError::Chunk { source, .. }))
+                    if attempts < CORRUPT_RETRIES_MAX =>
                 {
                     let (partition, from) =
-                        (copy.group.label(), self.parts.peers.name_of(copy.source));
+                        (transfer.group.label(), self.parts.peers.name_of(transfer.source));
                     tracing::warn!(%partition, %from, chunk = number, "corrupt chunk: {source}");
                     counter!("ringkv_copy_damaged_chunks_total").increment(1);
                     attempts += 1;
                     chunk = loop {
-                        match self.fetch(copy, number).await? {
+                        match self.fetch(transfer, number).await? {
                             Some(chunk) => break chunk,
                             None => tokio::time::sleep(RETRY_PAUSE).await,
                         }
@@ -421,26 +429,29 @@ impl Copier {
     }
 
     /// Fetches one chunk, and retries across reconnections. Returns `None` if the source has no budget for it now.
-    async fn fetch(&self, copy: &Copy, number: u32) -> Result<Option<Bytes>, CopyError> {
-        let Copy { group, source, id, chunk_bytes, .. } = *copy;
-        let Budget { throttle, stalled, .. } = &copy.budget;
-        let mut silent = Duration::ZERO;
-        let mut away = Duration::ZERO;
+    async fn fetch(&self, transfer: &Transfer, number: u32) -> Result<Option<Bytes>, ReceiveError> {
+        let Transfer { group, source, id, chunk_bytes, .. } = *transfer;
+        let Budget { throttle, stalled, .. } = &transfer.budget;
+        let mut stalled_for = Duration::ZERO;
+        let mut unreachable_for = Duration::ZERO;
         loop {
             throttle.acquire(chunk_bytes).await;
             let request = PeerRequest::SnapshotChunk { group, id, number };
-            let asked = Instant::now();
-            let call =
-                self.parts.peers.call_in_bulk(source, request, asked + (CHUNK_TIMEOUT - silent));
+            let sent_at = Instant::now();
+            let call = self.parts.peers.call_in_bulk(
+                source,
+                request,
+                sent_at + (CHUNK_TIMEOUT - stalled_for),
+            );
             let is_down =
                 |view: &View| view.node(source).is_none_or(|it| it.health == Health::Down);
-            let answer = tokio::select! {
-                answer = call => answer,
-                _ = self.parts.views.wait_until(is_down) => return Err(CopyError::SourceDown),
+            let response = tokio::select! {
+                response = call => response,
+                _ = self.parts.views.wait_until(is_down) => return Err(ReceiveError::SourceDown),
             };
-            let is_away = matches!(answer, Err(CallError::NotSent(NotSent::Unreachable)));
-            let last = match answer {
-                Ok(PeerAnswer::Chunk(bytes)) => {
+            let is_unreachable = matches!(response, Err(CallError::NotSent(NotSent::Unreachable)));
+            let last = match response {
+                Ok(PeerResponse::Chunk(bytes)) => {
                     let received = bytes.len() as u64;
                     throttle.charge(received.saturating_sub(chunk_bytes));
                     throttle.refund(chunk_bytes.saturating_sub(received));
@@ -448,34 +459,37 @@ impl Copier {
                     stalled.remove(source);
                     return Ok(Some(bytes));
                 }
-                Ok(PeerAnswer::Refused(Rejection::NoSnapshot)) => return Err(CopyError::Gone),
-                Ok(PeerAnswer::Refused(Rejection::CopyBudget)) => {
+                Ok(PeerResponse::Rejected(Rejection::NoSnapshot)) => {
+                    return Err(ReceiveError::NoSnapshot);
+                }
+                Ok(PeerResponse::Rejected(Rejection::TransferLimit)) => {
                     throttle.refund(chunk_bytes);
                     return Ok(None);
                 }
-                Ok(PeerAnswer::Refused(refusal)) => refusal.to_string(),
+                Ok(PeerResponse::Rejected(rejection)) => rejection.to_string(),
                 Ok(_) => "the response belongs to another request".to_owned(),
                 Err(error) => error.to_string(),
             };
             throttle.refund(chunk_bytes);
             tokio::time::sleep(RETRY_PAUSE).await;
-            silent += asked.elapsed();
-            away = if is_away { away + asked.elapsed() } else { Duration::ZERO };
-            if away >= AWAY_TIMEOUT {
-                return Err(CopyError::SourceDown);
+            stalled_for += sent_at.elapsed();
+            unreachable_for =
+                if is_unreachable { unreachable_for + sent_at.elapsed() } else { Duration::ZERO };
+            if unreachable_for >= UNREACHABLE_TIMEOUT {
+                return Err(ReceiveError::SourceDown);
             }
-            if silent >= CHUNK_TIMEOUT {
+            if stalled_for >= CHUNK_TIMEOUT {
                 stalled.insert(source);
-                return Err(CopyError::Stalled { last });
+                return Err(ReceiveError::Stalled { last });
             }
         }
     }
 }
 
 /// Fails if the disk has reached its reserve.
-fn refuse_full_disk(disk: &DiskGuard) -> Result<(), CopyError> {
-    match disk.has_room_for(0).map_err(CopyError::DiskUnknown)? {
+fn reject_full_disk(disk: &DiskGuard) -> Result<(), ReceiveError> {
+    match disk.has_space_for(0).map_err(ReceiveError::DiskUnknown)? {
         true => Ok(()),
-        false => Err(CopyError::DiskFull),
+        false => Err(ReceiveError::DiskFull),
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvcore::cluster::CopyLimits;
+use kvcore::cluster::TransferLimits;
 use kvcore::{Event, GroupId, Rejection, SnapshotId};
 use metrics::{counter, gauge};
 use placement::NodeId;
@@ -14,23 +14,23 @@ use storage::chain;
 use storage::snapshot::{ChunkError, Snapshots};
 use tokio::sync::watch;
 
-use super::limits::of_voters;
+use super::limits::voter_limits;
 use super::memory::ChunkMemory;
 use super::throttle::{Direction, Throttle};
 use crate::core_handle::CoreHandle;
-use crate::rpc::messages::PeerAnswer;
+use crate::rpc::messages::PeerResponse;
 use crate::runtime::threads::Threads;
-use crate::transport::Answerer;
+use crate::transport::Responder;
 use crate::view::ViewHandle;
 
 /// The most concurrent chunk reads for all receivers, if the memory allows.
 const SERVED_MAX: usize = 4;
 /// The size of a chunk without a large value.
-const USUAL_CHUNK_BYTES: usize = 1 << 20;
+const TYPICAL_CHUNK_BYTES: usize = 1 << 20;
 /// A receiver that has requested nothing for this long stops counting toward the concurrency limit. It also stops counting once it has fetched the last chunk.
-const TAKER_IDLE_MAX: Duration = Duration::from_secs(5);
+const RECEIVER_IDLE_MAX: Duration = Duration::from_secs(5);
 /// How long a request waits for the budget before it is rejected as throttled. Shorter than the receiver's chunk timeout.
-const BUDGET_PATIENCE: Duration = Duration::from_secs(2);
+const BUDGET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fault injection for tests: flips a bit in each of the first N chunks that are served.
 #[derive(Clone, Debug, Default)]
@@ -46,17 +46,17 @@ impl ChunkFault {
         if self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left).is_err() {
             return bytes;
         }
-        let mut damaged = bytes.to_vec();
-        let middle = damaged.len() / 2;
-        if let Some(byte) = damaged.get_mut(middle) {
+        let mut corrupt = bytes.to_vec();
+        let middle = corrupt.len() / 2;
+        if let Some(byte) = corrupt.get_mut(middle) {
             *byte ^= 1;
         }
-        damaged.into()
+        corrupt.into()
     }
 }
 
 /// The time of the last chunk request of each outgoing transfer.
-type Takers = HashMap<(NodeId, GroupId), Instant>;
+type Receivers = HashMap<(NodeId, GroupId), Instant>;
 
 /// Serves chunks of this node's snapshots. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -79,8 +79,8 @@ pub(crate) struct SnapshotSource {
 #[derive(Clone, Debug)]
 struct Budget {
     throttle: Arc<Throttle>,
-    limits: watch::Receiver<CopyLimits>,
-    takers: Arc<Mutex<Takers>>,
+    limits: watch::Receiver<TransferLimits>,
+    receivers: Arc<Mutex<Receivers>>,
 }
 
 impl SnapshotSource {
@@ -89,7 +89,7 @@ impl SnapshotSource {
         core: CoreHandle,
         threads: Threads,
         views: ViewHandle,
-        limits: watch::Receiver<CopyLimits>,
+        limits: watch::Receiver<TransferLimits>,
         fault: ChunkFault,
     ) -> Self {
         Self {
@@ -100,7 +100,7 @@ impl SnapshotSource {
             threads,
             views,
             moves: Budget::new(limits),
-            voters: Budget::new(of_voters()),
+            voters: Budget::new(voter_limits()),
             fault,
         }
     }
@@ -112,28 +112,29 @@ impl SnapshotSource {
         group: GroupId,
         id: SnapshotId,
         number: u32,
-        answerer: Answerer,
+        responder: Responder,
     ) {
-        let budget = if self.views.restores(to, group) { &self.voters } else { &self.moves };
+        let budget =
+            if self.views.restores_redundancy(to, group) { &self.voters } else { &self.moves };
         if !budget.admit(to, group) {
-            answerer.refuse(Rejection::CopyBudget);
+            responder.reject(Rejection::TransferLimit);
             return;
         }
-        let room = async {
+        let reservation = async {
             // Throttle first: a request that waits for its rate limit must not hold memory that other reads need.
             budget.throttle.acquire(0).await;
-            let least = USUAL_CHUNK_BYTES.max(self.memory.limit() / SERVED_MAX);
+            let least = TYPICAL_CHUNK_BYTES.max(self.memory.limit() / SERVED_MAX);
             self.memory.reserve(least.max(self.chunk_bytes.load(Ordering::Relaxed))).await
         };
-        let Ok(mut reserved) = tokio::time::timeout(BUDGET_PATIENCE, room).await else {
-            answerer.refuse(Rejection::CopyBudget);
+        let Ok(mut reserved) = tokio::time::timeout(BUDGET_TIMEOUT, reservation).await else {
+            responder.reject(Rejection::TransferLimit);
             return;
         };
         let snapshots = self.snapshots.clone();
         let read = self.threads.run(move || snapshots.chunk(id, number)).await;
         if !matches!(&read, Ok(Ok(chunk)) if !chunk.last) {
-            budget.with_takers(|takers| takers.remove(&(to, group)));
-            self.tidy();
+            budget.with_receivers(|receivers| receivers.remove(&(to, group)));
+            self.expire_idle();
         }
         match read {
             Ok(Ok(chunk)) => {
@@ -143,56 +144,56 @@ impl SnapshotSource {
                 let sent = chunk.bytes.len() as u64;
                 budget.throttle.charge(sent);
                 counter!("ringkv_snapshot_sent_bytes_total").increment(sent);
-                answerer.answer(PeerAnswer::Chunk(self.fault.apply(chunk.bytes)));
-                self.core.hint(Event::SnapshotProgress { group, to });
+                responder.respond(PeerResponse::Chunk(self.fault.apply(chunk.bytes)));
+                self.core.try_deliver(Event::SnapshotChunkSent { group, to });
                 // The memory is still reserved, so the next read waits.
                 self.core.pacer().pace_transfer(sent).await;
             }
             Ok(Err(error @ (ChunkError::NoSnapshot(_) | ChunkError::NoChunk { .. }))) => {
                 let partition = group.label();
                 tracing::debug!(%partition, %error, "a chunk of a copy is not served");
-                answerer.refuse(Rejection::NoSnapshot);
+                responder.reject(Rejection::NoSnapshot);
             }
             Ok(Err(ChunkError::Storage(error))) => {
                 let partition = group.label();
                 tracing::warn!(%partition, chunk = number, "cannot read a snapshot to send it: {error}");
-                answerer.refuse(Rejection::NoSnapshot);
+                responder.reject(Rejection::NoSnapshot);
                 self.snapshots.discard(id);
                 self.core.deliver(Event::DataUnreadable { group, reason: chain(&error) }).await;
             }
-            Err(_stopping) => answerer.refuse(Rejection::ShuttingDown),
+            Err(_stopping) => responder.reject(Rejection::ShuttingDown),
         }
     }
 
     /// Forgets idle receivers, and updates the gauge of running transfers. Otherwise only a request would do that.
-    pub fn tidy(&self) {
-        let count = |budget: &Budget| budget.with_takers(|takers| takers.len());
+    pub fn expire_idle(&self) {
+        let count = |budget: &Budget| budget.with_receivers(|receivers| receivers.len());
         let running = count(&self.moves) + count(&self.voters);
         gauge!("ringkv_copies_running", "direction" => "out").set(running as f64);
     }
 }
 
 impl Budget {
-    fn new(limits: watch::Receiver<CopyLimits>) -> Self {
+    fn new(limits: watch::Receiver<TransferLimits>) -> Self {
         let throttle = Arc::new(Throttle::new(Direction::Out, limits.clone()));
-        Self { throttle, limits, takers: Arc::default() }
+        Self { throttle, limits, receivers: Arc::default() }
     }
 
     /// Removes the idle receivers, and runs `work` on the rest.
-    fn with_takers<T>(&self, work: impl FnOnce(&mut Takers) -> T) -> T {
+    fn with_receivers<T>(&self, work: impl FnOnce(&mut Receivers) -> T) -> T {
         let now = Instant::now();
-        let mut takers = self.takers.lock().unwrap_or_else(PoisonError::into_inner);
-        takers.retain(|_, last| now.duration_since(*last) < TAKER_IDLE_MAX);
-        work(&mut takers)
+        let mut receivers = self.receivers.lock().unwrap_or_else(PoisonError::into_inner);
+        receivers.retain(|_, last| now.duration_since(*last) < RECEIVER_IDLE_MAX);
+        work(&mut receivers)
     }
 
     /// Admits a transfer if it is already being served, or if the concurrency limit allows another.
     fn admit(&self, to: NodeId, group: GroupId) -> bool {
         let allowed = self.limits.borrow().moves_per_node as usize;
-        self.with_takers(|takers| {
-            let admitted = takers.contains_key(&(to, group)) || takers.len() < allowed;
+        self.with_receivers(|receivers| {
+            let admitted = receivers.contains_key(&(to, group)) || receivers.len() < allowed;
             if admitted {
-                takers.insert((to, group), Instant::now());
+                receivers.insert((to, group), Instant::now());
             }
             admitted
         })

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use kvcore::cluster::CopyLimits;
+use kvcore::cluster::TransferLimits;
 use placement::NodeId;
 use storage::{Database, DiskGuard, StorageSettings};
 use tokio::sync::watch;
@@ -23,7 +23,7 @@ const STEP: Duration = Duration::from_millis(1);
 fn moved(mut bucket: Bucket, start: Instant, steps: u32, rate: impl Fn(u32) -> u64) -> u64 {
     let mut moved = 0;
     for step in 0..steps {
-        while bucket.ask(start + STEP * step, rate(step), CHUNK) == Verdict::Go {
+        while bucket.try_acquire(start + STEP * step, rate(step), CHUNK) == Verdict::Proceed {
             moved += CHUNK;
         }
     }
@@ -58,23 +58,23 @@ fn nothing_moves_while_paused_and_no_burst_follows() {
     let without = moved(Bucket::new(start, rate), start, 4000, |_| rate);
     assert!(with_a_pause.abs_diff(without) <= CHUNK, "{with_a_pause} and {without}");
     let mut bucket = Bucket::new(start, 0);
-    assert_eq!(bucket.ask(start + Duration::from_secs(3600), 0, CHUNK), Verdict::Paused);
+    assert_eq!(bucket.try_acquire(start + Duration::from_secs(3600), 0, CHUNK), Verdict::Paused);
 }
 
 #[test]
-fn what_was_charged_beyond_is_paid_back_and_what_was_refunded_is_not() {
+fn charges_add_debt_and_refunds_remove_it() {
     let start = Instant::now();
     let mut bucket = Bucket::new(start, CHUNK);
-    assert_eq!(bucket.ask(start, CHUNK, CHUNK), Verdict::Go);
+    assert_eq!(bucket.try_acquire(start, CHUNK, CHUNK), Verdict::Proceed);
     bucket.charge(CHUNK);
-    assert_eq!(bucket.ask(start, CHUNK, 0), Verdict::Wait(Duration::from_secs(2)));
+    assert_eq!(bucket.try_acquire(start, CHUNK, 0), Verdict::Wait(Duration::from_secs(2)));
     bucket.refund(CHUNK);
-    assert_eq!(bucket.ask(start, CHUNK, 0), Verdict::Wait(Duration::from_secs(1)));
-    assert_eq!(bucket.ask(start, 2 * CHUNK, 0), Verdict::Wait(Duration::from_millis(500)));
+    assert_eq!(bucket.try_acquire(start, CHUNK, 0), Verdict::Wait(Duration::from_secs(1)));
+    assert_eq!(bucket.try_acquire(start, 2 * CHUNK, 0), Verdict::Wait(Duration::from_millis(500)));
 }
 
-fn limits(bytes_per_second: u64, moves_per_node: u32) -> CopyLimits {
-    CopyLimits { bytes_per_second, moves_per_node }
+fn limits(bytes_per_second: u64, moves_per_node: u32) -> TransferLimits {
+    TransferLimits { bytes_per_second, moves_per_node }
 }
 
 /// Yields until the other tasks on this thread are blocked.
@@ -85,7 +85,7 @@ async fn settle() {
 }
 
 #[tokio::test]
-async fn whoever_waits_while_paused_goes_on_at_once_when_resumed() {
+async fn a_paused_waiter_continues_immediately_when_resumed() {
     let (sender, receiver) = watch::channel(limits(0, 1));
     let throttle = Arc::new(Throttle::new(Direction::In, receiver));
     let waiting = tokio::spawn({
@@ -111,7 +111,7 @@ async fn whoever_waits_while_paused_goes_on_at_once_when_resumed() {
 }
 
 #[tokio::test]
-async fn as_many_copies_run_at_a_time_as_the_limits_say_now() {
+async fn concurrent_transfers_follow_the_current_limit() {
     let (sender, receiver) = watch::channel(limits(1, 1));
     let slots = Slots::new(receiver);
     let first = slots.take().await;

@@ -6,7 +6,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use kvcore::cluster::CopyLimits;
+use kvcore::cluster::TransferLimits;
 use metrics::histogram;
 use tokio::sync::watch;
 
@@ -42,7 +42,7 @@ pub(super) struct Bucket {
 /// The result of a request to transfer bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    Go,
+    Proceed,
     /// Wait for this long, or until the rate changes.
     Wait(Duration),
     /// Wait until the rate is above zero.
@@ -57,7 +57,7 @@ impl Bucket {
     }
 
     /// Tries to acquire `bytes` at `rate`. The bytes are charged only if the result is [`Verdict::Proceed`].
-    pub fn ask(&mut self, now: Instant, rate: u64, bytes: u64) -> Verdict {
+    pub fn try_acquire(&mut self, now: Instant, rate: u64, bytes: u64) -> Verdict {
         let paid = now.saturating_duration_since(self.at).as_nanos() * u128::from(self.rate);
         self.debt = self.debt.saturating_sub(paid);
         self.at = now;
@@ -70,7 +70,7 @@ impl Bucket {
             return Verdict::Wait(Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)));
         }
         self.charge(bytes);
-        Verdict::Go
+        Verdict::Proceed
     }
 
     /// Charges bytes that were transferred beyond the acquired amount.
@@ -91,12 +91,12 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Throttle {
     direction: Direction,
-    limits: watch::Receiver<CopyLimits>,
+    limits: watch::Receiver<TransferLimits>,
     bucket: Mutex<Bucket>,
 }
 
 impl Throttle {
-    pub fn new(direction: Direction, limits: watch::Receiver<CopyLimits>) -> Self {
+    pub fn new(direction: Direction, limits: watch::Receiver<TransferLimits>) -> Self {
         let rate = limits.borrow().bytes_per_second;
         let bucket = Mutex::new(Bucket::new(Instant::now(), rate));
         Self { direction, limits, bucket }
@@ -108,8 +108,8 @@ impl Throttle {
         loop {
             let rate = limits.borrow_and_update().bytes_per_second;
             let began = Instant::now();
-            let wait = match self.with(|bucket| bucket.ask(began, rate, bytes)) {
-                Verdict::Go => return,
+            let wait = match self.with(|bucket| bucket.try_acquire(began, rate, bytes)) {
+                Verdict::Proceed => return,
                 Verdict::Wait(wait) => wait.min(SLEEP_MAX),
                 Verdict::Paused => SLEEP_MAX,
             };

@@ -2,19 +2,19 @@
 
 use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
 use kvapi::upkeep::TimingStatus;
-use kvcore::cluster::{Health, returned};
+use kvcore::cluster::{Health, returned_node};
 use kvcore::decisions::links::{Links, witness};
 use kvcore::report::Reports;
 use migration::{Move, Obstacle, Phase, Plan, PlanKind, Stage};
 use placement::{Change, NodeId, NodeState, Redundancy};
 
+use super::health_summary::{has_full_disk, is_displaced, is_down};
 use super::in_maintenance;
 use super::plans::{grace_ends_at, name_of, unfinished, with_names};
-use super::possible::{can_cancel, can_remove, can_roll_back, must_join_again};
+use super::preconditions::{can_cancel, can_remove, can_roll_back, must_join_again};
 use super::sizes::Shortage;
-use super::verdict::{has_full_disk, is_displaced, is_down};
 use super::words::{all_of, sorted};
-use crate::observability::alarms::{Notice, Standing};
+use crate::observability::alarms::{AlarmCondition, Notice};
 use crate::view::View;
 
 /// The next step if changes are staged and no problem with them is known.
@@ -25,7 +25,7 @@ pub const IGNORE_DISK_SPACE: &str = "--ignore-disk-space";
 
 /// Returns advice for a disk that is too small. The caller appends the command that overrides the rule.
 #[must_use]
-pub fn lacks_space(view: &View, shortage: Shortage) -> String {
+pub fn disk_space_advice(view: &View, shortage: Shortage) -> String {
     let shortage = with_names(&shortage, view);
     format!("{shortage}: give it more disk space, or override this estimate with")
 }
@@ -43,7 +43,7 @@ pub fn next_step(
     let is_lost = |partition: &placement::PartitionId| {
         let survivor = view.state.survivor(*partition).map(|(survivor, _)| survivor.member);
         let mut replicas = view.state.voters(*partition).into_iter().chain(survivor);
-        replicas.all(|replica| view.state.is_barred(replica.node))
+        replicas.all(|replica| view.state.is_evicted(replica.node))
     };
     let lost = || {
         "partitions have no replica left: `kvctl recover --restart-empty` restarts them without keys".to_owned()
@@ -53,7 +53,7 @@ pub fn next_step(
             nodes.iter().filter_map(|node| node.info.as_ref()).flat_map(|it| &it.alarms);
         Some(alarms.find(|it| it.code == Notice::DataLeftOut.code())?.detail.clone())
     };
-    let evicted = view.state.barred_members().len();
+    let evicted = view.state.evicted_members().len();
     let has_evicted_owners = evicted == view.state.ring.nodes().len();
     let is_evicting = evicted > 0 && !has_evicted_owners;
     let evict = || "wait a few seconds: evicted nodes are being removed from the ring".to_owned();
@@ -64,14 +64,14 @@ pub fn next_step(
         .or_else(|| availability.without_majority.iter().any(is_lost).then(lost))
         .or_else(|| nodes.iter().find_map(|node| join_again(view, node.id)))
         .or_else(|| fix_network(view, reports))
-        .or_else(|| slow_down(timing))
+        .or_else(|| fix_slowness(timing))
         .or_else(|| (availability.partitions_electing > 0).then(elect))
         .or_else(|| free_space(nodes))
-        .or_else(|| correct(nodes, "history-differs"))
+        .or_else(|| alarm_advice(nodes, "history-differs"))
         .or_else(|| plan.and_then(|plan| plan_step(view, plan)))
         .or_else(|| is_evicting.then(evict))
         .or_else(|| staged(view))
-        .or_else(|| correct(nodes, Standing::RegistrationRefused.code()))
+        .or_else(|| alarm_advice(nodes, AlarmCondition::RegistrationRejected.code()))
         .or_else(|| end_maintenance(view))
         .or_else(|| grow(view, nodes, &view.ring.redundancy(), reports))
         .or_else(|| has_evicted_owners.then(refill))
@@ -82,8 +82,8 @@ pub fn next_step(
 fn reconnect(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Option<String> {
     let (node, by) = nodes.iter().find_map(|node| Some((node, witness(reports, node.id)?)))?;
     let (name, by) = (&node.name, name_of(view, by));
-    let is_missed = node.info.is_none();
-    is_missed.then(|| {
+    let is_missing = node.info.is_none();
+    is_missing.then(|| {
         format!("fix the network of {name}: it is up, but only some nodes reach it, such as {by}")
     })
 }
@@ -101,7 +101,7 @@ fn fix_network(view: &View, reports: &Reports) -> Option<String> {
     Some(format!("fix the network between {}{more}", pairs.first()?))
 }
 
-fn slow_down(timing: &TimingStatus) -> Option<String> {
+fn fix_slowness(timing: &TimingStatus) -> Option<String> {
     Some(format!("{}: fix that, or run `{}`", timing.slow.first()?, timing.recommended_command()?))
 }
 
@@ -114,19 +114,19 @@ fn restart(
 ) -> Option<String> {
     let open = view.state.plans.iter().filter(|plan| !plan.is_over());
     let changes = open.flat_map(|plan| &plan.changes).chain(&view.state.draft);
-    let needed = view.state.waited_for();
-    let given_up = changes.filter_map(given_up).filter(|node| !needed.contains(node));
-    let given_up: Vec<NodeId> = given_up.collect();
-    let is_missed = |node: &&NodeStatus| {
+    let needed = view.state.awaited_nodes();
+    let evicted = changes.filter_map(evicted).filter(|node| !needed.contains(node));
+    let evicted: Vec<NodeId> = evicted.collect();
+    let is_missing = |node: &&NodeStatus| {
         is_down(node)
             && node.stage != NodeStage::Replacement
-            && !given_up.contains(&node.id)
+            && !evicted.contains(&node.id)
             && view.state.restarted_empty(node.id).is_none()
     };
     let is_up = |node: NodeId| view.node(node).is_some_and(|it| it.health == Health::Up);
-    let is_succeeded = |node: &NodeStatus| view.state.successor(node.id).is_some_and(is_up);
-    let (succeeded, down): (Vec<&NodeStatus>, Vec<_>) =
-        nodes.iter().filter(is_missed).partition(|node| is_succeeded(node));
+    let has_successor = |node: &NodeStatus| view.state.successor(node.id).is_some_and(is_up);
+    let (with_successor, down): (Vec<&NodeStatus>, Vec<_>) =
+        nodes.iter().filter(is_missing).partition(|node| has_successor(node));
     let clear = if view.state.draft.is_empty() { "" } else { "`kvctl plan clear` and " };
     let moving = view.state.plans.iter().find(|plan| plan.is_moving());
     let cancels =
@@ -139,13 +139,13 @@ fn restart(
     let remove = |name| format!("{clear}`kvctl remove {name} --now`");
     // Spares hold no data, so they can wait.
     let can_wait = down.iter().all(|node| node.state == NodeState::Spare);
-    if let Some(NodeStatus { id, name, .. }) = succeeded.first().filter(|_| can_wait) {
+    if let Some(NodeStatus { id, name, .. }) = with_successor.first().filter(|_| can_wait) {
         if is_draining(*id) {
             return Some(format!("{name} lost its data while draining: {}", remove(name)));
         }
         let mut shortages = Shortage::of_replacing(view, reports, *id).into_iter();
         if let Some(shortage) = shortages.find(|it| Some(it.node) == view.state.successor(*id)) {
-            let advice = lacks_space(view, shortage);
+            let advice = disk_space_advice(view, shortage);
             return Some(format!(
                 "{advice} {clear}`kvctl replace {name} --now {IGNORE_DISK_SPACE}`"
             ));
@@ -215,7 +215,7 @@ fn free_space(nodes: &[NodeStatus]) -> Option<String> {
     (!full.is_empty()).then(|| format!("free disk space on {}", all_of(full)))
 }
 
-fn given_up(change: &Change) -> Option<NodeId> {
+fn evicted(change: &Change) -> Option<NodeId> {
     match change {
         Change::Remove(node)
         | Change::Replace { old: node, new: _ }
@@ -245,7 +245,7 @@ pub fn plan_step(view: &View, plan: &Plan) -> Option<String> {
         Phase::Moving | Phase::Published { .. } if plan.paused => {
             Some(format!("plan {id} is paused: `kvctl migrate resume`"))
         }
-        Phase::Moving if view.state.settings.copy_rate(&plan.changes) == 0 => Some(format!(
+        Phase::Moving if view.state.settings.transfer_rate(&plan.changes) == 0 => Some(format!(
             "transfers of plan {id} are paused: `kvctl migrate throttle --bytes-per-second 1GiB`"
         )),
         Phase::Moving => Some(format!("plan {id} is in progress: `kvctl migrate watch`")),
@@ -267,7 +267,7 @@ fn is_in_grace(view: &View, plan: &Plan) -> bool {
 /// Advice during the grace period. No action is required, and the two possible actions have opposite effects.
 fn grace(view: &View, plan: &Plan) -> Option<String> {
     let until = grace_ends_at(view, plan).filter(|_| plan.is_serving()).map(kvapi::moment::utc)?;
-    let back = match plan.kind {
+    let rollback = match plan.kind {
         _ if !can_roll_back(view, plan) => String::new(),
         PlanKind::Rollback(_) => ", `kvctl migrate rollback` undoes the last rollback".to_owned(),
         PlanKind::Changes | PlanKind::Repair => {
@@ -275,18 +275,18 @@ fn grace(view: &View, plan: &Plan) -> Option<String> {
         }
     };
     Some(format!(
-        "none; old replicas are kept until {until} (`kvctl migrate end-grace` deletes them{back})"
+        "none; old replicas are kept until {until} (`kvctl migrate end-grace` deletes them{rollback})"
     ))
 }
 
 fn staged(view: &View) -> Option<String> {
-    if let Some(node) = returned(&view.state, &view.state.draft) {
+    if let Some(node) = returned_node(&view.state, &view.state.draft) {
         let name = name_of(view, node);
         return Some(format!("{name} is back, and its removal is staged: `kvctl plan clear`"));
     }
     let has_left = |node| {
         view.state.ring.topology().get(node).is_none()
-            && (view.node(node).is_none() || view.state.is_barred(node))
+            && (view.node(node).is_none() || view.state.is_evicted(node))
     };
     let mut named = view.state.draft.iter().flat_map(Change::nodes);
     if let Some(node) = named.find(|node| has_left(*node)) {
@@ -300,11 +300,11 @@ fn staged(view: &View) -> Option<String> {
 }
 
 /// Returns the first alarm with `code` as advice. Used for members started with invalid settings or with data of another history.
-fn correct(nodes: &[NodeStatus], code: &str) -> Option<String> {
+fn alarm_advice(nodes: &[NodeStatus], code: &str) -> Option<String> {
     nodes.iter().find_map(|node| {
         let alarms = &node.info.as_ref()?.alarms;
-        let refused = alarms.iter().find(|it| it.code == code)?;
-        Some(format!("{}: {}", node.name, refused.detail))
+        let alarm = alarms.iter().find(|it| it.code == code)?;
+        Some(format!("{}: {}", node.name, alarm.detail))
     })
 }
 
@@ -325,7 +325,7 @@ fn grow(
     let spares: Vec<_> = nodes.iter().filter(is_spare).collect();
     let ids: Vec<NodeId> = spares.iter().map(|node| node.id).collect();
     if let Some(shortage) = Shortage::of_joining(view, reports, &ids) {
-        let advice = lacks_space(view, shortage);
+        let advice = disk_space_advice(view, shortage);
         return Some(format!("{advice} `kvctl join --all-spares --now {IGNORE_DISK_SPACE}`"));
     }
     match spares.as_slice() {

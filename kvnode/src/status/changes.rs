@@ -28,13 +28,13 @@ use crate::transport::Peers;
 use crate::view::{View, ViewHandle};
 use disk::Disk;
 use line::Line;
-use peers::Reached;
+use peers::Reachability;
 use replicas::Replicas;
 
 /// Minimum interval between log lines about a plan's progress.
-const PROGRESS_EVERY: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for the final poll at shutdown.
-const LAST_LOOK_TIMEOUT: Duration = Duration::from_secs(1);
+const FINAL_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The sources that the task polls.
 pub(crate) struct Observer {
@@ -52,25 +52,25 @@ pub(crate) struct Observer {
 
 /// A handle to the running task.
 #[derive(Debug)]
-pub(crate) struct Observing {
+pub(crate) struct ObserverHandle {
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
-impl Observing {
+impl ObserverHandle {
     /// Logs the pending changes and stops the task.
     pub async fn finish(self) {
         // The send fails only if the task has already ended.
         let _ = self.stop.send(());
-        let _ = timeout(LAST_LOOK_TIMEOUT, self.task).await;
+        let _ = timeout(FINAL_POLL_TIMEOUT, self.task).await;
     }
 }
 
 /// The state as of the last logged lines.
-struct Told {
+struct LoggedState {
     view: Option<Arc<View>>,
     replicas: Replicas,
-    peers: Reached,
+    peers: Reachability,
     alarms: Vec<Alarm>,
     disk: Disk,
     progress: Option<Line>,
@@ -79,18 +79,18 @@ struct Told {
 
 impl Observer {
     /// Starts the task. The initial state is not logged.
-    pub fn start(self) -> Observing {
+    pub fn start(self) -> ObserverHandle {
         let (stop, stopped) = oneshot::channel();
-        Observing { stop, task: tokio::spawn(self.run(stopped)) }
+        ObserverHandle { stop, task: tokio::spawn(self.run(stopped)) }
     }
 
     async fn run(self, mut stopped: oneshot::Receiver<()>) {
         let mut changes = self.view.changes();
-        let mut look = pin!(next_second());
-        let mut told = Told {
+        let mut poll = pin!(next_second());
+        let mut logged = LoggedState {
             view: self.view.load(),
             replicas: Replicas::new(self.core.summaries().await),
-            peers: Reached::default(),
+            peers: Reachability::default(),
             alarms: Vec::new(),
             disk: Disk::new(self.disk_stall, self.disk.reserve()),
             progress: None,
@@ -99,48 +99,48 @@ impl Observer {
         loop {
             tokio::select! {
                 // This cannot fail: the sender lives as long as `self.view`.
-                _ = changes.changed() => write(self.cluster(&mut told)),
-                () = &mut look => {
-                    write(self.look(&mut told));
-                    look.set(next_second());
+                _ = changes.changed() => write(self.cluster(&mut logged)),
+                () = &mut poll => {
+                    write(self.poll(&mut logged));
+                    poll.set(next_second());
                 }
                 _ = &mut stopped => break,
             }
         }
         let name = |node| self.view.name_of(node);
         let now = Arc::new(self.core.summaries().await);
-        told.replicas.look(now, Instant::now(), name);
-        write(told.replicas.tell(name));
+        logged.replicas.poll(now, Instant::now(), name);
+        write(logged.replicas.flush(name));
     }
 
     /// Returns the lines for changes in the view.
-    fn cluster(&self, told: &mut Told) -> Vec<Line> {
+    fn cluster(&self, logged: &mut LoggedState) -> Vec<Line> {
         let Some(now) = self.view.load() else { return Vec::new() };
-        match told.view.replace(Arc::clone(&now)) {
+        match logged.view.replace(Arc::clone(&now)) {
             Some(before) => cluster::changes(&before, &now, self.node),
-            None => cluster::founded(&now.state, self.node).into_iter().collect(),
+            None => cluster::bootstrapped(&now.state, self.node).into_iter().collect(),
         }
     }
 
-    fn look(&self, told: &mut Told) -> Vec<Line> {
+    fn poll(&self, logged: &mut LoggedState) -> Vec<Line> {
         let at = Instant::now();
         let mut lines =
-            told.replicas.look(self.reporter.summaries(), at, |it| self.view.name_of(it));
-        if let Some(view) = &told.view {
-            lines.extend(told.peers.look(self.peers.troubles(), view));
-            lines.extend(told.peers.look_at_relays(self.peers.relayed(), view));
+            logged.replicas.poll(self.reporter.summaries(), at, |it| self.view.name_of(it));
+        if let Some(view) = &logged.view {
+            lines.extend(logged.peers.poll(self.peers.unreachable(), view));
+            lines.extend(logged.peers.poll_relays(self.peers.relayed(), view));
         }
-        lines.extend(self.alarms(told));
-        told.disk.stall = self.view.scaled(self.disk_stall);
-        lines.extend(told.disk.look(self.disk.room(), self.syncs.take_longest()));
-        lines.extend(progress(told, at));
+        lines.extend(self.alarms(logged));
+        logged.disk.stall = self.view.scaled(self.disk_stall);
+        lines.extend(logged.disk.poll(self.disk.free_space(), self.syncs.take_longest()));
+        lines.extend(progress(logged, at));
         lines
     }
 
-    fn alarms(&self, told: &mut Told) -> Vec<Line> {
-        let before = std::mem::replace(&mut told.alarms, self.alarms.list());
-        let new = told.alarms.iter().filter(|alarm| !before.contains(alarm));
-        let text = |alarm: &Alarm| match &told.view {
+    fn alarms(&self, logged: &mut LoggedState) -> Vec<Line> {
+        let before = std::mem::replace(&mut logged.alarms, self.alarms.list());
+        let new = logged.alarms.iter().filter(|alarm| !before.contains(alarm));
+        let text = |alarm: &Alarm| match &logged.view {
             Some(view) => with_names(alarm, view),
             None => alarm.to_string(),
         };
@@ -149,18 +149,18 @@ impl Observer {
 }
 
 /// Returns a progress line if the moves have advanced, at most once per `PROGRESS_INTERVAL`.
-fn progress(told: &mut Told, at: Instant) -> Option<Line> {
-    let now = told.view.as_ref().and_then(|view| cluster::progress(&view.state));
+fn progress(logged: &mut LoggedState, at: Instant) -> Option<Line> {
+    let now = logged.view.as_ref().and_then(|view| cluster::progress(&view.state));
     if now.is_none() {
-        told.progress = None;
-        told.progress_at = at;
+        logged.progress = None;
+        logged.progress_at = at;
     }
-    if now == told.progress || at.duration_since(told.progress_at) < PROGRESS_EVERY {
+    if now == logged.progress || at.duration_since(logged.progress_at) < PROGRESS_INTERVAL {
         return None;
     }
-    told.progress_at = at;
-    told.progress = now;
-    told.progress.clone()
+    logged.progress_at = at;
+    logged.progress = now;
+    logged.progress.clone()
 }
 
 fn write(lines: Vec<Line>) {

@@ -6,11 +6,11 @@ use kvcore::Level;
 use kvcore::cluster::PlanProposal;
 use kvcore::decisions::links;
 use kvcore::report::Reports;
-use placement::{Change, NodeId, PlanRefusal, RingPlan};
+use placement::{Change, NodeId, PlanRejection, RingPlan};
 use thiserror::Error;
 
+use super::health_summary::is_displaced;
 use super::sizes::{Shortage, Sizes};
-use super::verdict::is_displaced;
 use crate::view::View;
 
 /// The name of the rule that a plan must fit on the disks.
@@ -30,15 +30,15 @@ pub struct Draft {
     /// The view from which the plan was computed.
     pub view: Arc<View>,
     /// The plan or its rejection. `None` if nothing is staged.
-    pub prepared: Option<Result<Prepared, DraftRefusal>>,
+    pub prepared: Option<Result<Prepared, DraftRejection>>,
 }
 
 /// Why the staged changes are rejected.
 #[derive(Clone, Debug, Error)]
-pub enum DraftRefusal {
+pub enum DraftRejection {
     /// The changes violate a placement rule.
     #[error(transparent)]
-    Rule(#[from] PlanRefusal),
+    Rule(#[from] PlanRejection),
     /// The replicas that a node would receive do not fit on its disk.
     #[error(
         "{0}. Free disk space, or override this rule with --ignore-disk-space (HTTP: \
@@ -47,7 +47,7 @@ pub enum DraftRefusal {
     DiskSpace(Shortage),
     /// A node that would be evicted is alive.
     #[error("node {node} is up: {witness} still receives its heartbeats. Fix the network")]
-    StillHeard {
+    StillAlive {
         node: NodeId,
         /// A node that still receives its heartbeats.
         witness: NodeId,
@@ -57,13 +57,13 @@ pub enum DraftRefusal {
     Displaced { node: NodeId },
 }
 
-impl DraftRefusal {
+impl DraftRejection {
     /// Returns the name of the violated rule, which is stable across releases.
     pub fn rule(&self) -> &'static str {
         match self {
-            Self::Rule(refusal) => refusal.rule(),
+            Self::Rule(rejection) => rejection.rule(),
             Self::DiskSpace(_) => DISK_SPACE,
-            Self::StillHeard { .. } => "live-node",
+            Self::StillAlive { .. } => "live-node",
             Self::Displaced { .. } => "lost-node",
         }
     }
@@ -91,7 +91,11 @@ impl Prepared {
 }
 
 /// Computes the plan for `draft`. This is slow on a large ring, so do not call it on an async thread.
-pub fn prepare(view: &View, draft: &[Change], reports: Reports) -> Result<Prepared, DraftRefusal> {
+pub fn prepare(
+    view: &View,
+    draft: &[Change],
+    reports: Reports,
+) -> Result<Prepared, DraftRejection> {
     prepare_with(view, draft, reports, DiskRule::Enforce)
 }
 
@@ -101,10 +105,10 @@ pub fn prepare_with(
     draft: &[Change],
     reports: Reports,
     disk_rule: DiskRule,
-) -> Result<Prepared, DraftRefusal> {
+) -> Result<Prepared, DraftRejection> {
     for node in draft.iter().filter_map(Change::lost) {
         if let Some(witness) = links::witness(&reports, node) {
-            return Err(DraftRefusal::StillHeard { node, witness });
+            return Err(DraftRejection::StillAlive { node, witness });
         }
     }
     let rules = view.state.settings.rules();
@@ -112,12 +116,12 @@ pub fn prepare_with(
     let is_new = |node: NodeId| view.state.ring.topology().get(node).is_none();
     for node in plan.nodes.iter().map(|movement| movement.node) {
         if is_new(node) && view.state.is_down(node) && is_displaced(&reports, node) {
-            return Err(DraftRefusal::Displaced { node });
+            return Err(DraftRejection::Displaced { node });
         }
     }
     let sizes = Sizes::new(view, &plan, &reports);
     match (sizes.shortage, disk_rule) {
-        (Some(shortage), DiskRule::Enforce) => Err(DraftRefusal::DiskSpace(shortage)),
+        (Some(shortage), DiskRule::Enforce) => Err(DraftRejection::DiskSpace(shortage)),
         (None, _) | (_, DiskRule::Ignore) => Ok(Prepared { plan, sizes, reports }),
     }
 }

@@ -18,7 +18,7 @@ const LOWEST_RATE: u64 = 32 << 20;
 /// With fewer requests per second, the clients do not slow the plan.
 const LOADED_REQUESTS_MIN: u64 = 20;
 /// Overhead of the round trips between the start of a transfer and the start of the next transfer in its slot.
-const TURN_MS: u64 = 400;
+const TRANSFER_OVERHEAD_MS: u64 = 400;
 /// Time from the last verification until all partitions have their new voters.
 const PUBLICATION_MS: u64 = 1500;
 
@@ -49,10 +49,11 @@ impl Durations {
     /// Returns `None` if transfers are paused.
     pub fn of(view: &View, prepared: &Prepared) -> Option<Self> {
         let settings = &view.state.settings;
-        let throttle = settings.copy_rate(&prepared.plan.changes);
-        let budget = Budget { moves_per_node: settings.copy.moves_per_node };
+        let throttle = settings.transfer_rate(&prepared.plan.changes);
+        let budget = Budget { moves_per_node: settings.transfer.moves_per_node };
         let largest = prepared.sizes.snapshots.values().max().copied().unwrap_or(0);
-        let budget = if settings.copy.is_throttled() { budget } else { budget.for_size(largest) };
+        let budget =
+            if settings.transfer.is_throttled() { budget } else { budget.for_size(largest) };
         let nodes = work(view, prepared);
         let at = |rate: u64| {
             let mut longest_ms = 0;
@@ -60,10 +61,11 @@ impl Durations {
                 let paced = sent.bytes.saturating_add(received.bytes).saturating_add(*verified);
                 let throttled_ms =
                     sent.bytes.max(received.bytes).saturating_mul(1000).checked_div(throttle)?;
-                let turns =
+                let rounds =
                     sent.count.max(received.count).div_ceil(budget.moves_per_node.max(1).into());
                 let working_ms = throttled_ms.max(paced.saturating_mul(1000) / rate);
-                longest_ms = longest_ms.max(working_ms.saturating_add(turns * TURN_MS));
+                longest_ms =
+                    longest_ms.max(working_ms.saturating_add(rounds * TRANSFER_OVERHEAD_MS));
             }
             Some(longest_ms.saturating_add(PUBLICATION_MS))
         };

@@ -8,7 +8,7 @@ use std::time::Duration;
 use kvapi::plans::MoveStage;
 use kvcore::cluster::Health;
 use kvcore::decisions::survey::Survey;
-use kvcore::report::{ALARM_CODES, NodeReport, Part, ReplicaReport, Reports};
+use kvcore::report::{ALARM_CODES, NodeReport, RaftRole, ReplicaReport, Reports};
 use migration::Plan;
 use placement::NodeId;
 
@@ -60,8 +60,8 @@ pub fn hottest_keys(keys: &HottestKeys) -> String {
 /// Renders this node's load, for comparison with other nodes.
 pub fn load(report: &NodeReport) -> String {
     let mut text = String::new();
-    type Figure = fn(&ReplicaReport) -> u64;
-    let figures: [(&str, &str, Figure); 3] = [
+    type Measure = fn(&ReplicaReport) -> u64;
+    let measures: [(&str, &str, Measure); 3] = [
         ("ringkv_replicas", "Partition replicas on this node, by role.", |_| 1),
         ("ringkv_keys", "Estimated number of keys in this node's replicas, by role.", |it| it.keys),
         (
@@ -71,15 +71,15 @@ pub fn load(report: &NodeReport) -> String {
         ),
     ];
     let roles = [
-        (Part::Leader, "leader"),
-        (Part::Follower, "follower"),
-        (Part::Learner, "learner"),
-        (Part::Candidate, "candidate"),
+        (RaftRole::Leader, "leader"),
+        (RaftRole::Follower, "follower"),
+        (RaftRole::Learner, "learner"),
+        (RaftRole::Candidate, "candidate"),
     ];
-    for (name, help, figure) in figures {
+    for (name, help, measure) in measures {
         let series = roles.map(|(part, role)| {
-            let replicas = report.replicas.iter().filter(|it| it.raft.part == part);
-            (format!("role=\"{role}\""), replicas.map(figure).sum::<u64>() as f64)
+            let replicas = report.replicas.iter().filter(|it| it.raft.role == part);
+            (format!("role=\"{role}\""), replicas.map(measure).sum::<u64>() as f64)
         });
         gauge(&mut text, name, help, &series);
     }
@@ -103,11 +103,11 @@ pub fn load(report: &NodeReport) -> String {
 }
 
 fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_confirmed: bool) {
-    let is_cut_off =
+    let is_unreachable =
         |node| own.get(&here).is_some_and(|report| report.unreachable.contains_key(&node));
     let is_live = |node| {
         let is_up = view.node(node).is_some_and(|record| record.health != Health::Down);
-        node == here || (is_up && !is_cut_off(node))
+        node == here || (is_up && !is_unreachable(node))
     };
     let survey = Survey { state: &view.state, reports: own, is_live };
     let (partitions, cluster_group) = (survey.partitions(), survey.cluster_group());
@@ -147,20 +147,20 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
     }
     // Skip evicted nodes. A node that lost its disk shares its name with its replacement, and counts as down until the replacement has taken over.
     let mut up: BTreeMap<String, f64> = BTreeMap::new();
-    let mut maintained = Vec::new();
-    for (id, record) in view.state.nodes.iter().filter(|(id, _)| !view.state.is_barred(**id)) {
+    let mut in_maintenance = Vec::new();
+    for (id, record) in view.state.nodes.iter().filter(|(id, _)| !view.state.is_evicted(**id)) {
         let node = &record.registration;
         let labels = format!("node=\"{}\",zone=\"{}\"", node.name, node.zone);
         let is_up = f64::from(u8::from((survey.is_live)(*id)));
         if view.state.maintenance.contains(id) {
-            maintained.push((labels.clone(), 1.0));
+            in_maintenance.push((labels.clone(), 1.0));
         }
         up.entry(labels).and_modify(|known| *known = known.min(is_up)).or_insert(is_up);
     }
     let help = "1 if this node considers the node up, 0 if down.";
     gauge(text, "ringkv_node_up", help, &up.into_iter().collect::<Vec<_>>());
     let help = "1 for each node in maintenance mode.";
-    gauge(text, "ringkv_node_maintenance", help, &maintained);
+    gauge(text, "ringkv_node_maintenance", help, &in_maintenance);
 }
 
 /// Renders the gauges of unfinished plans. All are 0 if there is no such plan.

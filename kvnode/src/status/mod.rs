@@ -7,17 +7,17 @@ pub(crate) mod changes;
 pub mod draft;
 mod duration;
 pub mod gauges;
+mod health_summary;
 pub(crate) mod node_report;
 pub mod nodes;
 pub mod page;
 pub mod partitions;
 pub mod plans;
-pub(crate) mod possible;
+pub(crate) mod preconditions;
 pub mod preview;
 mod risks;
 pub mod sizes;
 mod timing;
-mod verdict;
 pub mod words;
 
 use std::cmp::Reverse;
@@ -31,15 +31,15 @@ use kvapi::admin::{
 use kvapi::upkeep::UpgradeStatus;
 use kvapi::{Directory, DirectoryNode, Health, LeaderHint, LocateAnswer, OwnerHint, RingDocument};
 use kvcore::cluster::{ClusterState, NodeRecord, node_state};
-use kvcore::decisions::bootstrap::Founded;
+use kvcore::decisions::bootstrap::BootstrapSummary;
 use kvcore::decisions::survey::Survey;
-use kvcore::report::{NodeReport, Part, Reports};
+use kvcore::report::{NodeReport, RaftRole, Reports};
 use migration::Phase;
 use placement::{
     Epoch, NodeId, NodeName, NodeState, OwnerRole, PartitionBits, Redundancy, RingSnapshot,
 };
 
-use self::nodes::Reporting;
+use self::nodes::ReportingNode;
 use self::words::count;
 use crate::router::Located;
 use crate::view::View;
@@ -117,7 +117,7 @@ fn health(health: kvcore::cluster::Health) -> Health {
 
 /// Returns the ring of `epoch`, if it is the current ring or a plan retains it for a rollback.
 #[must_use]
-pub fn kept_ring(state: &ClusterState, epoch: Epoch) -> Option<&RingSnapshot> {
+pub fn retained_ring(state: &ClusterState, epoch: Epoch) -> Option<&RingSnapshot> {
     let bases = state.plans.iter().filter_map(|plan| plan.base.as_ref());
     bases.chain([&state.ring]).find(|ring| ring.epoch() == epoch)
 }
@@ -128,9 +128,8 @@ pub fn ring_history(view: &View) -> RingHistory {
     let state = &view.state;
     let published_by = |epoch: Epoch| {
         state.plans.iter().find(|plan| match plan.phase {
-            Phase::Published { epoch: its, .. } | Phase::Finished { epoch: its, .. } => {
-                its == epoch
-            }
+            Phase::Published { epoch: published, .. }
+            | Phase::Finished { epoch: published, .. } => published == epoch,
             Phase::Moving | Phase::Aborted { .. } => false,
         })
     };
@@ -149,7 +148,7 @@ pub fn ring_history(view: &View) -> RingHistory {
             plan: plan.map(|plan| plan.id.get()),
             kind,
             changes: changes.iter().map(|it| plans::change(view, it)).collect(),
-            kept: kept_ring(state, record.epoch).is_some(),
+            kept: retained_ring(state, record.epoch).is_some(),
         }
     });
     RingHistory { entries: entries.collect() }
@@ -157,12 +156,12 @@ pub fn ring_history(view: &View) -> RingHistory {
 
 /// The response to `POST /v1/admin/init`.
 #[must_use]
-pub fn founded(founded: &Founded) -> InitAnswer {
+pub fn bootstrapped(bootstrapped: &BootstrapSummary) -> InitAnswer {
     InitAnswer {
-        cluster_id: founded.cluster.to_string(),
-        epoch: founded.epoch,
-        nodes: founded.founders.iter().map(|founder| founder.name.clone()).collect(),
-        redundancy: redundancy_status(founded.partition_bits, &founded.redundancy),
+        cluster_id: bootstrapped.cluster.to_string(),
+        epoch: bootstrapped.epoch,
+        nodes: bootstrapped.initial_nodes.iter().map(|founder| founder.name.clone()).collect(),
+        redundancy: redundancy_status(bootstrapped.partition_bits, &bootstrapped.redundancy),
     }
 }
 
@@ -179,7 +178,7 @@ pub fn status(
     let survey =
         Survey { state: &view.state, reports, is_live: |node| reports.contains_key(&node) };
     let (partitions, cluster_group) = (survey.partitions(), survey.cluster_group());
-    let mut availability = verdict::availability(view, &nodes, &partitions, &cluster_group);
+    let mut availability = health_summary::availability(view, &nodes, &partitions, &cluster_group);
     if partitions.without_leader > partitions.electing {
         let stuck = survey.without_majority().into_iter();
         availability.without_majority = stuck.filter_map(|(group, _)| group.partition()).collect();
@@ -219,8 +218,9 @@ pub fn status(
 pub fn usage(view: &View, reports: &Reports) -> Usage {
     let mut replicas: Vec<_> = reports.values().flat_map(|report| &report.replicas).collect();
     replicas.retain(|it| it.raft.applied > 0 && !it.raft.is_set_aside);
-    replicas
-        .sort_by_key(|it| (it.partition, Reverse((it.raft.part == Part::Leader, it.raft.applied))));
+    replicas.sort_by_key(|it| {
+        (it.partition, Reverse((it.raft.role == RaftRole::Leader, it.raft.applied)))
+    });
     replicas.dedup_by_key(|it| it.partition);
     let mut usage = Usage::default();
     usage.partitions_missing = view.state.ring.partition_bits().count();
@@ -244,7 +244,8 @@ fn redis_rejected(reports: &Reports) -> BTreeMap<String, u64> {
 /// Returns the latest time until which a partition leader reports being read-only, in Unix milliseconds.
 fn read_only_until(reports: &Reports) -> Option<u64> {
     let until = |report: &NodeReport| {
-        let leading = report.replicas.iter().filter(|replica| replica.raft.part == Part::Leader);
+        let leading =
+            report.replicas.iter().filter(|replica| replica.raft.role == RaftRole::Leader);
         let until_ms = leading.map(|replica| replica.raft.read_only_until_ms).max();
         until_ms.filter(|until_ms| *until_ms > report.unix_ms)
     };
@@ -260,9 +261,9 @@ fn in_maintenance(view: &View) -> Vec<NodeName> {
 }
 
 /// Replaces the hint to apply the staged changes with the reason why they are rejected. Changes can become invalid after they are staged.
-pub fn add_refusal(status: &mut ClusterStatus, view: &View, refusal: &draft::DraftRefusal) {
+pub fn add_rejection(status: &mut ClusterStatus, view: &View, rejection: &draft::DraftRejection) {
     if status.hint.as_deref() == Some(advice::APPLY_STAGED) {
-        let why = plans::with_names(refusal, view);
+        let why = plans::with_names(rejection, view);
         status.hint =
             Some(format!("the staged changes cannot be applied ({why}): `kvctl plan clear`"));
     }
@@ -285,7 +286,7 @@ pub fn add_upgrade(status: &mut ClusterStatus, view: &View, not_upgraded: &[Node
 fn group0(view: &View, reports: &Reports) -> GroupZeroStatus {
     let replicas =
         reports.iter().filter_map(|(node, report)| Some((node, report.cluster_group.as_ref()?)));
-    let leaders = replicas.clone().filter(|(_, raft)| raft.part == Part::Leader);
+    let leaders = replicas.clone().filter(|(_, raft)| raft.role == RaftRole::Leader);
     let leader = leaders.max_by_key(|(_, raft)| raft.term).map(|(node, _)| *node);
     let voters = view.state.group0.iter().filter_map(|member| view.name_of(member.node));
     let mut voters: Vec<_> = voters.cloned().collect();
@@ -310,7 +311,7 @@ fn nodes(view: &View, reports: &Reports, with_replicas: bool) -> Vec<NodeStatus>
         if view.state.predecessor(id).is_some() {
             node.stage = NodeStage::Replacement;
         }
-        let reporting = |report| Reporting {
+        let reporting = |report| ReportingNode {
             registration: &record.registration,
             cluster: Some(view.state.cluster),
             stage: node.stage,
@@ -335,7 +336,7 @@ pub fn millis(duration: Duration) -> u64 {
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
     primaries: u32,
-    copies: u32,
+    replicas: u32,
 }
 
 fn loads(view: &View) -> BTreeMap<NodeId, Load> {
@@ -343,7 +344,7 @@ fn loads(view: &View) -> BTreeMap<NodeId, Load> {
     for partition in view.ring.partition_bits().partitions() {
         for (rank, node) in view.owners(partition).enumerate() {
             let load = loads.entry(node).or_default();
-            load.copies += 1;
+            load.replicas += 1;
             load.primaries += u32::from(rank == 0);
         }
     }
@@ -352,7 +353,7 @@ fn loads(view: &View) -> BTreeMap<NodeId, Load> {
 
 fn node_status(node: DirectoryNode, state: NodeState, load: Option<&Load>) -> NodeStatus {
     let load = load.copied();
-    let Load { primaries, copies } = load.unwrap_or_default();
+    let Load { primaries, replicas } = load.unwrap_or_default();
     NodeStatus {
         id: node.id,
         name: node.name,
@@ -364,7 +365,7 @@ fn node_status(node: DirectoryNode, state: NodeState, load: Option<&Load>) -> No
         stage: if load.is_some() { NodeStage::Member } else { NodeStage::Spare },
         state,
         primaries,
-        replicas: copies,
+        replicas,
         info: None,
     }
 }
@@ -381,14 +382,14 @@ fn redundancy_status(bits: PartitionBits, redundancy: &Redundancy) -> Redundancy
 }
 
 fn redundancy_sentence(redundancy: &Redundancy) -> String {
-    let (copies, zones) = (redundancy.owners_per_partition, redundancy.zones_covered_min);
+    let (replicas, zones) = (redundancy.owners_per_partition, redundancy.zones_covered_min);
     let survives = match (redundancy.survives_zone_loss, redundancy.survives_node_loss) {
         (true, _) => "tolerates the loss of any one zone",
         (false, true) => "tolerates the loss of any one node, but not of every zone",
         (false, false) => "the loss of a node makes its partitions unavailable",
     };
     format!(
-        "{copies} of {} replicas in at least {}: {survives}",
+        "{replicas} of {} replicas in at least {}: {survives}",
         redundancy.replication_factor,
         count(zones, "zone")
     )

@@ -8,8 +8,8 @@ use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use kvcore::event::Alarm;
 use kvcore::group::GroupSummary;
-use kvcore::message::DiskRoom;
-use kvcore::report::{AlarmReport, NodeReport, RaftReport, ReplicaReport, Vitals};
+use kvcore::message::FreeSpace;
+use kvcore::report::{AlarmReport, NodeReport, NodeStats, RaftReport, ReplicaReport};
 use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
 use storage::{CountedReplica, Database, DiskGuard, ReplicaSize};
@@ -17,9 +17,9 @@ use storage::{CountedReplica, Database, DiskGuard, ReplicaSize};
 use crate::core_handle::CoreHandle;
 use crate::core_handle::groups::GroupTable;
 use crate::identity::local::LocalNode;
-use crate::observability::alarms::{Alarms, numbered};
+use crate::observability::alarms::{Alarms, format_partitions};
 use crate::observability::rejections;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::clock;
 use crate::transport::Peers;
 use crate::view::View;
@@ -73,7 +73,7 @@ impl Reporter {
         let groups = self.parts.groups.load();
         let count =
             |(group, _, replica): (GroupId, _, &crate::core_handle::groups::LocalReplica)| {
-                let (reads, writes) = replica.served();
+                let (reads, writes) = replica.request_counts();
                 group.partition().map(|partition| (partition, reads, writes))
             };
         let counts = groups.local().filter_map(count).collect();
@@ -94,34 +94,34 @@ impl Reporter {
     pub async fn own(&self) -> NodeReport {
         let reporter = self.clone();
         let core = &self.parts.core;
-        let (mut summaries, vitals) = tokio::join!(core.summaries(), core.vitals());
+        let (mut summaries, stats) = tokio::join!(core.summaries(), core.stats());
         if summaries.is_empty() {
             // The core is too busy to respond.
             summaries = self.summaries().to_vec();
         }
-        let measure = move || reporter.measure(&summaries, vitals);
+        let build_report = move || reporter.build_report(&summaries, stats);
         // This fails only if the runtime is shutting down, which also ends the caller.
-        tokio::task::spawn_blocking(measure).await.unwrap_or_default()
+        tokio::task::spawn_blocking(build_report).await.unwrap_or_default()
     }
 
     /// Returns the reports of all nodes in the directory that respond before `deadline`.
     pub(crate) async fn all(&self, view: &View, deadline: Instant) -> BTreeMap<NodeId, NodeReport> {
-        let ask = async |node: NodeId| {
+        let fetch = async |node: NodeId| {
             if node == self.parts.local.id() {
                 return Some((node, self.own().await));
             }
             match self.parts.peers.call(node, PeerRequest::Report, deadline).await {
-                Ok(PeerAnswer::Report(report)) => Some((node, *report)),
+                Ok(PeerResponse::Report(report)) => Some((node, *report)),
                 Ok(_) | Err(_) => None,
             }
         };
         // Skip evicted nodes: they are about to stop, if they are running at all.
-        let nodes = view.state.nodes.keys().filter(|node| !view.state.is_barred(**node));
-        join_all(nodes.map(|node| ask(*node))).await.into_iter().flatten().collect()
+        let nodes = view.state.nodes.keys().filter(|node| !view.state.is_evicted(**node));
+        join_all(nodes.map(|node| fetch(*node))).await.into_iter().flatten().collect()
     }
 
     /// Builds the report. May block on disk reads.
-    fn measure(&self, summaries: &[GroupSummary], vitals: Vitals) -> NodeReport {
+    fn build_report(&self, summaries: &[GroupSummary], stats: NodeStats) -> NodeReport {
         let ReporterParts { local: node, peers, disk, .. } = &self.parts;
         let space = disk.space().ok();
         let cluster_group = summaries.iter().find(|it| it.group == GroupId::CLUSTER);
@@ -139,7 +139,7 @@ impl Reporter {
             disk_reserve: disk.reserve(),
             replicas,
             cluster_group: cluster_group.map(|it| RaftReport::of(it, level)),
-            disk_ok: disk.room() == DiskRoom::Enough,
+            disk_ok: disk.free_space() == FreeSpace::Enough,
             data_bytes,
             log_bytes: summaries.iter().map(|summary| summary.log_bytes).sum(),
             epoch: view.epoch(),
@@ -148,9 +148,9 @@ impl Reporter {
             unix_ms: clock::wall_ms(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             alarms: [self.history_alarms(summaries), self.alarms()].concat(),
-            unreachable: peers.troubles(),
+            unreachable: peers.unreachable(),
             relayed: peers.relayed(),
-            vitals: if level >= Level::NODE_STATS { vitals } else { Vitals::default() },
+            stats: if level >= Level::NODE_STATS { stats } else { NodeStats::default() },
             redis_rejected: if level >= Level::REDIS_TRANSACTIONS {
                 rejections::counts()
             } else {
@@ -162,11 +162,12 @@ impl Reporter {
 
     /// Returns the alarms for replicas whose logs conflict with their leaders', and for recent identity and recovery events.
     fn history_alarms(&self, summaries: &[GroupSummary]) -> Vec<AlarmReport> {
-        let groups = |is_meant: fn(&GroupSummary) -> bool| {
-            let meant = summaries.iter().filter(|it| is_meant(it));
-            let partitions: Vec<_> = meant.clone().filter_map(|it| it.group.partition()).collect();
-            let membership = meant.count() > partitions.len();
-            let partitions = (!partitions.is_empty()).then(|| numbered(&partitions));
+        let groups = |is_affected: fn(&GroupSummary) -> bool| {
+            let affected = summaries.iter().filter(|it| is_affected(it));
+            let partitions: Vec<_> =
+                affected.clone().filter_map(|it| it.group.partition()).collect();
+            let membership = affected.count() > partitions.len();
+            let partitions = (!partitions.is_empty()).then(|| format_partitions(&partitions));
             let parts = membership
                 .then(|| "the membership service".to_owned())
                 .into_iter()
@@ -187,7 +188,7 @@ impl Reporter {
         let differing =
             set_aside.into_iter().chain(disputed).map(|detail| ("history-differs", detail));
         let notices =
-            self.parts.alarms.notices().into_iter().map(|(what, detail)| (what.code(), detail));
+            self.parts.alarms.notices().into_iter().map(|(kind, detail)| (kind.code(), detail));
         differing
             .chain(notices)
             .map(|(code, detail)| AlarmReport { code: code.to_owned(), detail })
@@ -195,10 +196,11 @@ impl Reporter {
     }
 
     fn alarms(&self) -> Vec<AlarmReport> {
-        let told = self.parts.alarms.list();
-        let mut alarms: Vec<_> = told.iter().map(AlarmReport::from).collect();
+        let raised = self.parts.alarms.list();
+        let mut alarms: Vec<_> = raised.iter().map(AlarmReport::from).collect();
         let damaged = self.parts.database.damaged_files();
-        if !damaged.is_empty() && !told.iter().any(|it| matches!(it, Alarm::UnreadableData { .. }))
+        if !damaged.is_empty()
+            && !raised.iter().any(|it| matches!(it, Alarm::UnreadableData { .. }))
         {
             let detail = format!(
                 "a corrupt file is still in use, and compactions are paused: replace this node, \
@@ -207,19 +209,19 @@ impl Reporter {
             );
             alarms.push(AlarmReport { code: "unreadable-data".to_owned(), detail });
         }
-        let standing = self.parts.alarms.standing().into_iter();
+        let conditions = self.parts.alarms.conditions().into_iter();
         alarms.extend(
-            standing.map(|(what, detail)| AlarmReport { code: what.code().to_owned(), detail }),
+            conditions.map(|(kind, detail)| AlarmReport { code: kind.code().to_owned(), detail }),
         );
         let reserve = migration::readable_bytes(self.parts.disk.reserve());
-        let detail = match self.parts.disk.room() {
-            DiskRoom::Enough => return alarms,
-            DiskRoom::Low => {
+        let detail = match self.parts.disk.free_space() {
+            FreeSpace::Enough => return alarms,
+            FreeSpace::Low => {
                 format!(
                     "free space is below the reserve of {reserve}: leaderships move to nodes with free space"
                 )
             }
-            DiskRoom::Full => {
+            FreeSpace::Full => {
                 format!(
                     "free space is below half of the reserve of {reserve}: the node has stopped accepting \
                  replicated writes"
@@ -293,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_those_between_the_samples_and_never_negative() {
+    fn rates_are_computed_between_samples_and_never_negative() {
         let start = Instant::now();
         let partition = PartitionId::new;
         let sample = |seconds, counts| Sample { at: start + Duration::from_secs(seconds), counts };

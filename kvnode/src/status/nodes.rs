@@ -6,18 +6,18 @@ use kvapi::admin::{Alarm, NodeInfo, NodeStage, NodeStatus, ReplicaInfo, ReplicaR
 use kvcore::ClusterId;
 use kvcore::cluster::{ClusterState, Registration};
 use kvcore::decisions::links;
-use kvcore::report::{AlarmReport, NodeReport, Part, RaftReport, ReplicaReport, Reports};
+use kvcore::report::{AlarmReport, NodeReport, RaftReport, RaftRole, ReplicaReport, Reports};
 use placement::NodeId;
 
+use super::health_summary::is_down;
 use super::plans::{name_of, with_names};
 use super::sizes::sizes_on_disk;
-use super::verdict::is_down;
 use super::words::all_of;
-use crate::observability::alarms::Standing;
+use crate::observability::alarms::AlarmCondition;
 use crate::view::View;
 
 /// A node's report, with the node's identity.
-pub struct Reporting<'a> {
+pub struct ReportingNode<'a> {
     pub registration: &'a Registration,
     pub cluster: Option<ClusterId>,
     pub stage: NodeStage,
@@ -25,9 +25,9 @@ pub struct Reporting<'a> {
 }
 
 /// Converts a node's report to `NodeInfo`. Node names are resolved through the view, if there is one.
-pub fn info(node: &Reporting<'_>, view: Option<&View>, with_replicas: bool) -> NodeInfo {
-    let Reporting { registration, cluster, stage, report } = node;
-    let leaders = report.replicas.iter().filter(|it| it.raft.part == Part::Leader).count();
+pub fn info(node: &ReportingNode<'_>, view: Option<&View>, with_replicas: bool) -> NodeInfo {
+    let ReportingNode { registration, cluster, stage, report } = node;
+    let leaders = report.replicas.iter().filter(|it| it.raft.role == RaftRole::Leader).count();
     let rafts = report.replicas.iter().map(|it| &it.raft).chain(&report.cluster_group);
     let is_leaderless =
         |raft: &&RaftReport| raft.leader.is_none() && raft.voters.contains(&registration.id);
@@ -47,7 +47,7 @@ pub fn info(node: &Reporting<'_>, view: Option<&View>, with_replicas: bool) -> N
         partitions: number(report.replicas.len()),
         leaders: number(leaders),
         replicas_not_ready: number(rafts.filter(is_leaderless).count())
-            .max(report.vitals.catching_up),
+            .max(report.stats.catching_up),
         replicas: with_replicas.then(replicas),
         log_bytes: report.log_bytes,
         data_bytes: data_bytes(report),
@@ -79,7 +79,7 @@ fn replica(replica: &ReplicaReport, view: Option<&View>) -> ReplicaInfo {
     let raft = &replica.raft;
     ReplicaInfo {
         partition: replica.partition,
-        role: role(raft.part),
+        role: role(raft.role),
         leader: raft.leader.and_then(|leader| view?.name_of(leader)).cloned(),
         term: raft.term,
         commit_index: raft.commit,
@@ -89,12 +89,12 @@ fn replica(replica: &ReplicaReport, view: Option<&View>) -> ReplicaInfo {
 }
 
 /// Converts a replica's role to the API type.
-pub fn role(part: Part) -> ReplicaRole {
-    match part {
-        Part::Leader => ReplicaRole::Leader,
-        Part::Follower => ReplicaRole::Follower,
-        Part::Learner => ReplicaRole::Learner,
-        Part::Candidate => ReplicaRole::Candidate,
+pub fn role(raft_role: RaftRole) -> ReplicaRole {
+    match raft_role {
+        RaftRole::Leader => ReplicaRole::Leader,
+        RaftRole::Follower => ReplicaRole::Follower,
+        RaftRole::Learner => ReplicaRole::Learner,
+        RaftRole::Candidate => ReplicaRole::Candidate,
     }
 }
 
@@ -109,7 +109,7 @@ fn alarm(alarm: &AlarmReport, view: Option<&View>) -> Alarm {
 /// Returns a node's own alarms and the alarms for its links to peers.
 fn alarms(report: &NodeReport, view: Option<&View>) -> Vec<Alarm> {
     let own = report.alarms.iter().map(|it| alarm(it, view));
-    let cut_off = report.unreachable.iter().filter_map(|(peer, reason)| {
+    let unreachable = report.unreachable.iter().filter_map(|(peer, reason)| {
         // Ignore nodes that have left.
         let name = view?.name_of(*peer)?;
         Some(Alarm { code: "peer-unreachable".to_owned(), detail: format!("{name}: {reason}") })
@@ -118,7 +118,7 @@ fn alarms(report: &NodeReport, view: Option<&View>) -> Vec<Alarm> {
         let detail = format!("{}: {}", view?.name_of(*peer)?, relayed_through(view?, *relay));
         Some(Alarm { code: "peer-unreachable".to_owned(), detail })
     });
-    own.chain(cut_off).chain(relayed).collect()
+    own.chain(unreachable).chain(relayed).collect()
 }
 
 fn relayed_through(view: &View, relay: NodeId) -> String {
@@ -131,9 +131,10 @@ pub fn cluster_alarms(view: &View, nodes: &[NodeStatus], reports: &Reports) -> V
     let reason = |node: NodeId| reports.values().find_map(|report| report.unreachable.get(&node));
     for node in nodes.iter().filter(is_down) {
         let why = reason(node.id).map_or("not responding", String::as_str);
-        let heard = links::witness(reports, node.id)
+        let witness_note = links::witness(reports, node.id)
             .map(|by| format!("; {} still receives its heartbeats", name_of(view, by)));
-        let detail = format!("{} ({}): {why}{}", node.name, node.zone, heard.unwrap_or_default());
+        let detail =
+            format!("{} ({}): {why}{}", node.name, node.zone, witness_note.unwrap_or_default());
         alarms.push(Alarm { code: "node-down".to_owned(), detail });
     }
     for node in nodes {
@@ -141,17 +142,17 @@ pub fn cluster_alarms(view: &View, nodes: &[NodeStatus], reports: &Reports) -> V
         alarms.extend(report.alarms.iter().map(|it| {
             let Alarm { code, detail } = alarm(it, Some(view));
             // `Unrepaired` is about another node than the node that raises it.
-            let is_own = code != Standing::Unrepaired.code();
+            let is_own = code != AlarmCondition::Unrepaired.code();
             Alarm { code, detail: if is_own { format!("{}: {detail}", node.name) } else { detail } }
         }));
     }
-    alarms.extend(cut_links(view, nodes, reports));
+    alarms.extend(broken_links(view, nodes, reports));
     alarms
 }
 
 /// Returns one alarm for each node that responds to this node but that other nodes cannot reach directly.
-fn cut_links(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Vec<Alarm> {
-    let mut missed: BTreeMap<NodeId, (Vec<&str>, String)> = BTreeMap::new();
+fn broken_links(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Vec<Alarm> {
+    let mut unreachable_from: BTreeMap<NodeId, (Vec<&str>, String)> = BTreeMap::new();
     for node in nodes {
         let Some(report) = reports.get(&node.id) else { continue };
         let unreachable = report.unreachable.iter().map(|(peer, reason)| (peer, reason.clone()));
@@ -159,14 +160,14 @@ fn cut_links(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Vec<Alarm>
             report.relayed.iter().map(|(peer, relay)| (peer, relayed_through(view, *relay)));
         for (peer, reason) in unreachable.chain(relayed).filter(|(it, _)| reports.contains_key(it))
         {
-            let (by, _) = missed.entry(*peer).or_insert((Vec::new(), reason));
+            let (by, _) = unreachable_from.entry(*peer).or_insert((Vec::new(), reason));
             by.push(node.name.as_str());
         }
     }
-    let told = nodes.iter().filter_map(|node| {
-        let (by, reason) = missed.get(&node.id)?;
+    let alarms = nodes.iter().filter_map(|node| {
+        let (by, reason) = unreachable_from.get(&node.id)?;
         let detail = format!("{} cannot be reached by {}: {reason}", node.name, all_of(by));
         Some(Alarm { code: "peer-unreachable".to_owned(), detail })
     });
-    told.collect()
+    alarms.collect()
 }

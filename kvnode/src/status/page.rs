@@ -12,15 +12,15 @@ use kvcore::report::Reports;
 use placement::{NodeId, NodeName};
 use webui::{
     Alarm, Cluster, Condition, Data, Health, HotKey, HotKeys, Load, Move, Node, Outcome, Partition,
-    Plan, Preview, Served, Stage, Staged, Step, Traffic, Wait,
+    Plan, Preview, RequestStats, Stage, Staged, Step, Traffic, Wait,
 };
 
 use super::plans;
 use super::plans::name_of;
-use crate::observability::hot_keys::{HottestKeys, Ranking, add_up};
+use crate::observability::hot_keys::{HottestKeys, Ranking, aggregate};
 use crate::observability::metrics::{Latencies, Totals};
 use crate::observability::traffic;
-use crate::observability::traffic::Lately;
+use crate::observability::traffic::RecentTraffic;
 use crate::view::View;
 
 /// Number of hot keys shown per ranking.
@@ -28,7 +28,7 @@ const HOT_KEYS_MAX: usize = 5;
 
 /// The inputs for one rendering of the page.
 #[derive(Debug)]
-pub struct Look<'a> {
+pub struct PageInput<'a> {
     /// The node that serves the page.
     pub here: &'a NodeName,
     /// Current time in Unix milliseconds.
@@ -42,10 +42,10 @@ pub struct Look<'a> {
     pub draft: Option<DraftAnswer>,
     /// The hottest keys of the nodes that responded.
     pub hot_keys: &'a BTreeMap<NodeId, HottestKeys>,
-    pub traffic: &'a Lately,
+    pub traffic: &'a RecentTraffic,
 }
 
-impl Look<'_> {
+impl PageInput<'_> {
     /// Builds the cluster description.
     #[must_use]
     pub fn cluster(self) -> Cluster {
@@ -87,8 +87,8 @@ impl Look<'_> {
                 NodeCondition::DiskFull => Health::DiskFull,
                 NodeCondition::Down => Health::Down,
             },
-            state: in_words(&node.state_name()),
-            copies: node.replicas,
+            state: display_name(&node.state_name()),
+            replicas: node.replicas,
             // Other nodes take over the leaderships of a node that does not respond.
             leaders: info.map_or(0, |info| info.leaders),
             data_bytes: info.map(|info| info.data_bytes),
@@ -102,15 +102,15 @@ impl Look<'_> {
 
     fn partitions(&self) -> Vec<Partition> {
         let Self { view, reports, .. } = self;
-        let places = self.status.nodes.iter().enumerate().map(|(place, node)| (node.id, place));
-        let places: BTreeMap<NodeId, usize> = places.collect();
-        let place = |node: &NodeId| places.get(node).copied();
+        let indexes = self.status.nodes.iter().enumerate().map(|(index, node)| (node.id, index));
+        let indexes: BTreeMap<NodeId, usize> = indexes.collect();
+        let index = |node: &NodeId| indexes.get(node).copied();
         let leaders =
             Survey { state: &view.state, reports, is_live: |node| reports.contains_key(&node) }
                 .leaders();
         let partition = |partition| Partition {
-            owners: view.owners(partition).filter_map(|node| place(&node)).collect(),
-            leader: leaders.get(&partition).and_then(place),
+            owners: view.owners(partition).filter_map(|node| index(&node)).collect(),
+            leader: leaders.get(&partition).and_then(index),
         };
         view.ring.partition_bits().partitions().map(partition).collect()
     }
@@ -171,7 +171,7 @@ impl Look<'_> {
 
     fn traffic(&self) -> Traffic {
         let seconds = traffic::STEP.as_secs_f64();
-        let served = |latencies: &Latencies| Served {
+        let served = |latencies: &Latencies| RequestStats {
             per_second: latencies.count() as f64 / seconds,
             median_ms: latencies.quantile_ms(0.5),
             p99_ms: latencies.quantile_ms(0.99),
@@ -181,24 +181,24 @@ impl Look<'_> {
             writes: served(&totals.writes),
             failed_per_second: totals.failed as f64 / seconds,
         };
-        let silent = self.traffic.silent.iter().map(|node| name_of(self.view, *node));
+        let unresponsive = self.traffic.unresponsive.iter().map(|node| name_of(self.view, *node));
         Traffic {
             step_seconds: traffic::STEP.as_secs() as u32,
             steps: self.traffic.steps.iter().map(|it| it.as_ref().map(step)).collect(),
-            silent: super::words::sorted(silent),
+            unresponsive: super::words::sorted(unresponsive),
         }
     }
 }
 
 /// Formats a time as in `12:03:21 UTC`.
 fn time_of_day(unix_ms: u64) -> String {
-    let moment = utc(unix_ms);
-    let time = moment.split_once('T').map_or(&*moment, |(_, time)| time);
+    let timestamp = utc(unix_ms);
+    let time = timestamp.split_once('T').map_or(&*timestamp, |(_, time)| time);
     format!("{} UTC", time.trim_end_matches('Z'))
 }
 
 /// Formats an API name for display.
-fn in_words(name: &str) -> String {
+fn display_name(name: &str) -> String {
     name.replace('_', " ")
 }
 
@@ -236,7 +236,7 @@ fn moved(record: &MoveRecord) -> Option<Move> {
         from: record.lose.clone(),
         to: record.gain.clone(),
         stage: stage(record.step.unwrap_or(record.stage))?,
-        stage_name: in_words(record.stage.name()),
+        stage_name: display_name(record.stage.name()),
         copied: (record.bytes_done, record.bytes_total),
         bytes_per_second: record.bytes_per_second,
         left_ms: record.eta_ms,
@@ -245,9 +245,9 @@ fn moved(record: &MoveRecord) -> Option<Move> {
 }
 
 fn staged(status: &ClusterStatus, draft: Option<DraftAnswer>) -> Staged {
-    let refused = |Remark { code, detail }| Outcome::Refused(Alarm { code, detail });
+    let rejected = |Remark { code, detail }| Outcome::Rejected(Alarm { code, detail });
     let outcome = match draft {
-        Some(DraftAnswer { refusal: Some(rule), .. }) => refused(rule),
+        Some(DraftAnswer { refusal: Some(rule), .. }) => rejected(rule),
         Some(DraftAnswer { preview: Some(plan), .. }) => Outcome::Plan(preview(&plan)),
         Some(_) | None => Outcome::Unknown,
     };
@@ -262,10 +262,10 @@ fn preview(plan: &PlanPreview) -> Preview {
     };
     Preview {
         loads: plan.nodes.iter().map(load).collect(),
-        copies: plan.copies_moved,
-        copies_min: plan.copies_moved_min,
+        replicas: plan.copies_moved,
+        replicas_min: plan.copies_moved_min,
         bytes: plan.bytes_moved,
-        takes_ms: plan.seconds_at_throttle.map(|seconds| seconds.saturating_mul(1000)),
+        duration_ms: plan.seconds_at_throttle.map(|seconds| seconds.saturating_mul(1000)),
         protection_before: plan.before.protection(),
         protection_after: plan.after.protection(),
         warnings: plan.cautions(),
@@ -274,8 +274,8 @@ fn preview(plan: &PlanPreview) -> Preview {
 
 fn hot_keys(nodes: &BTreeMap<NodeId, HottestKeys>) -> HotKeys {
     let hottest = |ranking: fn(&HottestKeys) -> &Ranking| {
-        let keys = add_up(nodes.values(), ranking, HOT_KEYS_MAX).into_iter();
-        keys.map(|(key, rate)| HotKey { key: Some(key.to_vec()), per_second: rate.least }).collect()
+        let keys = aggregate(nodes.values(), ranking, HOT_KEYS_MAX).into_iter();
+        keys.map(|(key, rate)| HotKey { key: Some(key.to_vec()), per_second: rate.min }).collect()
     };
     HotKeys { reads: hottest(|node| &node.reads), writes: hottest(|node| &node.writes) }
 }

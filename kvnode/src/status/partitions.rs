@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use kvapi::admin::{PartitionReport, PartitionStats, ReplicaRole, ReplicaStats};
-use kvcore::report::{NodeReport, Part, ReplicaReport, Reports};
+use kvcore::report::{NodeReport, RaftRole, ReplicaReport, Reports};
 use placement::NodeName;
 
 use super::nodes::role;
@@ -14,19 +14,19 @@ const SERIES_MAX: usize = 256;
 
 /// The response to `GET /v1/admin/partitions`. Lists the leaders, or every replica if `all` is set. With `everywhere`, it also names the nodes that did not report.
 pub fn partitions(view: &View, reports: &Reports, all: bool, everywhere: bool) -> PartitionReport {
-    let mut answer = PartitionReport::default();
+    let mut response = PartitionReport::default();
     for (node, record) in &view.state.nodes {
         let name = &record.registration.name;
         match reports.get(node) {
-            Some(report) => answer.partitions.extend(stats(report, name, all)),
-            None if everywhere => answer.missing.push(name.clone()),
+            Some(report) => response.partitions.extend(stats(report, name, all)),
+            None if everywhere => response.missing.push(name.clone()),
             None => {}
         }
     }
-    answer.missing.sort();
+    response.missing.sort();
     let leader_first = |it: &ReplicaStats| (it.stats.partition, it.role != ReplicaRole::Leader);
-    answer.partitions.sort_by_key(|it| (leader_first(it), it.node.clone()));
-    answer
+    response.partitions.sort_by_key(|it| (leader_first(it), it.node.clone()));
+    response
 }
 
 fn stats<'a>(
@@ -34,8 +34,8 @@ fn stats<'a>(
     node: &'a NodeName,
     all: bool,
 ) -> impl Iterator<Item = ReplicaStats> + 'a {
-    let shown = move |replica: &&ReplicaReport| all || replica.raft.part == Part::Leader;
-    report.replicas.iter().filter(shown).map(|replica| ReplicaStats {
+    let is_listed = move |replica: &&ReplicaReport| all || replica.raft.role == RaftRole::Leader;
+    report.replicas.iter().filter(is_listed).map(|replica| ReplicaStats {
         stats: PartitionStats {
             partition: replica.partition,
             keys: replica.keys,
@@ -44,7 +44,7 @@ fn stats<'a>(
             writes_per_second: replica.milliwrites as f64 / 1000.0,
         },
         node: node.clone(),
-        role: role(replica.raft.part),
+        role: role(replica.raft.role),
     })
 }
 
@@ -52,13 +52,13 @@ fn stats<'a>(
 pub fn series(report: &NodeReport) -> String {
     let mut busiest: Vec<&ReplicaReport> = report.replicas.iter().collect();
     busiest.sort_by_key(|replica| {
-        let asked = replica.millireads.saturating_add(replica.milliwrites);
-        (std::cmp::Reverse(asked), replica.partition)
+        let requests = replica.millireads.saturating_add(replica.milliwrites);
+        (std::cmp::Reverse(requests), replica.partition)
     });
     busiest.truncate(SERIES_MAX);
     busiest.sort_by_key(|replica| replica.partition);
-    type Figure = fn(&ReplicaReport) -> f64;
-    let figures: [(&str, &str, Figure); 4] = [
+    type Measure = fn(&ReplicaReport) -> f64;
+    let measures: [(&str, &str, Measure); 4] = [
         ("ringkv_partition_keys", "Estimated number of keys in the local replica.", |it| {
             it.keys as f64
         }),
@@ -77,12 +77,16 @@ pub fn series(report: &NodeReport) -> String {
         ),
     ];
     let mut text = String::new();
-    for (name, help, figure) in figures {
+    for (name, help, measure) in measures {
         // Writing to a string does not fail.
         let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
         for replica in &busiest {
-            let _ =
-                writeln!(text, "{name}{{partition=\"{}\"}} {}", replica.partition, figure(replica));
+            let _ = writeln!(
+                text,
+                "{name}{{partition=\"{}\"}} {}",
+                replica.partition,
+                measure(replica)
+            );
         }
     }
     text
@@ -96,7 +100,7 @@ mod tests {
     use kvcore::report::RaftReport;
 
     #[test]
-    fn the_metrics_name_the_busiest_replicas_and_no_more() {
+    fn the_metrics_cover_only_the_busiest_replicas() {
         let replica = |number: u32| ReplicaReport {
             partition: PartitionId::new(number),
             raft: RaftReport::default(),

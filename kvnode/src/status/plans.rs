@@ -11,12 +11,12 @@ use kvapi::plans::{
 use kvcore::cluster;
 use kvcore::report::{NodeReport, Reports};
 use migration::{
-    Gate, Move, MoveId, Obstacle, Phase, Plan, PlanId, PlanKind, Signals, Stage, Step, WayOut,
+    Gate, Move, MoveId, Obstacle, Phase, Plan, PlanId, PlanKind, Remedy, Signals, Stage, Step,
     transferred_bytes,
 };
 use placement::{Change, NodeId, PartitionId};
 
-use super::possible::{can_cancel, can_remove, can_replace, can_roll_back, must_join_again};
+use super::preconditions::{can_cancel, can_remove, can_replace, can_roll_back, must_join_again};
 use super::words::all_of;
 use crate::runtime::clock;
 use crate::view::View;
@@ -32,7 +32,7 @@ pub fn name_of(view: &View, node: NodeId) -> String {
     let holder = state.node_named(name).map(|record| record.registration.id);
     if state.predecessor(node).is_some() {
         format!("{name} (new)")
-    } else if state.is_barred(node) && holder.is_some_and(|holder| holder != node) {
+    } else if state.is_evicted(node) && holder.is_some_and(|holder| holder != node) {
         format!("{name} (lost)")
     } else {
         name.to_string()
@@ -40,7 +40,7 @@ pub fn name_of(view: &View, node: NodeId) -> String {
 }
 
 /// Formats the voters of group 0, in parentheses.
-pub fn managers(view: &View) -> String {
+pub fn group0_voter_names(view: &View) -> String {
     let mut names: Vec<String> =
         view.state.group0.iter().map(|member| name_of(view, member.node)).collect();
     names.sort_unstable();
@@ -61,15 +61,15 @@ pub fn with_names(text: &impl Display, view: &View) -> String {
 
 /// Describes a change.
 pub fn change(view: &View, change: &Change) -> String {
-    let is_carried_on =
+    let is_pending_eviction =
         view.state.draft.contains(change) && view.state.pending_evictions().contains(change);
     match change {
         Change::Join(spec) => format!("join {} in zone {}", spec.name, spec.zone),
         Change::Drain(node) => format!("drain {}", name_of(view, *node)),
-        Change::Remove(node) if is_carried_on => {
+        Change::Remove(node) if is_pending_eviction => {
             format!("remove the evicted {}", name_of(view, *node))
         }
-        Change::ReplaceLost { old: _, new } if is_carried_on => {
+        Change::ReplaceLost { old: _, new } if is_pending_eviction => {
             format!("replace the evicted {0} with the new {0}", new.name)
         }
         Change::Remove(node) => format!("remove {}", name_of(view, *node)),
@@ -88,9 +88,9 @@ pub fn change(view: &View, change: &Change) -> String {
 
 /// Describes a plan's changes, sorted so that changes of one kind are adjacent.
 fn changes(view: &View, plan: &Plan) -> Vec<String> {
-    let by_itself = if plan.kind == PlanKind::Repair { " (automatic repair)" } else { "" };
-    let words = plan.changes.iter().map(|it| format!("{}{by_itself}", change(view, it)));
-    let mut changes: Vec<String> = words.collect();
+    let suffix = if plan.kind == PlanKind::Repair { " (automatic repair)" } else { "" };
+    let owned = plan.changes.iter().map(|it| format!("{}{suffix}", change(view, it)));
+    let mut changes: Vec<String> = owned.collect();
     changes.sort_unstable();
     changes
 }
@@ -112,7 +112,7 @@ pub fn plan(view: &View, plan: &Plan) -> PlanRecord {
         Phase::Finished { at_ms, .. } | Phase::Aborted { at_ms, .. } => Some(at_ms),
         Phase::Moving | Phase::Published { .. } => None,
     };
-    let copied = Copied::of(view, plan);
+    let progress = PlanProgress::of(view, plan);
     PlanRecord {
         id: plan.id.get(),
         kind: kind(plan),
@@ -125,13 +125,13 @@ pub fn plan(view: &View, plan: &Plan) -> PlanRecord {
         published_at: published.map(|it| it.activated_at_ms),
         ended_at,
         paused: plan.paused,
-        copies_paused: view.state.settings.copy_rate(&plan.changes) == 0,
+        copies_paused: view.state.settings.transfer_rate(&plan.changes) == 0,
         grace_ends_at: grace_ends_at(view, plan),
         can_roll_back: can_roll_back(view, plan),
-        bytes_done: copied.done,
-        bytes_total: copied.total,
-        bytes_per_second: copied.bytes_per_second,
-        eta_ms: copied.eta_ms,
+        bytes_done: progress.done,
+        bytes_total: progress.total,
+        bytes_per_second: progress.bytes_per_second,
+        eta_ms: progress.eta_ms,
         copies_min: plan.copies_min,
         signals: plan.signals.map(|it| signals(view, &it)),
         moves: plan.numbered().map(|(id, it)| move_record(view, plan, id, it)).collect(),
@@ -181,9 +181,9 @@ pub fn kind(plan: &Plan) -> String {
 /// Returns until when old replicas are kept for a rollback, in Unix milliseconds. Returns `None` if there are no old replicas or they are being deleted.
 pub fn grace_ends_at(view: &View, plan: &Plan) -> Option<u64> {
     let Phase::Published { at_ms, .. } = plan.phase else { return None };
-    let has_old_copies = plan.moves.iter().any(|moved| moved.lose.is_some() && !moved.is_over());
+    let has_old_replicas = plan.moves.iter().any(|moved| moved.lose.is_some() && !moved.is_over());
     let grace_ms = view.state.settings.grace_ms;
-    let is_kept = has_old_copies && !plan.is_grace_over(grace_ms, clock::wall_ms());
+    let is_kept = has_old_replicas && !plan.is_grace_over(grace_ms, clock::wall_ms());
     is_kept.then(|| at_ms.saturating_add(grace_ms))
 }
 
@@ -199,7 +199,7 @@ pub fn summary(view: &View, plan: &Plan) -> PlanSummary {
     for moved in &plan.moves {
         *stages.entry(stage(&moved.stage)).or_default() += 1;
     }
-    let copied = Copied::of(view, plan);
+    let progress = PlanProgress::of(view, plan);
     PlanSummary {
         id: plan.id.get(),
         kind: kind(plan),
@@ -207,9 +207,9 @@ pub fn summary(view: &View, plan: &Plan) -> PlanSummary {
         phase: phase(plan),
         paused: plan.paused,
         stages,
-        bytes_done: copied.done,
-        bytes_total: copied.total,
-        eta_ms: copied.eta_ms,
+        bytes_done: progress.done,
+        bytes_total: progress.total,
+        eta_ms: progress.eta_ms,
         grace_ends_at: grace_ends_at(view, plan),
         signals: plan.signals.map(|it| signals(view, &it)),
     }
@@ -217,21 +217,21 @@ pub fn summary(view: &View, plan: &Plan) -> PlanSummary {
 
 /// Progress of all transfers of a plan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Copied {
+struct PlanProgress {
     done: u64,
     total: u64,
     bytes_per_second: u64,
     eta_ms: Option<u64>,
 }
 
-impl Copied {
+impl PlanProgress {
     fn of(view: &View, plan: &Plan) -> Self {
         let ((done, total), estimate) = (transferred_bytes(plan), view.estimate(plan));
         let copying = plan.moves.iter().filter(|it| it.stage == Stage::Running(Step::Copying));
         let targets: BTreeSet<NodeId> = copying.filter_map(|it| Some(it.gain?.node)).collect();
         // The estimate counts some overhead for each move, and the throttle does not.
         let at_most =
-            view.state.settings.copy_rate(&plan.changes).saturating_mul(targets.len() as u64);
+            view.state.settings.transfer_rate(&plan.changes).saturating_mul(targets.len() as u64);
         let bytes_per_second = estimate.bytes_per_second.min(at_most).min(done);
         Self { done, total, bytes_per_second, eta_ms: estimate.left_ms }
     }
@@ -256,7 +256,7 @@ fn signals(view: &View, signals: &Signals) -> SignalsRecord {
 }
 
 fn move_record(view: &View, plan: &Plan, id: MoveId, moved: &Move) -> MoveRecord {
-    let is_paused = plan.paused || view.state.settings.copy_rate(&plan.changes) == 0;
+    let is_paused = plan.paused || view.state.settings.transfer_rate(&plan.changes) == 0;
     let name = |member: Option<migration::Member>| member.map(|member| name_of(view, member.node));
     let reason = match &moved.stage {
         Stage::Blocked { reason, .. } => Some(with_names(reason, view)),
@@ -308,12 +308,12 @@ pub fn why_partition(
     let plans = view.state.plans.iter().rev();
     for plan in plans.filter(|it| plan.is_none_or(|id| it.id == id)) {
         for (id, it) in plan.numbered().filter(|(_, it)| it.partition == partition) {
-            let told = explain(view, plan, it, reports);
+            let explanation = explain(view, plan, it, reports);
             moves.push(Why {
                 plan: plan.id.get(),
                 record: move_record(view, plan, id, it),
-                reason: told.reason,
-                command: told.command,
+                reason: explanation.reason,
+                command: explanation.command,
             });
         }
     }
@@ -324,10 +324,11 @@ pub fn why_partition(
 pub fn why_plan(view: &View, plan: &Plan, reports: &Reports) -> WhyAnswer {
     let mut causes: Vec<Cause> = Vec::new();
     for moved in plan.moves.iter().filter(|moved| !moved.stage.is_ended()) {
-        let told = explain(view, plan, moved, reports);
+        let explanation = explain(view, plan, moved, reports);
         let stage = stage(&moved.stage);
-        let known =
-            causes.iter_mut().find(|cause| cause.stage == stage && cause.reason == told.reason);
+        let known = causes
+            .iter_mut()
+            .find(|cause| cause.stage == stage && cause.reason == explanation.reason);
         match known {
             Some(cause) => {
                 cause.moves += 1;
@@ -339,8 +340,8 @@ pub fn why_plan(view: &View, plan: &Plan, reports: &Reports) -> WhyAnswer {
             None => causes.push(Cause {
                 plan: plan.id.get(),
                 stage,
-                reason: told.reason,
-                command: told.command,
+                reason: explanation.reason,
+                command: explanation.command,
                 moves: 1,
                 partitions: vec![moved.partition],
             }),
@@ -364,13 +365,13 @@ fn explain(view: &View, plan: &Plan, it: &Move, reports: &Reports) -> migration:
             at: _,
         } => Some(*node),
         Stage::Running(Step::Copying | Step::CatchingUp)
-        | Stage::Blocked { reason: Obstacle::CopyFails(..), at: _ } => {
+        | Stage::Blocked { reason: Obstacle::TransferFailing(..), at: _ } => {
             it.gain.map(|gain| gain.node)
         }
         _ => None,
     };
-    if let Some(told) = needed.and_then(|node| cut_off(view, node, reports)) {
-        return told;
+    if let Some(explanation) = needed.and_then(|node| explain_unreachable(view, node, reports)) {
+        return explanation;
     }
     set_aside(view, it, reports).unwrap_or_else(|| why_move(view, plan, it))
 }
@@ -411,12 +412,12 @@ pub fn why_move(view: &View, plan: &Plan, moved: &Move) -> migration::Explanatio
             command: Some(format!("kvctl replace {name} --now")),
         };
     }
-    let is_open = |way| match way {
-        WayOut::Cancel => can_cancel(plan),
-        WayOut::Rollback => can_roll_back(view, plan),
-        WayOut::Remove(node) => can_remove(view, node),
+    let is_possible = |way| match way {
+        Remedy::Cancel => can_cancel(plan),
+        Remedy::Rollback => can_roll_back(view, plan),
+        Remedy::Remove(node) => can_remove(view, node),
     };
-    let rate = view.state.settings.copy_rate(&plan.changes);
+    let rate = view.state.settings.transfer_rate(&plan.changes);
     // A move is recorded as blocked only after it has started.
     let is_pending = moved.stage == Stage::Running(Step::Pending);
     let blocked =
@@ -426,18 +427,23 @@ pub fn why_move(view: &View, plan: &Plan, moved: &Move) -> migration::Explanatio
             Move { stage, ..moved.clone() }
         });
     let moved = blocked.as_ref().unwrap_or(moved);
-    migration::why(plan, moved, rate, |node| name_of(view, node), is_open)
+    migration::why(plan, moved, rate, |node| name_of(view, node), is_possible)
 }
 
 /// Explains a network problem: `node` responds to this node, but other nodes cannot reach it.
-fn cut_off(view: &View, node: NodeId, reports: &Reports) -> Option<migration::Explanation> {
+fn explain_unreachable(
+    view: &View,
+    node: NodeId,
+    reports: &Reports,
+) -> Option<migration::Explanation> {
     reports.get(&node)?;
-    let misses = |(by, report): (&NodeId, &NodeReport)| {
+    let unreachable_by = |(by, report): (&NodeId, &NodeReport)| {
         report.unreachable.get(&node).map(|reason| (name_of(view, *by), reason.clone()))
     };
-    let missed: Vec<(String, String)> = reports.iter().filter_map(misses).collect();
-    let (_, reason) = missed.first()?;
-    let (name, by) = (name_of(view, node), all_of(missed.iter().map(|(by, _)| by)));
+    let unreachable_from: Vec<(String, String)> =
+        reports.iter().filter_map(unreachable_by).collect();
+    let (_, reason) = unreachable_from.first()?;
+    let (name, by) = (name_of(view, node), all_of(unreachable_from.iter().map(|(by, _)| by)));
     Some(migration::Explanation {
         reason: format!("{name} is up, but {by} cannot reach it: {reason}"),
         command: Some(format!("check the network between {by} and {name}")),
@@ -447,15 +453,16 @@ fn cut_off(view: &View, node: NodeId, reports: &Reports) -> Option<migration::Ex
 /// Explains that no plan can proceed if no majority of group 0's voters responds.
 fn without_majority(view: &View, reports: &Reports) -> Option<(String, Option<String>)> {
     let voters = &view.state.group0;
-    let is_silent = |node: &NodeId| !reports.contains_key(node);
-    let silent: Vec<NodeId> = voters.iter().map(|it| it.node).filter(is_silent).collect();
-    if 2 * silent.len() < voters.len() {
+    let is_unresponsive = |node: &NodeId| !reports.contains_key(node);
+    let unresponsive: Vec<NodeId> =
+        voters.iter().map(|it| it.node).filter(is_unresponsive).collect();
+    if 2 * unresponsive.len() < voters.len() {
         return None;
     }
-    let names = all_of(silent.iter().map(|node| name_of(view, *node)));
+    let names = all_of(unresponsive.iter().map(|node| name_of(view, *node)));
     let reason = format!(
         "no plan can proceed: {} of the {} nodes of the membership service are not responding",
-        silent.len(),
+        unresponsive.len(),
         voters.len()
     );
     Some((reason, Some(format!("start {names}"))))
@@ -469,38 +476,38 @@ fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
             .iter()
             .any(|it| matches!(it.stage, Stage::Running(Step::Pending | Step::Copying)))
     };
-    let words = |text: &str| text.to_owned();
+    let owned = |text: &str| text.to_owned();
     match &plan.phase {
-        Phase::Finished { .. } => (words("the plan is finished"), None),
+        Phase::Finished { .. } => (owned("the plan is finished"), None),
         Phase::Aborted { reason, .. } => match plan.is_over() {
             true => (format!("the plan was aborted: {}", with_names(reason, view)), None),
-            false => (words("the plan was aborted; its new replicas are being deleted"), None),
+            false => (owned("the plan was aborted; its new replicas are being deleted"), None),
         },
         Phase::Moving | Phase::Published { .. } if plan.paused => {
-            (words("the plan is paused"), Some("kvctl migrate resume"))
+            (owned("the plan is paused"), Some("kvctl migrate resume"))
         }
-        Phase::Moving | Phase::Published { .. } if blocked => (words("moves are blocked"), None),
-        Phase::Moving if view.state.settings.copy_rate(&plan.changes) == 0 && is_copying() => (
-            words("transfers are paused: the throttle is 0"),
+        Phase::Moving | Phase::Published { .. } if blocked => (owned("moves are blocked"), None),
+        Phase::Moving if view.state.settings.transfer_rate(&plan.changes) == 0 && is_copying() => (
+            owned("transfers are paused: the throttle is 0"),
             Some("kvctl migrate throttle --bytes-per-second N"),
         ),
         Phase::Moving => {
-            (words("data is being transferred and verified; then the new ring is published"), None)
+            (owned("data is being transferred and verified; then the new ring is published"), None)
         }
         Phase::Published { .. } if !plan.is_serving() => (
-            words("the new ring is published; partitions are switching to their new replicas"),
+            owned("the new ring is published; partitions are switching to their new replicas"),
             None,
         ),
         Phase::Published { .. } if grace_ends_at(view, plan).is_some() => (
-            words("the new ring is in use; old replicas are kept until the grace period ends"),
-            Some(migration::during_grace(can_roll_back(view, plan))),
+            owned("the new ring is in use; old replicas are kept until the grace period ends"),
+            Some(migration::grace_period_commands(can_roll_back(view, plan))),
         ),
-        Phase::Published { .. } => (unmet(plan.signals.as_ref()), None),
+        Phase::Published { .. } => (unmet_signals(plan.signals.as_ref()), None),
     }
 }
 
 /// Describes the signals that do not pass.
-fn unmet(signals: Option<&Signals>) -> String {
+fn unmet_signals(signals: Option<&Signals>) -> String {
     let Some(it) = signals else { return "the final checks have not run yet".to_owned() };
     let counts = [
         (u64::from(it.nodes_behind), "nodes do not use the new ring yet"),
@@ -524,8 +531,8 @@ pub fn settings(settings: &cluster::ClusterSettings) -> ClusterSettings {
         u64::try_from(time.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
     };
     ClusterSettings {
-        copy_bytes_per_second: settings.copy.bytes_per_second,
-        moves_per_node: settings.copy.moves_per_node,
+        copy_bytes_per_second: settings.transfer.bytes_per_second,
+        moves_per_node: settings.transfer.moves_per_node,
         grace_ms: settings.grace_ms,
         repair_after_ms: millis(settings.repair_after()),
         membership_voters: settings.group0_voters(),

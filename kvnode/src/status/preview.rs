@@ -11,7 +11,7 @@ use placement::{Balance, NodeId, NodeMovement, PlanWarning, RingPlan};
 use super::draft::{DISK_SPACE, Draft, Prepared};
 use super::duration::Durations;
 use super::plans::{change, name_of, with_names};
-use super::possible::can_roll_back;
+use super::preconditions::can_roll_back;
 use super::risks::Risks;
 use super::sizes::{NodeSizes, Sizes};
 use super::words::sorted;
@@ -22,15 +22,15 @@ use crate::view::View;
 pub fn draft(draft: &Draft) -> DraftAnswer {
     let Draft { view, prepared } = draft;
     let changes = view.state.draft.iter().map(|it| change(view, it)).collect();
-    let (preview, refusal) = match prepared {
+    let (preview, rejection) = match prepared {
         None => (None, None),
         Some(Ok(prepared)) => (Some(preview(view, prepared)), None),
-        Some(Err(refused)) => {
-            let detail = with_names(refused, view);
-            (None, Some(Remark { code: refused.rule().to_owned(), detail }))
+        Some(Err(rejected)) => {
+            let detail = with_names(rejected, view);
+            (None, Some(Remark { code: rejected.rule().to_owned(), detail }))
         }
     };
-    DraftAnswer { changes, preview, refusal }
+    DraftAnswer { changes, preview, refusal: rejection }
 }
 
 fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
@@ -52,8 +52,8 @@ fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
         copies_moved_min: plan.diff.copies_moved_min,
         primaries_moved: plan.diff.primaries_moved,
         primaries_moved_min: plan.diff.primaries_moved_min,
-        bytes_moved: sizes.gained_by_all(),
-        silent: sorted(sizes.silent.iter().map(|node| name_of(view, *node))),
+        bytes_moved: sizes.total_gained(),
+        silent: sorted(sizes.unresponsive.iter().map(|node| name_of(view, *node))),
         seconds_at_throttle: durations.map(|it| it.expected_ms.div_ceil(1000)),
         nodes,
         before: achieved(&plan.balance_before, &risks.outlook.before),
@@ -82,22 +82,22 @@ fn cancelled_by(view: &View, plan: &RingPlan) -> Option<PlanId> {
 /// Returns the transfers by source and target. A target's bytes are divided evenly among its transfers.
 fn flows(view: &View, prepared: &Prepared) -> Vec<Flow> {
     let Prepared { plan, sizes, .. } = prepared;
-    let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();
+    let mut replicas: BTreeMap<NodeId, u32> = BTreeMap::new();
     for flow in &plan.flows {
-        *copies.entry(flow.target).or_default() += flow.copies;
+        *replicas.entry(flow.target).or_default() += flow.copies;
     }
-    let flow = |flow: &placement::CopyFlow| Flow {
+    let flow = |flow: &placement::ReplicaFlow| Flow {
         source: name_of(view, flow.source),
         target: name_of(view, flow.target),
         copies: flow.copies,
         bytes: u64::from(flow.copies).saturating_mul(sizes.of(flow.target).gained)
-            / u64::from(copies.get(&flow.target).copied().unwrap_or(1).max(1)),
+            / u64::from(replicas.get(&flow.target).copied().unwrap_or(1).max(1)),
     };
     let mut flows: Vec<(String, Flow)> =
         plan.flows.iter().map(|it| (zone_of(plan, it.target), flow(it))).collect();
-    let place =
+    let sort_key =
         |(zone, flow): &(String, Flow)| (zone.clone(), flow.target.clone(), flow.source.clone());
-    flows.sort_by_key(place);
+    flows.sort_by_key(sort_key);
     flows.into_iter().map(|(_, flow)| flow).collect()
 }
 

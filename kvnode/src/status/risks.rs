@@ -1,7 +1,7 @@
 //! Describes the effect of failures during a plan. Every sentence is computed from the replicas that respond, and the simulator injects the failures that the sentences call harmless.
 
 use kvcore::cluster;
-use kvcore::decisions::survey::{Outlook, Survey};
+use kvcore::decisions::survey::{PlanImpact, Survey};
 use kvcore::report::Reports;
 use placement::{Availability, NodeId, RingPlan};
 
@@ -15,7 +15,7 @@ pub(super) struct Risks<'a> {
     view: &'a View,
     plan: &'a RingPlan,
     reports: &'a Reports,
-    pub outlook: Outlook,
+    pub outlook: PlanImpact,
     membership: Availability,
 }
 
@@ -27,7 +27,7 @@ impl<'a> Risks<'a> {
             view,
             plan,
             reports,
-            outlook: survey.outlook(&plan.target),
+            outlook: survey.plan_impact(&plan.target),
             membership: survey.cluster_group(),
         }
     }
@@ -37,7 +37,7 @@ impl<'a> Risks<'a> {
     }
 
     fn failures(&self) -> Vec<String> {
-        let Outlook { before, during, .. } = &self.outlook;
+        let PlanImpact { before, during, .. } = &self.outlook;
         let unavailable = before.availability.without_leader;
         let mut risks = Vec::new();
         if unavailable > 0 {
@@ -112,7 +112,7 @@ impl<'a> Risks<'a> {
 
     /// Names the targets whose failure would only stall the plan. Other targets also hold replicas that partitions need for a majority.
     fn targets(&self) -> Vec<String> {
-        let Outlook { before, during, .. } = &self.outlook;
+        let PlanImpact { before, during, .. } = &self.outlook;
         let targets = self.plan.nodes.iter().filter(|it| it.copies_gained > 0).map(|it| it.node);
         let harmless: Vec<NodeId> = targets
             .filter(|it| self.is_live(*it) && !during.stopped_by_node.contains_key(it))

@@ -36,7 +36,7 @@ pub struct Sizes {
     /// The first node on which the plan does not fit.
     pub shortage: Option<Shortage>,
     /// Nodes that did not report, so the sizes may be too low.
-    pub silent: Vec<NodeId>,
+    pub unresponsive: Vec<NodeId>,
 }
 
 /// The effect of a plan on one node.
@@ -94,19 +94,20 @@ impl Sizes {
             });
         }
         let is_lost = |node: NodeId| plan.changes.iter().any(|it| it.lost() == Some(node));
-        let is_silent = |node: &NodeId| {
+        let is_unresponsive = |node: &NodeId| {
             view.state.nodes.contains_key(node) && !reports.contains_key(node) && !is_lost(*node)
         };
         let touched = plan.nodes.iter().map(|movement| movement.node);
         let owners = view.ring.nodes().iter().map(|node| node.id);
-        let silent: BTreeSet<NodeId> = touched.chain(owners).filter(is_silent).collect();
+        let unresponsive: BTreeSet<NodeId> =
+            touched.chain(owners).filter(is_unresponsive).collect();
         let snapshots =
             received.values().flatten().map(|it| (*it, partitions.get(*it).uncompressed));
         Self {
             nodes,
             snapshots: snapshots.collect(),
             shortage,
-            silent: silent.into_iter().collect(),
+            unresponsive: unresponsive.into_iter().collect(),
         }
     }
 
@@ -117,7 +118,7 @@ impl Sizes {
 
     /// Total bytes that all nodes receive.
     #[must_use]
-    pub fn gained_by_all(&self) -> u64 {
+    pub fn total_gained(&self) -> u64 {
         sum(self.nodes.values().map(|it| it.gained))
     }
 }

@@ -28,10 +28,11 @@ const OFFSET_REPORTED_MS: u64 = 24 * 3_600_000;
 pub fn timing(view: &View, reports: &Reports) -> TimingStatus {
     let timeout = view.state.settings.election_timeout();
     let name = |node| name_of(view, node);
-    let syncs: Vec<_> = reports.iter().map(|(node, it)| (it.vitals.sync, name(*node))).collect();
+    let syncs: Vec<_> =
+        reports.iter().map(|(node, it)| (it.stats.typical_sync, name(*node))).collect();
     let mut links: BTreeMap<String, Duration> = BTreeMap::new();
     for (node, report) in reports {
-        if let Some((peer, round_trip)) = report.vitals.slowest_link {
+        if let Some((peer, round_trip)) = report.stats.slowest_link {
             links.insert(all_of(sorted([name(*node), name(peer)])), round_trip);
         }
     }
@@ -72,14 +73,14 @@ fn slowest(
 fn clock_steps(view: &View, reports: &Reports) -> Vec<String> {
     let mut nodes: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (node, report) in reports {
-        let Some(ClockStep { by_ms, outcome }) = report.vitals.clock_step else { continue };
-        let way = if by_ms > 0 { "ahead" } else { "back" };
+        let Some(ClockStep { by_ms, outcome }) = report.stats.clock_step else { continue };
+        let direction = if by_ms > 0 { "ahead" } else { "back" };
         let since = match outcome {
             StepOutcome::Pending => " just now; the jump is ignored until it has lasted a minute",
             StepOutcome::Ignored => " and returned within the last hour; the jump was ignored",
             StepOutcome::Accepted => " within the last hour",
         };
-        let what = format!("jumped {} {way}{since}", whole_seconds(by_ms.unsigned_abs()));
+        let what = format!("jumped {} {direction}{since}", whole_seconds(by_ms.unsigned_abs()));
         nodes.entry(what).or_default().push(name_of(view, *node));
     }
     let sentence = |(what, nodes): (String, Vec<String>)| {

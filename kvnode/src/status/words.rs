@@ -20,10 +20,10 @@ pub fn sorted(names: impl IntoIterator<Item = String>) -> Vec<String> {
 }
 
 /// `1 partition`, `2 partitions`.
-pub fn count(number: impl Into<u64>, thing: &str) -> String {
+pub fn count(number: impl Into<u64>, noun: &str) -> String {
     match number.into() {
-        1 => format!("1 {thing}"),
-        number => format!("{number} {thing}s"),
+        1 => format!("1 {noun}"),
+        number => format!("{number} {noun}s"),
     }
 }
 
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_stand_in_a_sentence_and_many_are_counted() {
+    fn names_are_joined_and_long_lists_are_truncated() {
         assert_eq!(any_of(["n1"]), "n1");
         assert_eq!(any_of(["n1", "n2", "n3"]), "n1, n2 or n3");
         assert_eq!(all_of(["n1", "n2"]), "n1 and n2");

@@ -12,7 +12,7 @@ const OPERATOR: &str = "ringkv://operator";
 
 /// The identity that a certificate names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Holder {
+pub enum Subject {
     Node(NodeName),
     /// An operator, whose certificate was signed with the CA key.
     Operator,
@@ -22,41 +22,41 @@ pub enum Holder {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
     /// `None` if the certificate has no recognized URI.
-    pub holder: Option<Holder>,
+    pub subject: Option<Subject>,
     /// The start of the validity period, in Unix seconds.
-    pub begins_s: i64,
+    pub not_before_s: i64,
     /// The end of the validity period, in Unix seconds.
     pub expires_s: i64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("not a valid certificate")]
-pub struct Unreadable;
+pub struct InvalidCertificate;
 
 impl Certificate {
     /// Parses a certificate without verifying it.
-    pub fn parse(certificate: &CertificateDer<'_>) -> Result<Self, Unreadable> {
+    pub fn parse(certificate: &CertificateDer<'_>) -> Result<Self, InvalidCertificate> {
         let (_, parsed) =
-            X509Certificate::from_der(certificate).map_err(|_malformed| Unreadable)?;
-        let names = parsed.subject_alternative_name().map_err(|_malformed| Unreadable)?;
+            X509Certificate::from_der(certificate).map_err(|_malformed| InvalidCertificate)?;
+        let names = parsed.subject_alternative_name().map_err(|_malformed| InvalidCertificate)?;
         let names = names.iter().flat_map(|names| &names.value.general_names);
-        let holder = names.filter_map(|name| match name {
-            GeneralName::URI(uri) => holder_of(uri),
+        let subject = names.filter_map(|name| match name {
+            GeneralName::URI(uri) => subject_of(uri),
             _ => None,
         });
         let validity = parsed.validity();
         Ok(Self {
-            holder: holder.take(1).next(),
-            begins_s: validity.not_before.timestamp(),
+            subject: subject.take(1).next(),
+            not_before_s: validity.not_before.timestamp(),
             expires_s: validity.not_after.timestamp(),
         })
     }
 }
 
-fn holder_of(uri: &str) -> Option<Holder> {
+fn subject_of(uri: &str) -> Option<Subject> {
     match uri.strip_prefix(NODE) {
-        Some(name) => NodeName::parse(name).ok().map(Holder::Node),
-        None => (uri == OPERATOR).then_some(Holder::Operator),
+        Some(name) => NodeName::parse(name).ok().map(Subject::Node),
+        None => (uri == OPERATOR).then_some(Subject::Operator),
     }
 }
 
@@ -65,21 +65,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_names_its_holder_by_a_uri() {
-        let node = |name| Some(Holder::Node(NodeName::parse(name).unwrap()));
-        assert_eq!(holder_of("ringkv://node/n1"), node("n1"));
-        assert_eq!(holder_of("ringkv://operator"), Some(Holder::Operator));
+    fn a_certificate_names_its_subject_by_a_uri() {
+        let node = |name| Some(Subject::Node(NodeName::parse(name).unwrap()));
+        assert_eq!(subject_of("ringkv://node/n1"), node("n1"));
+        assert_eq!(subject_of("ringkv://operator"), Some(Subject::Operator));
         for other in ["ringkv://node/", "ringkv://node/a/b", "ringkv://operators", "https://n1", ""]
         {
-            assert_eq!(holder_of(other), None, "{other}");
+            assert_eq!(subject_of(other), None, "{other}");
         }
     }
 
     #[test]
-    fn garbage_is_no_certificate() {
+    fn garbage_is_not_a_certificate() {
         for length in 0..64 {
             let bytes: Vec<u8> = (0..length).map(|byte: u8| byte.wrapping_mul(37)).collect();
-            assert_eq!(Certificate::parse(&CertificateDer::from(bytes)), Err(Unreadable));
+            assert_eq!(Certificate::parse(&CertificateDer::from(bytes)), Err(InvalidCertificate));
         }
     }
 }

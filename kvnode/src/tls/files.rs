@@ -16,7 +16,7 @@ const BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Contents {
     /// The trusted CA certificates, as PEM.
-    pub authorities: Vec<u8>,
+    pub ca_bundle: Vec<u8>,
     /// The node's certificate and any intermediate certificates, as PEM.
     pub certificate: Vec<u8>,
     /// The private key, as PEM.
@@ -32,7 +32,7 @@ pub enum CredentialsError {
     File { file: PathBuf, reason: io::Error },
     /// All users of the machine can access the private key.
     #[error("{} is readable by all users: run `chmod o= {}`", file.display(), file.display())]
-    OpenToAll { file: PathBuf },
+    WorldReadable { file: PathBuf },
     /// A file has invalid contents.
     #[error("{}: {reason}", file.display())]
     Unusable { file: PathBuf, reason: String },
@@ -53,7 +53,7 @@ pub enum CredentialsError {
 }
 
 /// The trusted CA certificates.
-pub const AUTHORITIES: &str = "ca.crt";
+pub const CA_BUNDLE: &str = "ca.crt";
 /// The node's certificate.
 pub const CERTIFICATE: &str = "node.crt";
 /// The private key.
@@ -78,7 +78,7 @@ impl Contents {
             Err(error) => return Err(error),
         };
         Ok(Self {
-            authorities: read(AUTHORITIES, false)?,
+            ca_bundle: read(CA_BUNDLE, false)?,
             certificate: read(CERTIFICATE, false)?,
             key: read(KEY, true)?,
             first_token,
@@ -96,7 +96,7 @@ fn read(file: PathBuf, is_secret: bool) -> Result<Vec<u8>, CredentialsError> {
     match opened() {
         // Group access is allowed, because that is how Kubernetes secrets reach a non-root process.
         Ok((mode, _)) if is_secret && mode & 0o007 != 0 => {
-            Err(CredentialsError::OpenToAll { file })
+            Err(CredentialsError::WorldReadable { file })
         }
         Ok((_, bytes)) => Ok(bytes),
         Err(reason) => Err(CredentialsError::File { file, reason }),

@@ -29,8 +29,8 @@ use rustls::{ALL_VERSIONS, NamedGroup, RootCertStore, SupportedProtocolVersion};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-use certificate::{Certificate, Holder};
-use files::{AUTHORITIES, CERTIFICATE, Contents, FIRST_TOKEN, KEY};
+use certificate::{Certificate, Subject};
+use files::{CA_BUNDLE, CERTIFICATE, Contents, FIRST_TOKEN, KEY};
 
 pub use files::CredentialsError;
 
@@ -55,7 +55,7 @@ struct Shared {
 /// The TLS configuration that was built from the files.
 struct Loaded {
     contents: Contents,
-    authorities: Vec<CertificateDer<'static>>,
+    ca_certs: Vec<CertificateDer<'static>>,
     for_clients: TlsAcceptor,
     for_nodes: TlsAcceptor,
     to_nodes: TlsConnector,
@@ -65,7 +65,7 @@ struct Loaded {
 
 /// The security of a client connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Entrance {
+pub enum ConnectionSecurity {
     /// No authentication is required, and everything is allowed.
     Open,
     /// Plaintext, although TLS is required. All requests are rejected.
@@ -95,16 +95,16 @@ impl Credentials {
     ///
     /// # Errors
     /// [`CredentialsError`] names the invalid file.
-    pub fn renew(&self) -> Result<bool, CredentialsError> {
+    pub fn reload(&self) -> Result<bool, CredentialsError> {
         let shared = &self.shared;
         let contents = Contents::read(&shared.directory)?;
         if contents == shared.loaded.load().contents {
             return Ok(false);
         }
         let loaded = Loaded::read(contents, &shared.directory, &shared.node)?;
-        let trusted = &shared.loaded.load().authorities;
-        if !loaded.authorities.iter().any(|authority| trusted.contains(authority)) {
-            let file = shared.directory.join(AUTHORITIES);
+        let trusted = &shared.loaded.load().ca_certs;
+        if !loaded.ca_certs.iter().any(|ca| trusted.contains(ca)) {
+            let file = shared.directory.join(CA_BUNDLE);
             return Err(CredentialsError::OtherCluster { file });
         }
         shared.loaded.store(Arc::new(loaded));
@@ -137,19 +137,26 @@ impl Credentials {
     }
 
     /// Accepts a client connection.
-    pub(crate) async fn accept_client(&self, stream: TcpStream) -> io::Result<(Stream, Entrance)> {
+    pub(crate) async fn accept_client(
+        &self,
+        stream: TcpStream,
+    ) -> io::Result<(Stream, ConnectionSecurity)> {
         if !is_encrypted(&stream).await? {
-            let entrance = if self.is_optional() { Entrance::Open } else { Entrance::Unencrypted };
-            return Ok((Stream::Plain(stream), entrance));
+            let security = if self.is_optional() {
+                ConnectionSecurity::Open
+            } else {
+                ConnectionSecurity::Unencrypted
+            };
+            return Ok((Stream::Plain(stream), security));
         }
         let acceptor = self.shared.loaded.load().for_clients.clone();
         let stream = TlsStream::from(acceptor.accept(stream).await?);
-        let entrance = match holder_of(&stream) {
-            Some(Holder::Operator) => Entrance::Operator,
+        let security = match subject_of(&stream) {
+            Some(Subject::Operator) => ConnectionSecurity::Operator,
             // A node certificate grants nothing here. Nodes use the peer port.
-            Some(Holder::Node(_)) | None => Entrance::Encrypted,
+            Some(Subject::Node(_)) | None => ConnectionSecurity::Encrypted,
         };
-        Ok((Stream::Encrypted(Box::new(stream)), entrance))
+        Ok((Stream::Encrypted(Box::new(stream)), security))
     }
 
     /// Accepts a peer connection, and returns the node name in its certificate. The name is `None` for a permitted plaintext connection.
@@ -166,7 +173,7 @@ impl Credentials {
             };
         }
         let acceptor = self.shared.loaded.load().for_nodes.clone();
-        node_at(TlsStream::from(acceptor.accept(stream).await?))
+        require_node_certificate(TlsStream::from(acceptor.accept(stream).await?))
     }
 
     /// Sets up TLS on a connection to a peer, and returns the node name in its certificate.
@@ -176,7 +183,7 @@ impl Credentials {
     ) -> io::Result<(Stream, Option<NodeName>)> {
         let connector = self.shared.loaded.load().to_nodes.clone();
         let name = ServerName::try_from(ANY_NODE).expect("a valid DNS name");
-        node_at(TlsStream::from(connector.connect(name, stream).await?))
+        require_node_certificate(TlsStream::from(connector.connect(name, stream).await?))
     }
 }
 
@@ -196,15 +203,17 @@ async fn is_encrypted(stream: &TcpStream) -> io::Result<bool> {
 }
 
 /// Returns the subject of the remote certificate.
-fn holder_of(stream: &TlsStream<TcpStream>) -> Option<Holder> {
+fn subject_of(stream: &TlsStream<TcpStream>) -> Option<Subject> {
     let (_, connection) = stream.get_ref();
-    Certificate::parse(connection.peer_certificates()?.first()?).ok()?.holder
+    Certificate::parse(connection.peer_certificates()?.first()?).ok()?.subject
 }
 
-fn node_at(stream: TlsStream<TcpStream>) -> io::Result<(Stream, Option<NodeName>)> {
-    match holder_of(&stream) {
-        Some(Holder::Node(name)) => Ok((Stream::Encrypted(Box::new(stream)), Some(name))),
-        Some(Holder::Operator) | None => {
+fn require_node_certificate(
+    stream: TlsStream<TcpStream>,
+) -> io::Result<(Stream, Option<NodeName>)> {
+    match subject_of(&stream) {
+        Some(Subject::Node(name)) => Ok((Stream::Encrypted(Box::new(stream)), Some(name))),
+        Some(Subject::Operator) | None => {
             Err(io::Error::other("the peer's certificate is not a node certificate"))
         }
     }
@@ -221,26 +230,23 @@ impl Loaded {
             reason,
         };
         let mut roots = RootCertStore::empty();
-        let authorities =
-            certificates(&contents.authorities).map_err(|it| unusable(AUTHORITIES, it))?;
-        for authority in &authorities {
-            roots
-                .add(authority.clone())
-                .map_err(|error| unusable(AUTHORITIES, error.to_string()))?;
+        let ca_certs = certificates(&contents.ca_bundle).map_err(|it| unusable(CA_BUNDLE, it))?;
+        for ca in &ca_certs {
+            roots.add(ca.clone()).map_err(|error| unusable(CA_BUNDLE, error.to_string()))?;
         }
         if roots.is_empty() {
-            return Err(unusable(AUTHORITIES, "the file contains no certificate".to_owned()));
+            return Err(unusable(CA_BUNDLE, "the file contains no certificate".to_owned()));
         }
         let chain = certificates(&contents.certificate).map_err(|it| unusable(CERTIFICATE, it))?;
-        let Some((own, between)) = chain.split_first() else {
+        let Some((own, intermediates)) = chain.split_first() else {
             return Err(unusable(CERTIFICATE, "the file contains no certificate".to_owned()));
         };
         let certificate =
             Certificate::parse(own).map_err(|error| unusable(CERTIFICATE, error.to_string()))?;
-        if certificate.holder != Some(Holder::Node(node.clone())) {
-            let found = match certificate.holder {
-                Some(Holder::Node(name)) => name.to_string(),
-                Some(Holder::Operator) => "an operator".to_owned(),
+        if certificate.subject != Some(Subject::Node(node.clone())) {
+            let found = match certificate.subject {
+                Some(Subject::Node(name)) => name.to_string(),
+                Some(Subject::Operator) => "an operator".to_owned(),
                 None => "an unknown subject".to_owned(),
             };
             let file = directory.join(CERTIFICATE);
@@ -262,8 +268,8 @@ impl Loaded {
         let verifier = verifier.build().map_err(|error| fails(&error))?;
         let any_node = ServerName::try_from(ANY_NODE).expect("a valid DNS name");
         verifier
-            .verify_server_cert(own, between, &any_node, &[], UnixTime::now())
-            .map_err(|error| unusable(CERTIFICATE, of_own(&error, &certificate)))?;
+            .verify_server_cert(own, intermediates, &any_node, &[], UnixTime::now())
+            .map_err(|error| unusable(CERTIFICATE, explain_own_error(&error, &certificate)))?;
 
         let client =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
@@ -294,7 +300,7 @@ impl Loaded {
         };
         Ok(Self {
             contents,
-            authorities,
+            ca_certs,
             for_clients: TlsAcceptor::from(Arc::new(for_clients)),
             for_nodes: TlsAcceptor::from(Arc::new(for_nodes)),
             to_nodes: TlsConnector::from(Arc::new(to_nodes)),
@@ -332,16 +338,16 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
 }
 
 /// Explains why peers would reject this node's own certificate.
-fn of_own(error: &rustls::Error, certificate: &Certificate) -> String {
+fn explain_own_error(error: &rustls::Error, certificate: &Certificate) -> String {
     let now_s = now_s();
     if certificate.expires_s <= now_s {
         return "the certificate has expired: renew it with `kvctl credentials renew`".to_owned();
     }
-    if certificate.begins_s > now_s {
+    if certificate.not_before_s > now_s {
         return "the certificate is not valid yet: check the system clock".to_owned();
     }
     format!(
-        "other nodes would reject the certificate: {error}; check that {AUTHORITIES} contains its \
+        "other nodes would reject the certificate: {error}; check that {CA_BUNDLE} contains its \
          CA"
     )
 }

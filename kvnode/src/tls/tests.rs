@@ -11,13 +11,13 @@ use tempfile::TempDir;
 use super::*;
 
 /// A CA, and a directory for the files that it issues.
-pub struct Authority {
+pub struct TestCa {
     pub directory: TempDir,
     pub certificate: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl TestCa {
     pub fn new() -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
@@ -42,7 +42,7 @@ impl Authority {
         let directory = self.directory.path().join(name);
         fs::create_dir_all(&directory).unwrap();
         let (certificate, key) = self.issue(&format!("ringkv://node/{name}"));
-        fs::write(directory.join(AUTHORITIES), &self.certificate).unwrap();
+        fs::write(directory.join(CA_BUNDLE), &self.certificate).unwrap();
         fs::write(directory.join(CERTIFICATE), certificate).unwrap();
         fs::write(directory.join(KEY), key).unwrap();
         fs::set_permissions(directory.join(KEY), fs::Permissions::from_mode(0o640)).unwrap();
@@ -55,81 +55,81 @@ impl Authority {
 }
 
 #[test]
-fn credentials_that_cannot_be_used_are_refused_and_the_file_is_named() {
-    let authority = Authority::new();
+fn credentials_that_cannot_be_used_are_rejected_and_the_file_is_named() {
+    let ca = TestCa::new();
     let load = |files: PathBuf, name: &str| {
         let loaded = Credentials::load(files, NodeName::parse(name).unwrap(), false);
         loaded.err().map(|error| error.to_string()).unwrap_or_default()
     };
-    assert_eq!(load(authority.files_of("n1"), "n1"), "");
-    assert!(load(authority.files_of("n2"), "n1").contains("is the certificate of n2"));
+    assert_eq!(load(ca.files_of("n1"), "n1"), "");
+    assert!(load(ca.files_of("n2"), "n1").contains("is the certificate of n2"));
 
-    let files = authority.files_of("n1");
+    let files = ca.files_of("n1");
     fs::set_permissions(files.join(KEY), fs::Permissions::from_mode(0o644)).unwrap();
     assert!(load(files, "n1").contains("node.key is readable by all users"));
 
-    let files = authority.files_of("n1");
-    fs::write(files.join(AUTHORITIES), Authority::new().certificate).unwrap();
+    let files = ca.files_of("n1");
+    fs::write(files.join(CA_BUNDLE), TestCa::new().certificate).unwrap();
     assert!(load(files, "n1").contains("check that ca.crt contains its CA"));
 
-    for name in [AUTHORITIES, CERTIFICATE] {
-        let files = authority.files_of("n1");
+    for name in [CA_BUNDLE, CERTIFICATE] {
+        let files = ca.files_of("n1");
         fs::copy(files.join(KEY), files.join(name)).unwrap();
         let error = load(files, "n1");
         assert!(error.contains(name) && error.contains("file contains no certificate"), "{error}");
     }
 
-    let files = authority.files_of("n1");
-    fs::write(files.join(KEY), authority.issue("ringkv://node/n1").1).unwrap();
+    let files = ca.files_of("n1");
+    fs::write(files.join(KEY), ca.issue("ringkv://node/n1").1).unwrap();
     assert!(load(files.clone(), "n1").contains("node.crt"), "the key of another certificate");
     fs::remove_file(files.join(CERTIFICATE)).unwrap();
     assert!(load(files, "n1").contains("cannot read"));
 }
 
 #[test]
-fn new_files_are_taken_once_they_belong_together() {
-    let authority = Authority::new();
-    let credentials = authority.node("n1");
-    assert!(!credentials.renew().unwrap());
-    let files = authority.directory.path().join("n1");
-    let (certificate, key) = authority.issue("ringkv://node/n1");
+fn new_files_are_loaded_once_they_match() {
+    let ca = TestCa::new();
+    let credentials = ca.node("n1");
+    assert!(!credentials.reload().unwrap());
+    let files = ca.directory.path().join("n1");
+    let (certificate, key) = ca.issue("ringkv://node/n1");
     fs::write(files.join(CERTIFICATE), certificate).unwrap();
-    let error = credentials.renew().unwrap_err().to_string();
+    let error = credentials.reload().unwrap_err().to_string();
     assert!(error.contains("the private key does not match"), "{error}");
     fs::write(files.join(KEY), key).unwrap();
-    assert!(credentials.renew().unwrap());
-    assert!(!credentials.renew().unwrap());
+    assert!(credentials.reload().unwrap());
+    assert!(!credentials.reload().unwrap());
     assert!(credentials.expires_in() > Duration::from_secs(3600));
 }
 
 #[test]
-fn an_authority_is_followed_by_one_that_was_trusted_beside_it() {
-    let (old, new) = (Authority::new(), Authority::new());
+fn a_new_ca_must_first_be_trusted_beside_the_old_ca() {
+    let (old, new) = (TestCa::new(), TestCa::new());
     let credentials = old.node("n1");
     let files = old.directory.path().join("n1");
-    let take = |from: &Authority| {
+    let install = |from: &TestCa| {
         let (certificate, key) = from.issue("ringkv://node/n1");
-        fs::write(files.join(AUTHORITIES), &from.certificate).unwrap();
+        fs::write(files.join(CA_BUNDLE), &from.certificate).unwrap();
         fs::write(files.join(CERTIFICATE), certificate).unwrap();
         fs::write(files.join(KEY), key).unwrap();
     };
-    take(&new);
-    let refused = credentials.renew().unwrap_err().to_string();
-    assert!(refused.contains("check that it belongs to this cluster"), "{refused}");
+    install(&new);
+    let rejected = credentials.reload().unwrap_err().to_string();
+    assert!(rejected.contains("check that it belongs to this cluster"), "{rejected}");
 
-    take(&old);
-    fs::write(files.join(AUTHORITIES), format!("{}{}", old.certificate, new.certificate)).unwrap();
-    assert!(credentials.renew().unwrap());
-    take(&new);
-    assert!(credentials.renew().unwrap());
+    install(&old);
+    fs::write(files.join(CA_BUNDLE), format!("{}{}", old.certificate, new.certificate)).unwrap();
+    assert!(credentials.reload().unwrap());
+    install(&new);
+    assert!(credentials.reload().unwrap());
 }
 
 #[tokio::test]
 async fn a_connection_that_closes_without_a_byte_is_not_called_unencrypted() {
-    let authority = Authority::new();
+    let ca = TestCa::new();
     let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     drop(TcpStream::connect(socket.local_addr().unwrap()).await.unwrap());
     let (stream, _) = socket.accept().await.unwrap();
-    let error = authority.node("n1").accept_node(stream).await.err().unwrap();
+    let error = ca.node("n1").accept_node(stream).await.err().unwrap();
     assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof, "{error}");
 }

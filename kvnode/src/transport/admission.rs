@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use kvcore::Level;
-use kvcore::identity::{Introduction, Meeting, Party, Verdict, judge};
+use kvcore::identity::{HandshakeOutcome, HandshakeSide, Introduction, Verdict, classify_peer};
 use placement::{NodeId, NodeName};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -19,8 +19,8 @@ use tokio::time::timeout;
 
 use super::frame::{FrameError, FrameKind, FrameReader};
 use super::halves::{ReadHalf, WriteHalf};
-use super::hello::{Channel, GREETING_TIMEOUT, greet, greeting, parse_greeting};
-use crate::identity::admission::{Admitted, Pass};
+use super::hello::{Channel, HANDSHAKE_TIMEOUT, handshake, handshake_frame, parse_handshake};
+use crate::identity::admission::{AdmissionPermit, Admitted};
 use crate::identity::local::LocalNode;
 
 /// Timeout for probing a peer's previous incarnation.
@@ -28,7 +28,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection that has completed the handshake.
 #[derive(Debug)]
-pub(super) struct Wire {
+pub(super) struct FramedConnection {
     pub node: NodeId,
     pub name: NodeName,
     /// The higher of the two feature levels in the handshake.
@@ -39,7 +39,7 @@ pub(super) struct Wire {
 
 /// The reason why a connection was not admitted.
 #[derive(Debug, Error)]
-pub enum NotMet {
+pub enum AdmissionError {
     /// The exchange failed.
     #[error(transparent)]
     Frame(#[from] FrameError),
@@ -48,72 +48,81 @@ pub enum NotMet {
     Rejected,
     /// Another incarnation was admitted during the exchange, so the verdict is stale.
     #[error("another process of the node was admitted meanwhile")]
-    Overtaken,
+    Superseded,
     /// This node's incarnation could not be persisted.
     #[error("cannot record this start in the data directory: {0}")]
     NotDurable(std::io::Error),
 }
 
-impl Wire {
+impl FramedConnection {
     /// Returns whether the admission exchange follows the handshake.
-    pub fn has_meeting(&self) -> bool {
+    pub fn has_admission(&self) -> bool {
         self.level >= Level::FENCING
     }
 
     /// Runs the admission exchange, which decides whether the connection may be used.
-    pub async fn meet(&mut self, local: &LocalNode, dialled: bool) -> Result<Pass, NotMet> {
+    pub async fn admit(
+        &mut self,
+        local: &LocalNode,
+        dialled: bool,
+    ) -> Result<AdmissionPermit, AdmissionError> {
         let (admissions, view) = (local.admissions(), local.view());
-        if !self.has_meeting() {
-            return Ok(admissions.pass(self.node));
+        if !self.has_admission() {
+            return Ok(admissions.permit(self.node));
         }
-        admissions.make_durable().await.map_err(NotMet::NotDurable)?;
-        let (ours, admitted) = admissions.introduction(local.id(), view, self.node);
-        let sent = (ours.clone(), local.registration().peer_address.clone());
-        let (theirs, address): (Introduction, String) = self.exchange(local, &sent).await?;
+        admissions.make_durable().await.map_err(AdmissionError::NotDurable)?;
+        let (own, admitted) = admissions.introduction(local.id(), view, self.node);
+        let sent = (own.clone(), local.registration().peer_address.clone());
+        let (remote, address): (Introduction, String) = self.exchange(local, &sent).await?;
         let peer = format!("{} at {address}", self.name);
         if self.node == local.id() {
             // A seed may point to this process itself, or to a clone. Only a common peer can decide which clone is the real node.
-            if theirs.incarnation == ours.incarnation {
-                return Ok(admissions.pass(self.node));
+            if remote.incarnation == own.incarnation {
+                return Ok(admissions.permit(self.node));
             }
-            admissions.met_twin(&peer);
-            return Err(NotMet::Rejected);
+            admissions.report_duplicate(&peer);
+            return Err(AdmissionError::Rejected);
         }
-        let includes = theirs.admitted.is_some_and(|known| admissions.includes(known));
+        let includes = remote.admitted.is_some_and(|known| admissions.includes(known));
         let includes = self.exchange(local, &includes).await?;
-        let mut verdict = judge(ours.admitted, theirs.incarnation, includes);
+        let mut verdict = classify_peer(own.admitted, remote.incarnation, includes);
         if verdict == Verdict::New
             && let Some(predecessor) = &admitted
-            && !admissions.is_silent(self.node)
-            && Box::pin(answers(local, self.node, predecessor)).await
+            && !admissions.has_recent_dial_timeout(self.node)
+            && Box::pin(is_running(local, self.node, predecessor)).await
         {
-            verdict = Verdict::Twin;
+            verdict = Verdict::Duplicate;
         }
-        let there = Party { introduction: &theirs, verdict: self.exchange(local, &verdict).await? };
-        match Meeting::of(Party { introduction: &ours, verdict }, there, dialled) {
-            Meeting::Admit => {
-                let peer = Admitted { incarnation: theirs.incarnation, address };
+        let remote_party =
+            HandshakeSide { introduction: &remote, verdict: self.exchange(local, &verdict).await? };
+        match HandshakeOutcome::of(
+            HandshakeSide { introduction: &own, verdict },
+            remote_party,
+            dialled,
+        ) {
+            HandshakeOutcome::Admit => {
+                let peer = Admitted { incarnation: remote.incarnation, address };
                 let pass = admissions.admit(self.node, admitted, peer, view).await;
-                return pass.ok_or(NotMet::Overtaken);
+                return pass.ok_or(AdmissionError::Superseded);
             }
-            Meeting::Reject(fence) => admissions.rejected(&fence, &peer, view),
-            Meeting::Stop(fence) => admissions.fence(fence, &peer, view),
+            HandshakeOutcome::Reject(fence) => admissions.report_rejected(&fence, &peer, view),
+            HandshakeOutcome::Stop(fence) => admissions.fence(fence, &peer, view),
         }
-        Err(NotMet::Rejected)
+        Err(AdmissionError::Rejected)
     }
 
     async fn exchange<T: Serialize + DeserializeOwned>(
         &mut self,
         local: &LocalNode,
-        ours: &T,
+        own: &T,
     ) -> Result<T, FrameError> {
-        self.send(local, ours).await?;
+        self.send(local, own).await?;
         self.receive(local).await
     }
 
     /// Sends one frame of the admission exchange.
-    pub async fn send<T: Serialize>(&mut self, local: &LocalNode, ours: &T) -> std::io::Result<()> {
-        self.writer.write_all(&greeting(local, FrameKind::Meeting, ours)).await?;
+    pub async fn send<T: Serialize>(&mut self, local: &LocalNode, own: &T) -> std::io::Result<()> {
+        self.writer.write_all(&handshake_frame(local, FrameKind::Admission, own)).await?;
         self.writer.flush().await
     }
 
@@ -122,20 +131,20 @@ impl Wire {
         &mut self,
         local: &LocalNode,
     ) -> Result<T, FrameError> {
-        let patience = local.view().scaled(GREETING_TIMEOUT) + PROBE_TIMEOUT;
-        let frame = timeout(patience, self.reader.next()).await;
+        let max_wait = local.view().scaled(HANDSHAKE_TIMEOUT) + PROBE_TIMEOUT;
+        let frame = timeout(max_wait, self.reader.next()).await;
         let frame =
             frame.map_err(|_elapsed| std::io::Error::from(std::io::ErrorKind::TimedOut))??;
-        parse_greeting(&frame.ok_or(FrameError::Truncated)?, FrameKind::Meeting)
+        parse_handshake(&frame.ok_or(FrameError::Truncated)?, FrameKind::Admission)
     }
 }
 
 /// Probes whether an incarnation is still running. It must introduce itself on a new connection, because a paused process still has open sockets.
-async fn answers(local: &LocalNode, node: NodeId, predecessor: &Admitted) -> bool {
+async fn is_running(local: &LocalNode, node: NodeId, predecessor: &Admitted) -> bool {
     let probe = async {
-        let mut wire =
-            greet(local, &predecessor.address, Some(node), Channel::Requests).await.ok()?;
-        let (introduction, _): (Introduction, String) = wire.receive(local).await.ok()?;
+        let mut framed =
+            handshake(local, &predecessor.address, Some(node), Channel::Requests).await.ok()?;
+        let (introduction, _): (Introduction, String) = framed.receive(local).await.ok()?;
         Some(introduction.incarnation)
     };
     timeout(PROBE_TIMEOUT, probe).await == Ok(Some(predecessor.incarnation))

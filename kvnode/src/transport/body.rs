@@ -14,15 +14,15 @@ use std::time::Duration;
 use bytes::Buf;
 use kvcore::cluster::ClusterState;
 use kvcore::codec::{self, DecodeError};
-use kvcore::message::{CopyFailure, CopyProgress, GroupReport, NodeHeartbeat, PeerMessage};
+use kvcore::message::{GroupReport, NodeHeartbeat, PeerMessage, TransferFailure, TransferProgress};
 use kvcore::{GroupId, Level, ReplicaId, Revision};
 use protobuf::{Message as _, ProtobufError};
 use raft::eraftpb::Message;
 use thiserror::Error;
 
-use super::plain;
+use super::fast_path;
 use super::scan::count_entries;
-use crate::rpc::messages::{PeerAnswer, PeerRequest, state_size};
+use crate::rpc::messages::{PeerRequest, PeerResponse, state_size};
 
 /// The most items in one frame: messages and their entries, requests, or responses. A few bytes on the wire take a hundred in memory, so this bounds the memory that a hostile frame can use.
 pub const ITEMS_PER_FRAME_MAX: usize = 1 << 17;
@@ -36,7 +36,7 @@ const TAG_HEARTBEAT: u8 = 2;
 const TAG_VIEW: u8 = 3;
 const TAG_VIEW_REQUEST: u8 = 4;
 const TAG_SNAPSHOT_FAILED: u8 = 5;
-const TAG_SNAPSHOT_TAKING: u8 = 6;
+const TAG_SNAPSHOT_PROGRESS: u8 = 6;
 const TAG_REPORT: u8 = 7;
 const TAG_DIGEST: u8 = 8;
 const TAG_DESTROY: u8 = 9;
@@ -44,9 +44,9 @@ const TAG_DESTROYED: u8 = 10;
 const TAG_ORPHAN: u8 = 11;
 const TAG_VIEW_CHANGES: u8 = 12;
 const TAG_GROUP_HEARTBEATS: u8 = 13;
-const TAG_GROUP_HEARTBEAT_ANSWERS: u8 = 14;
-const TAG_OUTLINE_REQUEST: u8 = 15;
-const TAG_OUTLINE: u8 = 16;
+const TAG_GROUP_HEARTBEAT_RESPONSES: u8 = 14;
+const TAG_LOG_SUMMARY_REQUEST: u8 = 15;
+const TAG_LOG_SUMMARY: u8 = 16;
 const TAG_SLEEP_HEARTBEAT: u8 = 17;
 const TAG_SLEEP_RESPONSE: u8 = 18;
 const TAG_INSTALLATION_REQUEST: u8 = 19;
@@ -85,16 +85,18 @@ pub fn message_size(message: &PeerMessage) -> usize {
             }
             PeerMessage::Heartbeat(_)
             | PeerMessage::ViewRequest { .. }
-            | PeerMessage::SnapshotTaking { .. }
+            | PeerMessage::ReceivingSnapshot { .. }
             | PeerMessage::Destroy { .. }
             | PeerMessage::Destroyed { .. }
-            | PeerMessage::OutlineRequest { .. }
+            | PeerMessage::LogSummaryRequest { .. }
             | PeerMessage::InstallationRequest { .. }
             | PeerMessage::Installation { .. }
             | PeerMessage::Orphan { .. } => 0,
-            PeerMessage::Outline { outline, .. } => size_of_val(&outline.tenures[..]),
+            PeerMessage::LogSummary { log_summary: summary, .. } => {
+                size_of_val(&summary.term_ranges[..])
+            }
             PeerMessage::GroupHeartbeats { sent: _, heartbeats: groups }
-            | PeerMessage::GroupHeartbeatAnswers { sent: _, answers: groups } => {
+            | PeerMessage::GroupHeartbeatResponses { sent: _, responses: groups } => {
                 groups.len() * GROUP_HEARTBEAT_BYTES
             }
             PeerMessage::SleepHeartbeat(beat) => {
@@ -105,7 +107,7 @@ pub fn message_size(message: &PeerMessage) -> usize {
             }
             PeerMessage::Report(reports) => reports.len() * REPORT_BYTES,
             PeerMessage::Digest { .. } => DIGEST_BYTES,
-            PeerMessage::SnapshotFailed { .. } => CopyFailure::REASON_BYTES_MAX,
+            PeerMessage::SnapshotFailed { .. } => TransferFailure::REASON_BYTES_MAX,
         }
 }
 
@@ -132,12 +134,12 @@ pub fn message_items(message: &PeerMessage) -> usize {
         | PeerMessage::View(_)
         | PeerMessage::ViewRequest { .. }
         | PeerMessage::SnapshotFailed { .. }
-        | PeerMessage::SnapshotTaking { .. }
+        | PeerMessage::ReceivingSnapshot { .. }
         | PeerMessage::Digest { .. }
         | PeerMessage::Destroy { .. }
         | PeerMessage::Destroyed { .. }
-        | PeerMessage::OutlineRequest { .. }
-        | PeerMessage::Outline { .. }
+        | PeerMessage::LogSummaryRequest { .. }
+        | PeerMessage::LogSummary { .. }
         | PeerMessage::SleepResponse(_)
         | PeerMessage::InstallationRequest { .. }
         | PeerMessage::Installation { .. }
@@ -145,7 +147,7 @@ pub fn message_items(message: &PeerMessage) -> usize {
         PeerMessage::SleepHeartbeat(beat) => 1 + beat.asleep.len(),
         PeerMessage::Report(reports) => 1 + reports.len(),
         PeerMessage::GroupHeartbeats { sent: _, heartbeats: groups }
-        | PeerMessage::GroupHeartbeatAnswers { sent: _, answers: groups } => 1 + groups.len(),
+        | PeerMessage::GroupHeartbeatResponses { sent: _, responses: groups } => 1 + groups.len(),
         PeerMessage::ViewChanges { changes, checksum: _ } => 1 + changes.len(),
     }
 }
@@ -157,7 +159,7 @@ pub fn append_message(body: &mut Vec<u8>, message: &PeerMessage) {
             body.push(TAG_RAFT);
             body.extend_from_slice(&group.get().to_le_bytes());
             append_sized(body, |body| {
-                if !plain::append(body, message) {
+                if !fast_path::append(body, message) {
                     message
                         .write_to_vec(body)
                         .expect("a message without required fields is complete");
@@ -168,8 +170,8 @@ pub fn append_message(body: &mut Vec<u8>, message: &PeerMessage) {
         PeerMessage::GroupHeartbeats { sent, heartbeats } => {
             append_value(body, TAG_GROUP_HEARTBEATS, &(sent, heartbeats));
         }
-        PeerMessage::GroupHeartbeatAnswers { sent, answers } => {
-            append_value(body, TAG_GROUP_HEARTBEAT_ANSWERS, &(sent, answers));
+        PeerMessage::GroupHeartbeatResponses { sent, responses } => {
+            append_value(body, TAG_GROUP_HEARTBEAT_RESPONSES, &(sent, responses));
         }
         PeerMessage::SleepHeartbeat(beat) => append_value(body, TAG_SLEEP_HEARTBEAT, beat),
         PeerMessage::SleepResponse(response) => append_value(body, TAG_SLEEP_RESPONSE, response),
@@ -181,8 +183,8 @@ pub fn append_message(body: &mut Vec<u8>, message: &PeerMessage) {
         PeerMessage::SnapshotFailed { group, replica, reason } => {
             append_value(body, TAG_SNAPSHOT_FAILED, &(group, replica, reason));
         }
-        PeerMessage::SnapshotTaking { group, replica, progress } => {
-            append_value(body, TAG_SNAPSHOT_TAKING, &(group, replica, progress));
+        PeerMessage::ReceivingSnapshot { group, replica, progress } => {
+            append_value(body, TAG_SNAPSHOT_PROGRESS, &(group, replica, progress));
         }
         PeerMessage::Report(reports) => append_value(body, TAG_REPORT, reports),
         PeerMessage::Digest { group, replica, index, digest, generation } => {
@@ -201,11 +203,11 @@ pub fn append_message(body: &mut Vec<u8>, message: &PeerMessage) {
             append_value(body, TAG_DESTROYED, &(group, replica));
         }
         PeerMessage::Orphan { group, replica } => append_value(body, TAG_ORPHAN, &(group, replica)),
-        PeerMessage::OutlineRequest { group, from } => {
-            append_value(body, TAG_OUTLINE_REQUEST, &(group, from))
+        PeerMessage::LogSummaryRequest { group, from } => {
+            append_value(body, TAG_LOG_SUMMARY_REQUEST, &(group, from))
         }
-        PeerMessage::Outline { group, from, to, outline } => {
-            append_value(body, TAG_OUTLINE, &(group, from, to, outline));
+        PeerMessage::LogSummary { group, from, to, log_summary: summary } => {
+            append_value(body, TAG_LOG_SUMMARY, &(group, from, to, summary));
         }
     }
 }
@@ -225,14 +227,14 @@ pub fn parse_messages(mut body: &[u8]) -> Result<Vec<PeerMessage>, BodyError> {
             _ => GroupId::CLUSTER,
         };
         let bytes = take_sized(&mut body)?;
-        let plain = (tag == TAG_RAFT).then(|| plain::parse(bytes, items_left)).flatten();
-        let entries = match &plain {
+        let fast = (tag == TAG_RAFT).then(|| fast_path::parse(bytes, items_left)).flatten();
+        let entries = match &fast {
             Some(message) => message.entries.len(),
             None if tag == TAG_RAFT => count_entries(bytes)?,
             None => 0,
         };
         items_left = items_left.checked_sub(1 + entries).ok_or(BodyError::TooMany)?;
-        messages.push(match plain {
+        messages.push(match fast {
             Some(message) => PeerMessage::Raft { group, message },
             None => parse_message(tag, group, bytes)?,
         });
@@ -252,9 +254,9 @@ fn parse_message(tag: u8, group: GroupId, bytes: &[u8]) -> Result<PeerMessage, B
             let (sent, heartbeats) = codec::decode(bytes)?;
             Ok(PeerMessage::GroupHeartbeats { sent, heartbeats })
         }
-        TAG_GROUP_HEARTBEAT_ANSWERS => {
-            let (sent, answers) = codec::decode(bytes)?;
-            Ok(PeerMessage::GroupHeartbeatAnswers { sent, answers })
+        TAG_GROUP_HEARTBEAT_RESPONSES => {
+            let (sent, responses) = codec::decode(bytes)?;
+            Ok(PeerMessage::GroupHeartbeatResponses { sent, responses })
         }
         TAG_SLEEP_HEARTBEAT => Ok(PeerMessage::SleepHeartbeat(codec::decode(bytes)?)),
         TAG_SLEEP_RESPONSE => Ok(PeerMessage::SleepResponse(codec::decode(bytes)?)),
@@ -268,13 +270,13 @@ fn parse_message(tag: u8, group: GroupId, bytes: &[u8]) -> Result<PeerMessage, B
         }
         TAG_SNAPSHOT_FAILED => {
             let (group, replica, reason) =
-                codec::decode::<(GroupId, ReplicaId, CopyFailure)>(bytes)?;
+                codec::decode::<(GroupId, ReplicaId, TransferFailure)>(bytes)?;
             Ok(PeerMessage::SnapshotFailed { group, replica, reason })
         }
-        TAG_SNAPSHOT_TAKING => {
+        TAG_SNAPSHOT_PROGRESS => {
             let (group, replica, progress) =
-                codec::decode::<(GroupId, ReplicaId, CopyProgress)>(bytes)?;
-            Ok(PeerMessage::SnapshotTaking { group, replica, progress })
+                codec::decode::<(GroupId, ReplicaId, TransferProgress)>(bytes)?;
+            Ok(PeerMessage::ReceivingSnapshot { group, replica, progress })
         }
         TAG_REPORT => Ok(PeerMessage::Report(codec::decode::<Vec<GroupReport>>(bytes)?)),
         TAG_DIGEST => {
@@ -300,13 +302,13 @@ fn parse_message(tag: u8, group: GroupId, bytes: &[u8]) -> Result<PeerMessage, B
             let (group, replica) = codec::decode(bytes)?;
             Ok(PeerMessage::Orphan { group, replica })
         }
-        TAG_OUTLINE_REQUEST => {
+        TAG_LOG_SUMMARY_REQUEST => {
             let (group, from) = codec::decode(bytes)?;
-            Ok(PeerMessage::OutlineRequest { group, from })
+            Ok(PeerMessage::LogSummaryRequest { group, from })
         }
-        TAG_OUTLINE => {
-            let (group, from, to, outline) = codec::decode(bytes)?;
-            Ok(PeerMessage::Outline { group, from, to, outline })
+        TAG_LOG_SUMMARY => {
+            let (group, from, to, summary) = codec::decode(bytes)?;
+            Ok(PeerMessage::LogSummary { group, from, to, log_summary: summary })
         }
         tag => Err(BodyError::UnknownTag { tag }),
     }
@@ -324,7 +326,7 @@ pub struct ParsedRequest {
 }
 
 /// A request's ID and its response, or an error if this version cannot decode the response.
-pub type ParsedAnswer = (u64, Result<PeerAnswer, DecodeError>);
+pub type ParsedResponse = (u64, Result<PeerResponse, DecodeError>);
 
 /// Appends a request to a body.
 pub fn append_request(body: &mut Vec<u8>, id: u64, remaining: Duration, request: &PeerRequest) {
@@ -354,26 +356,26 @@ pub fn parse_requests(mut body: &[u8]) -> Result<Vec<ParsedRequest>, BodyError> 
 }
 
 /// Appends a response to a body.
-pub fn append_answer(body: &mut Vec<u8>, id: u64, answer: &PeerAnswer) {
+pub fn append_response(body: &mut Vec<u8>, id: u64, response: &PeerResponse) {
     body.extend_from_slice(&id.to_le_bytes());
-    append_sized(body, |body| codec::append(body, Level::INITIAL, answer));
+    append_sized(body, |body| codec::append(body, Level::INITIAL, response));
 }
 
 /// Parses a body of responses. A response that cannot be decoded yields an error for its ID, because its request was sent regardless.
 ///
 /// # Errors
 /// After an error, the connection must be closed.
-pub fn parse_answers(mut body: &[u8]) -> Result<Vec<ParsedAnswer>, BodyError> {
-    let mut answers = Vec::new();
+pub fn parse_responses(mut body: &[u8]) -> Result<Vec<ParsedResponse>, BodyError> {
+    let mut responses = Vec::new();
     while body.has_remaining() {
         let id = body.try_get_u64_le().map_err(|_| BodyError::Truncated)?;
-        let answer = codec::decode(take_sized(&mut body)?);
-        if answers.len() == ITEMS_PER_FRAME_MAX {
+        let response = codec::decode(take_sized(&mut body)?);
+        if responses.len() == ITEMS_PER_FRAME_MAX {
             return Err(BodyError::TooMany);
         }
-        answers.push((id, answer));
+        responses.push((id, response));
     }
-    Ok(answers)
+    Ok(responses)
 }
 
 fn append_value<T: serde::Serialize>(body: &mut Vec<u8>, tag: u8, value: &T) {

@@ -12,15 +12,15 @@ use thiserror::Error;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 
-use super::admission::Wire;
+use super::admission::FramedConnection;
 use super::backlog::release_buffer;
-use super::body::{append_request, parse_answers};
+use super::body::{append_request, parse_responses};
 use super::frame::{FrameError, FrameKind, FrameReader, Sender, append_frame};
 use super::halves::ReadHalf;
-use super::hello::{Channel, Greeted};
+use super::hello::{AdmittedConnection, Channel};
 use super::link::Link;
 use super::outbox::FRAME_BYTES_SOFT;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 
 /// The most requests that are queued for one connection.
 const QUEUE_MAX: usize = 4096;
@@ -61,7 +61,7 @@ pub enum NotSent {
     TooLong,
 }
 
-type Answered = Result<PeerAnswer, CallError>;
+type CallResult = Result<PeerResponse, CallError>;
 
 /// Holds a request until the writer or the caller takes it, so that a stuck queue keeps no abandoned values in memory.
 #[derive(Debug)]
@@ -83,14 +83,14 @@ struct QueuedCall {
     request: Arc<Unsent>,
     bytes: usize,
     deadline: Instant,
-    answer: oneshot::Sender<Answered>,
+    reply: oneshot::Sender<CallResult>,
 }
 
 #[derive(Debug, Default)]
 struct Shared {
     queued_bytes: AtomicUsize,
     /// The last connection attempt failed, and no retry has succeeded or been triggered by the peer.
-    away: AtomicBool,
+    is_unreachable: AtomicBool,
 }
 
 /// The callers' end of a peer's request queue.
@@ -133,25 +133,25 @@ impl Drop for AbandonOnDrop<'_> {
 
 impl Calls {
     /// Sends a request and waits for the response.
-    pub async fn call(&self, request: PeerRequest, deadline: Instant) -> Answered {
-        if self.shared.away.load(Ordering::Acquire) {
+    pub async fn call(&self, request: PeerRequest, deadline: Instant) -> CallResult {
+        if self.shared.is_unreachable.load(Ordering::Acquire) {
             return Err(CallError::NotSent(NotSent::Unreachable));
         }
         let bytes = request.size();
         let queued = self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let (answer, answered) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let unsent = Arc::new(Unsent(Mutex::new(Some(request))));
-        let call = QueuedCall { request: Arc::clone(&unsent), bytes, deadline, answer };
+        let call = QueuedCall { request: Arc::clone(&unsent), bytes, deadline, reply };
         if queued.saturating_add(bytes) > QUEUE_BYTES_MAX || self.queue.try_send(call).is_err() {
             self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(CallError::NotSent(NotSent::Overloaded));
         }
         let _abandon = AbandonOnDrop(&unsent);
-        match tokio::time::timeout_at(deadline.into(), answered).await {
-            Ok(Ok(answered)) => answered,
+        match tokio::time::timeout_at(deadline.into(), response).await {
+            Ok(Ok(response)) => response,
             // The task was dropped, together with its peer.
-            Ok(Err(_gone)) if unsent.abandon() => Err(CallError::NotSent(NotSent::Unreachable)),
-            Ok(Err(_gone)) => Err(CallError::Lost),
+            Ok(Err(_closed)) if unsent.abandon() => Err(CallError::NotSent(NotSent::Unreachable)),
+            Ok(Err(_closed)) => Err(CallError::Lost),
             Err(_elapsed) if unsent.abandon() => Err(CallError::NotSent(NotSent::Expired)),
             Err(_elapsed) => Err(CallError::Deadline),
         }
@@ -159,7 +159,7 @@ impl Calls {
 }
 
 /// The reply channels of sent requests, by ID.
-type Pending = Mutex<HashMap<u64, oneshot::Sender<Answered>>>;
+type Pending = Mutex<HashMap<u64, oneshot::Sender<CallResult>>>;
 
 impl CallsTask {
     /// Connects, sends requests and delivers responses until the callers' end is dropped.
@@ -167,19 +167,19 @@ impl CallsTask {
         while !self.queue.is_closed() {
             match link.connect(Channel::Requests).await {
                 Ok(connection) => {
-                    self.shared.away.store(false, Ordering::Release);
+                    self.shared.is_unreachable.store(false, Ordering::Release);
                     let mut next = Ok(Some(connection));
                     while let Ok(Some(connection)) = next {
                         next = self.drive(&link, connection).await;
                     }
-                    next.err().inspect(|error| link.lost("requests", error));
+                    next.err().inspect(|error| link.log_closed("requests", error));
                 }
                 Err(pause) => {
-                    self.shared.away.store(true, Ordering::Release);
+                    self.shared.is_unreachable.store(true, Ordering::Release);
                     self.fail_queued();
                     match link.pause(pause).await {
                         // The peer is back, so requests wait for the next dial.
-                        true => self.shared.away.store(false, Ordering::Release),
+                        true => self.shared.is_unreachable.store(false, Ordering::Release),
                         false => self.fail_queued(),
                     }
                 }
@@ -191,27 +191,31 @@ impl CallsTask {
     async fn drive(
         &mut self,
         link: &Link,
-        connection: Greeted,
-    ) -> Result<Option<Greeted>, FrameError> {
-        let Greeted { wire: Wire { mut reader, mut writer, .. }, mut pass, relay } = connection;
-        let (pending, outdated) = (Pending::default(), link.outdated(relay, Channel::Requests));
+        connection: AdmittedConnection,
+    ) -> Result<Option<AdmittedConnection>, FrameError> {
+        let AdmittedConnection {
+            framed: FramedConnection { mut reader, mut writer, .. },
+            mut permit,
+            relay,
+        } = connection;
+        let (pending, superseded) = (Pending::default(), link.superseded(relay, Channel::Requests));
         let ended = tokio::select! {
-            () = pass.revoked() => Err(FrameError::Truncated),
-            ended = read_answers(&mut reader, &pending) => ended.map(|()| None),
-            ended = self.write_requests(link, &mut writer, &pending, outdated) => ended,
+            () = permit.revoked() => Err(FrameError::Truncated),
+            ended = read_responses(&mut reader, &pending) => ended.map(|()| None),
+            ended = self.write_requests(link, &mut writer, &pending, superseded) => ended,
         };
         if ended.is_err() {
-            lose_all(&pending);
+            fail_all(&pending);
             return ended;
         }
         tokio::spawn(async move {
             let _still_open = writer;
             tokio::select! {
-                () = pass.revoked() => {}
-                _ = read_answers(&mut reader, &pending) => {}
-                () = all_answered(&pending) => {}
+                () = permit.revoked() => {}
+                _ = read_responses(&mut reader, &pending) => {}
+                () = drained(&pending) => {}
             }
-            lose_all(&pending);
+            fail_all(&pending);
         });
         ended
     }
@@ -221,16 +225,16 @@ impl CallsTask {
         link: &Link,
         writer: &mut (impl AsyncWrite + Unpin),
         pending: &Pending,
-        outdated: impl Future<Output = Option<Greeted>>,
-    ) -> Result<Option<Greeted>, FrameError> {
-        let mut outdated = Box::pin(outdated);
+        superseded: impl Future<Output = Option<AdmittedConnection>>,
+    ) -> Result<Option<AdmittedConnection>, FrameError> {
+        let mut superseded = Box::pin(superseded);
         let mut next_id = 1;
         let mut buffer = Vec::new();
         let mut queued = Vec::new();
         loop {
             tokio::select! {
                 biased;
-                next = &mut outdated => return Ok(next),
+                next = &mut superseded => return Ok(next),
                 count = self.queue.recv_many(&mut queued, QUEUE_MAX) => if count == 0 {
                     return Ok(None);
                 }
@@ -272,29 +276,29 @@ impl CallsTask {
     fn fail_queued(&mut self) {
         while let Ok(call) = self.queue.try_recv() {
             self.shared.queued_bytes.fetch_sub(call.bytes, Ordering::Relaxed);
-            refuse(call, NotSent::Unreachable);
+            reject(call, NotSent::Unreachable);
         }
     }
 }
 
 /// Waits until no caller waits for a response any more.
-async fn all_answered(pending: &Pending) {
+async fn drained(pending: &Pending) {
     while !lock(pending).values().all(oneshot::Sender::is_closed) {
         tokio::time::sleep(DRAIN_POLL).await;
     }
 }
 
-fn lose_all(pending: &Pending) {
-    for (_, answer) in lock(pending).drain() {
+fn fail_all(pending: &Pending) {
+    for (_, reply) in lock(pending).drain() {
         // The caller may have been dropped.
-        let _ = answer.send(Err(CallError::Lost));
+        let _ = reply.send(Err(CallError::Lost));
     }
 }
 
 /// Fails a request as not sent, unless its caller has already abandoned it.
-fn refuse(call: QueuedCall, why: NotSent) {
+fn reject(call: QueuedCall, why: NotSent) {
     if call.request.abandon() {
-        let _ = call.answer.send(Err(CallError::NotSent(why)));
+        let _ = call.reply.send(Err(CallError::NotSent(why)));
     }
 }
 
@@ -302,50 +306,50 @@ fn refuse(call: QueuedCall, why: NotSent) {
 fn take(call: QueuedCall, id: u64, now: Instant, body: &mut Vec<u8>, pending: &Pending) -> bool {
     let Some(remaining) = call.deadline.checked_duration_since(now).filter(|left| !left.is_zero())
     else {
-        refuse(call, NotSent::Expired);
+        reject(call, NotSent::Expired);
         return false;
     };
     if call.bytes > FrameKind::Requests.body_bytes_max() / 2 {
-        refuse(call, NotSent::TooLong);
+        reject(call, NotSent::TooLong);
         return false;
     }
     let mut pending = lock(pending);
     if pending.len() >= PENDING_MAX {
         // The IDs of callers that have timed out are removed only here.
-        pending.retain(|_, answer| !answer.is_closed());
+        pending.retain(|_, reply| !reply.is_closed());
     }
     if pending.len() >= PENDING_MAX {
-        refuse(call, NotSent::Overloaded);
+        reject(call, NotSent::Overloaded);
         return false;
     }
     let Some(request) = call.request.take() else { return false };
     append_request(body, id, remaining.max(Duration::from_millis(1)), &request);
-    pending.insert(id, call.answer);
+    pending.insert(id, call.reply);
     true
 }
 
-async fn read_answers(
+async fn read_responses(
     reader: &mut FrameReader<ReadHalf>,
     pending: &Pending,
 ) -> Result<(), FrameError> {
     while let Some(frame) = reader.next().await? {
-        if frame.kind != FrameKind::Answers {
+        if frame.kind != FrameKind::Responses {
             return Err(FrameError::NotAFrame);
         }
-        let answers = parse_answers(&frame.body).map_err(|error| {
+        let responses = parse_responses(&frame.body).map_err(|error| {
             tracing::debug!(%error, "malformed answers");
             FrameError::NotAFrame
         })?;
         let mut pending = lock(pending);
-        for (id, answer) in answers {
+        for (id, reply) in responses {
             if let Some(caller) = pending.remove(&id) {
-                let _ = caller.send(answer.map_err(|_undecodable| CallError::Lost));
+                let _ = caller.send(reply.map_err(|_undecodable| CallError::Lost));
             }
         }
     }
     Err(FrameError::Truncated)
 }
 
-fn lock(pending: &Pending) -> std::sync::MutexGuard<'_, HashMap<u64, oneshot::Sender<Answered>>> {
+fn lock(pending: &Pending) -> std::sync::MutexGuard<'_, HashMap<u64, oneshot::Sender<CallResult>>> {
     pending.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -22,7 +22,7 @@ use crate::identity::local::LocalNode;
 
 pub const HEADER_BYTES: usize = 60;
 /// The maximum body size of a handshake frame, which holds two names and an address.
-pub const GREETING_BYTES_MAX: usize = 64 << 10;
+pub const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 /// The maximum body size of any other frame: twice the largest value, plus overhead.
 pub const BODY_BYTES_MAX: usize = 40 << 20;
 
@@ -44,37 +44,37 @@ pub enum FrameKind {
     /// The dialing node's first frame.
     Hello,
     /// The response to `Hello`.
-    HelloAnswer,
+    HelloResponse,
     /// Messages from core to core.
     Messages,
     /// Requests, each with an ID.
     Requests,
     /// Responses, each with its request's ID.
-    Answers,
+    Responses,
     /// A step of the admission exchange that follows the handshake. Since feature level 8.
-    Meeting,
+    Admission,
 }
 
 impl FrameKind {
     const fn number(self) -> u8 {
         match self {
             Self::Hello => 1,
-            Self::HelloAnswer => 2,
+            Self::HelloResponse => 2,
             Self::Messages => 3,
             Self::Requests => 4,
-            Self::Answers => 5,
-            Self::Meeting => 6,
+            Self::Responses => 5,
+            Self::Admission => 6,
         }
     }
 
     const fn of_number(number: u8) -> Option<Self> {
         match number {
             1 => Some(Self::Hello),
-            2 => Some(Self::HelloAnswer),
+            2 => Some(Self::HelloResponse),
             3 => Some(Self::Messages),
             4 => Some(Self::Requests),
-            5 => Some(Self::Answers),
-            6 => Some(Self::Meeting),
+            5 => Some(Self::Responses),
+            6 => Some(Self::Admission),
             _ => None,
         }
     }
@@ -83,8 +83,8 @@ impl FrameKind {
     #[must_use]
     pub const fn body_bytes_max(self) -> usize {
         match self {
-            Self::Hello | Self::HelloAnswer | Self::Meeting => GREETING_BYTES_MAX,
-            Self::Messages | Self::Requests | Self::Answers => BODY_BYTES_MAX,
+            Self::Hello | Self::HelloResponse | Self::Admission => HANDSHAKE_BYTES_MAX,
+            Self::Messages | Self::Requests | Self::Responses => BODY_BYTES_MAX,
         }
     }
 }

@@ -15,18 +15,18 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::admission::{NotMet, Wire};
+use super::admission::{AdmissionError, FramedConnection};
 use super::frame::{Frame, FrameError, FrameKind, FrameReader, Sender, append_frame};
 use super::halves::split;
 use super::socket;
-use crate::identity::admission::Pass;
+use crate::identity::admission::AdmissionPermit;
 use crate::identity::local::LocalNode;
 use crate::view::View;
 
 /// Timeout for the TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the handshake, under the default election timeout.
-pub(super) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The suffix of the host names with which `kvnode new-cluster-id` replaces old addresses. They are never resolved.
 pub const FORGOTTEN_DOMAIN: &str = ".forgotten.invalid";
@@ -56,23 +56,23 @@ pub struct Hello {
 
 /// Body of the response to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HelloAnswer {
-    Welcome {
+pub enum HelloResponse {
+    Accepted {
         /// The accepting node's name.
         name: NodeName,
     },
     /// The accepting node closes the connection after this response.
-    Refused(HelloRefusal),
+    Rejected(HelloRejection),
 }
 
 /// The reason why a handshake was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
-pub enum HelloRefusal {
+pub enum HelloRejection {
     /// The two nodes belong to different clusters.
-    #[error("it belongs to cluster {theirs}")]
+    #[error("it belongs to cluster {peer_cluster}")]
     OtherCluster {
         /// The rejecting node's cluster.
-        theirs: ClusterId,
+        peer_cluster: ClusterId,
     },
     /// Messages pass only within a cluster, and one of the two nodes has no cluster yet.
     #[error("both nodes must belong to a cluster to exchange messages")]
@@ -86,7 +86,7 @@ pub enum HelloRefusal {
     },
     /// Another node is registered at the dialing node's address.
     #[error("it has a different node registered at {address}")]
-    AddressOfAnother {
+    AddressTaken {
         address: String,
         /// The node that is registered there.
         known: NodeId,
@@ -100,24 +100,24 @@ pub enum ConnectError {
     Unreachable { address: String, source: std::io::Error },
     /// The connection attempt or the handshake timed out.
     #[error("{address} is not responding")]
-    Silent { address: String },
+    TimedOut { address: String },
     /// The other end failed to authenticate as the expected node, or rejected this node's certificate.
     #[error("{address} is not trusted: {reason}")]
     Untrusted { address: String, reason: String },
     /// The other end closed the connection, or did not follow the peer protocol.
     #[error("handshake with {address} failed: {source}")]
     Protocol { address: String, source: FrameError },
-    #[error("{address} rejected the connection: {refusal}")]
-    Refused { address: String, refusal: HelloRefusal },
+    #[error("{address} rejected the connection: {rejection}")]
+    Rejected { address: String, rejection: HelloRejection },
     /// Another node listens at the address, for example after a disk was wiped.
     #[error("{OTHER_NODE}, is listening at {address}")]
     OtherNode { address: String, expected: NodeId, found: NodeId },
     /// The node at the address belongs to another cluster.
-    #[error("{address} belongs to cluster {theirs}, this node to {ours}")]
-    OtherCluster { address: String, ours: ClusterId, theirs: ClusterId },
+    #[error("{address} belongs to cluster {peer_cluster}, this node to {local_cluster}")]
+    OtherCluster { address: String, local_cluster: ClusterId, peer_cluster: ClusterId },
     /// The admission exchange failed.
     #[error("{address} is not admitted: {source}")]
-    NotMet { address: String, source: NotMet },
+    NotAdmitted { address: String, source: AdmissionError },
     #[error("node {node} is not registered in the cluster")]
     UnknownNode { node: NodeId },
 }
@@ -128,13 +128,13 @@ impl ConnectError {
     pub fn label(&self) -> &'static str {
         match self {
             Self::Unreachable { .. } => "unreachable",
-            Self::Silent { .. } => "silent",
+            Self::TimedOut { .. } => "silent",
             Self::Untrusted { .. } => "untrusted",
             Self::Protocol { .. } => "protocol",
-            Self::Refused { .. } => "refused",
+            Self::Rejected { .. } => "refused",
             Self::OtherNode { .. } => "other_node",
             Self::OtherCluster { .. } => "other_cluster",
-            Self::NotMet { .. } => "not_admitted",
+            Self::NotAdmitted { .. } => "not_admitted",
             Self::UnknownNode { .. } => "unknown_node",
         }
     }
@@ -142,9 +142,9 @@ impl ConnectError {
 
 /// An admitted connection, which may be used until its permit is revoked.
 #[derive(Debug)]
-pub(super) struct Greeted {
-    pub wire: Wire,
-    pub pass: Pass,
+pub(super) struct AdmittedConnection {
+    pub framed: FramedConnection,
+    pub permit: AdmissionPermit,
     /// The relay, or `None` for a direct connection.
     pub relay: Option<NodeId>,
 }
@@ -155,46 +155,46 @@ pub(super) async fn dial(
     address: &str,
     expected: Option<NodeId>,
     channel: Channel,
-) -> Result<Greeted, ConnectError> {
-    meet(local, address, greet(local, address, expected, channel).await?).await
+) -> Result<AdmittedConnection, ConnectError> {
+    admit(local, address, handshake(local, address, expected, channel).await?).await
 }
 
 /// Runs the admission exchange on a connection that this node has dialed.
-pub(super) async fn meet(
+pub(super) async fn admit(
     local: &LocalNode,
     address: &str,
-    mut wire: Wire,
-) -> Result<Greeted, ConnectError> {
+    mut framed: FramedConnection,
+) -> Result<AdmittedConnection, ConnectError> {
     let address = address.to_owned();
-    match wire.meet(local, true).await {
-        Ok(pass) => Ok(Greeted { wire, pass, relay: None }),
-        Err(NotMet::Frame(source)) => Err(ConnectError::Protocol { address, source }),
-        Err(source) => Err(ConnectError::NotMet { address, source }),
+    match framed.admit(local, true).await {
+        Ok(permit) => Ok(AdmittedConnection { framed, permit, relay: None }),
+        Err(AdmissionError::Frame(source)) => Err(ConnectError::Protocol { address, source }),
+        Err(source) => Err(ConnectError::NotAdmitted { address, source }),
     }
 }
 
 /// Dials an address and runs the handshake.
-pub(super) async fn greet(
+pub(super) async fn handshake(
     local: &LocalNode,
     address: &str,
     expected: Option<NodeId>,
     channel: Channel,
-) -> Result<Wire, ConnectError> {
-    greet_over(local, address, (expected, channel), || connect(address)).await
+) -> Result<FramedConnection, ConnectError> {
+    handshake_over(local, address, (expected, channel), || connect(address)).await
 }
 
 /// Runs the handshake with the node at `address`, over a socket that `connect` opens.
-pub(super) async fn greet_over<F: Future<Output = Result<TcpStream, ConnectError>>>(
+pub(super) async fn handshake_over<F: Future<Output = Result<TcpStream, ConnectError>>>(
     local: &LocalNode,
     address: &str,
     (expected, channel): (Option<NodeId>, Channel),
     connect: impl Fn() -> F,
-) -> Result<Wire, ConnectError> {
-    let silent = || ConnectError::Silent { address: address.to_owned() };
+) -> Result<FramedConnection, ConnectError> {
+    let timed_out = || ConnectError::TimedOut { address: address.to_owned() };
     let protocol = |source| ConnectError::Protocol { address: address.to_owned(), source };
     let untrusted = |reason| ConnectError::Untrusted { address: address.to_owned(), reason };
 
-    let (stream, certified) = open(local, address, connect).await?;
+    let (stream, cert_name) = open(local, address, connect).await?;
     let (read_half, mut writer) = split(stream);
     let mut reader = FrameReader::new(read_half);
 
@@ -205,17 +205,17 @@ pub(super) async fn greet_over<F: Future<Output = Result<TcpStream, ConnectError
         expected,
     };
     let sender = Sender::of(local);
-    let greeting = greeting_of(&sender, FrameKind::Hello, &hello);
+    let handshake_frame = handshake_frame_from(&sender, FrameKind::Hello, &hello);
     let exchange = async {
-        writer.write_all(&greeting).await?;
+        writer.write_all(&handshake_frame).await?;
         writer.flush().await?;
         reader.next().await?.ok_or(FrameError::Truncated)
     };
-    let frame = timeout(local.view().scaled(GREETING_TIMEOUT), exchange)
+    let frame = timeout(local.view().scaled(HANDSHAKE_TIMEOUT), exchange)
         .await
-        .map_err(|_elapsed| silent())?;
+        .map_err(|_elapsed| timed_out())?;
     let frame = frame.map_err(protocol)?;
-    let answer = parse_greeting(&frame, FrameKind::HelloAnswer).map_err(protocol)?;
+    let response = parse_handshake(&frame, FrameKind::HelloResponse).map_err(protocol)?;
 
     let found = frame.sender.node;
     if let Some(expected) = expected
@@ -223,19 +223,29 @@ pub(super) async fn greet_over<F: Future<Output = Result<TcpStream, ConnectError
     {
         return Err(ConnectError::OtherNode { address: address.to_owned(), expected, found });
     }
-    let name = match answer {
-        HelloAnswer::Welcome { name } => name,
-        HelloAnswer::Refused(refusal) => {
-            return Err(ConnectError::Refused { address: address.to_owned(), refusal });
+    let name = match response {
+        HelloResponse::Accepted { name } => name,
+        HelloResponse::Rejected(rejection) => {
+            return Err(ConnectError::Rejected { address: address.to_owned(), rejection });
         }
     };
-    check_name(local, certified.as_ref(), &name, found).map_err(untrusted)?;
-    if let (Some(ours), Some(theirs)) = (local.cluster(), frame.sender.cluster)
-        && ours != theirs
+    check_name(local, cert_name.as_ref(), &name, found).map_err(untrusted)?;
+    if let (Some(local_cluster), Some(peer_cluster)) = (local.cluster(), frame.sender.cluster)
+        && local_cluster != peer_cluster
     {
-        return Err(ConnectError::OtherCluster { address: address.to_owned(), ours, theirs });
+        return Err(ConnectError::OtherCluster {
+            address: address.to_owned(),
+            local_cluster,
+            peer_cluster,
+        });
     }
-    Ok(Wire { node: found, name, level: sender.level.max(frame.sender.level), reader, writer })
+    Ok(FramedConnection {
+        node: found,
+        name,
+        level: sender.level.max(frame.sender.level),
+        reader,
+        writer,
+    })
 }
 
 /// Connects to an address. If this node has credentials, sets up TLS and also returns the name in the peer's certificate.
@@ -246,7 +256,7 @@ async fn open<F: Future<Output = Result<TcpStream, ConnectError>>>(
 ) -> Result<(Stream, Option<NodeName>), ConnectError> {
     let stream = connect().await?;
     let Some(credentials) = local.credentials() else { return Ok((Stream::Plain(stream), None)) };
-    match timeout(local.view().scaled(GREETING_TIMEOUT), credentials.connect_node(stream)).await {
+    match timeout(local.view().scaled(HANDSHAKE_TIMEOUT), credentials.connect_node(stream)).await {
         Ok(Ok(opened)) => Ok(opened),
         // The peer may have no credentials yet.
         Ok(Err(_)) | Err(_) if credentials.is_optional() => {
@@ -256,7 +266,7 @@ async fn open<F: Future<Output = Result<TcpStream, ConnectError>>>(
             let (address, reason) = (address.to_owned(), error.to_string());
             Err(ConnectError::Untrusted { address, reason })
         }
-        Err(_elapsed) => Err(ConnectError::Silent { address: address.to_owned() }),
+        Err(_elapsed) => Err(ConnectError::TimedOut { address: address.to_owned() }),
     }
 }
 
@@ -270,7 +280,7 @@ pub(super) async fn connect(address: &str) -> Result<TcpStream, ConnectError> {
     }
     let stream = timeout(CONNECT_TIMEOUT, kvapi::dial::connect(address))
         .await
-        .map_err(|_elapsed| ConnectError::Silent { address: address.to_owned() })?
+        .map_err(|_elapsed| ConnectError::TimedOut { address: address.to_owned() })?
         .map_err(unreachable)?;
     socket::configure(&stream).map_err(unreachable)?;
     Ok(stream)
@@ -279,37 +289,41 @@ pub(super) async fn connect(address: &str) -> Result<TcpStream, ConnectError> {
 /// Checks that the name that a node claims matches its certificate, and the name under which its ID is registered.
 pub(super) fn check_name(
     local: &LocalNode,
-    certified: Option<&NodeName>,
+    cert_name: Option<&NodeName>,
     name: &NodeName,
     node: NodeId,
 ) -> Result<(), String> {
-    let Some(certified) = certified else { return Ok(()) };
-    if certified != name {
-        return Err(format!("the certificate of {certified} was presented by a node named {name}"));
+    let Some(cert_name) = cert_name else { return Ok(()) };
+    if cert_name != name {
+        return Err(format!("the certificate of {cert_name} was presented by a node named {name}"));
     }
     let known = |view: Option<&View>| Some(view?.node(node)?.registration.name.clone());
     match local.view().with(known) {
-        Some(known) if known != *certified => {
-            Err(format!("the certificate of {certified} was presented by {known}"))
+        Some(known) if known != *cert_name => {
+            Err(format!("the certificate of {cert_name} was presented by {known}"))
         }
         Some(_) | None => Ok(()),
     }
 }
 
 /// Validates a `Hello` on the accepting node.
-pub(super) fn judge(local: &LocalNode, frame: &Frame, hello: &Hello) -> Result<(), HelloRefusal> {
+pub(super) fn check_hello(
+    local: &LocalNode,
+    frame: &Frame,
+    hello: &Hello,
+) -> Result<(), HelloRejection> {
     if let Some(expected) = hello.expected
         && expected != local.id()
     {
-        return Err(HelloRefusal::OtherNode { expected, found: local.id() });
+        return Err(HelloRejection::OtherNode { expected, found: local.id() });
     }
     match (local.cluster(), frame.sender.cluster) {
-        (Some(ours), Some(theirs)) if ours != theirs => {
-            return Err(HelloRefusal::OtherCluster { theirs: ours });
+        (Some(local_cluster), Some(peer_cluster)) if local_cluster != peer_cluster => {
+            return Err(HelloRejection::OtherCluster { peer_cluster: local_cluster });
         }
         (Some(_), Some(_)) => {}
         (None, _) | (_, None) if hello.channel == Channel::Requests => {}
-        (None, _) | (_, None) => return Err(HelloRefusal::NoCluster),
+        (None, _) | (_, None) => return Err(HelloRejection::NoCluster),
     }
     if hello.channel == Channel::Requests {
         return Ok(());
@@ -328,19 +342,27 @@ pub(super) fn judge(local: &LocalNode, frame: &Frame, hello: &Hello) -> Result<(
     });
     match known {
         Some(known) => {
-            Err(HelloRefusal::AddressOfAnother { address: hello.peer_address.clone(), known })
+            Err(HelloRejection::AddressTaken { address: hello.peer_address.clone(), known })
         }
         None => Ok(()),
     }
 }
 
 /// Encodes a handshake or admission frame.
-pub(super) fn greeting<T: Serialize>(local: &LocalNode, kind: FrameKind, body: &T) -> Vec<u8> {
-    greeting_of(&Sender::of(local), kind, body)
+pub(super) fn handshake_frame<T: Serialize>(
+    local: &LocalNode,
+    kind: FrameKind,
+    body: &T,
+) -> Vec<u8> {
+    handshake_frame_from(&Sender::of(local), kind, body)
 }
 
 /// Like `handshake_frame`, for a caller that needs the feature level that was sent.
-pub(super) fn greeting_of<T: Serialize>(sender: &Sender, kind: FrameKind, body: &T) -> Vec<u8> {
+pub(super) fn handshake_frame_from<T: Serialize>(
+    sender: &Sender,
+    kind: FrameKind,
+    body: &T,
+) -> Vec<u8> {
     let mut bytes = Vec::new();
     append_frame(&mut bytes, kind, sender, |buffer| {
         buffer.extend_from_slice(&codec::encode(body));
@@ -350,7 +372,7 @@ pub(super) fn greeting_of<T: Serialize>(sender: &Sender, kind: FrameKind, body: 
 }
 
 /// Decodes the body of a handshake or admission frame.
-pub(super) fn parse_greeting<T: serde::de::DeserializeOwned>(
+pub(super) fn parse_handshake<T: serde::de::DeserializeOwned>(
     frame: &Frame,
     kind: FrameKind,
 ) -> Result<T, FrameError> {

@@ -10,10 +10,10 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::frame::FrameError;
-use super::hello::{Channel, ConnectError, Greeted, dial};
+use super::hello::{AdmittedConnection, Channel, ConnectError, dial};
+use super::reachability::Reachability;
 use super::relay;
 use super::socket::BackOff;
-use super::troubles::Troubles;
 use crate::identity::local::LocalNode;
 use crate::observability::log_once::LogOnce;
 
@@ -27,34 +27,34 @@ const DIRECT_EVERY: Duration = Duration::from_secs(2);
 pub(super) struct Link {
     local: LocalNode,
     node: NodeId,
-    troubles: Troubles,
+    reachability: Reachability,
     back_off: BackOff,
     /// Changes when the peer connects to this node.
-    greetings: watch::Receiver<()>,
+    handshakes: watch::Receiver<()>,
     /// The relay of the newest connection of any link to this peer, or `None` if that connection is direct.
     relay: watch::Sender<Option<NodeId>>,
     /// At most one attempt through a relay. It runs beside the direct attempts, and never delays them.
-    detour: JoinSet<Result<Greeted, ConnectError>>,
+    relay_attempt: JoinSet<Result<AdmittedConnection, ConnectError>>,
     /// A relayed connection that was made during a pause.
-    waiting: Option<Greeted>,
+    waiting: Option<AdmittedConnection>,
     /// The peer's protocol violations, each logged once.
-    breaches: LogOnce<&'static str>,
+    violations: LogOnce<&'static str>,
 }
 
 impl Link {
     /// Creates the links for messages, for requests, and for requests with large responses.
-    pub fn all(local: &LocalNode, node: NodeId, troubles: &Troubles) -> [Self; 3] {
+    pub fn all(local: &LocalNode, node: NodeId, reachability: &Reachability) -> [Self; 3] {
         let relay = watch::Sender::new(None);
         std::array::from_fn(|_| Self {
             local: local.clone(),
             node,
-            troubles: troubles.clone(),
+            reachability: reachability.clone(),
             back_off: BackOff::new(),
-            greetings: local.greetings_of(node),
+            handshakes: local.subscribe_handshakes(node),
             relay: relay.clone(),
-            detour: JoinSet::new(),
+            relay_attempt: JoinSet::new(),
             waiting: None,
-            breaches: LogOnce::default(),
+            violations: LogOnce::default(),
         })
     }
 
@@ -63,8 +63,8 @@ impl Link {
     pub async fn pause(&mut self, pause: Duration) -> bool {
         tokio::select! {
             () = sleep(pause) => false,
-            Ok(()) = self.greetings.changed() => true,
-            Some(Ok(Ok(relayed))) = self.detour.join_next() => {
+            Ok(()) = self.handshakes.changed() => true,
+            Some(Ok(Ok(relayed))) = self.relay_attempt.join_next() => {
                 self.waiting = Some(relayed);
                 true
             }
@@ -76,40 +76,43 @@ impl Link {
     }
 
     /// Connects to the peer, directly if possible. On failure, returns how long to pause.
-    pub async fn connect(&mut self, channel: Channel) -> Result<Greeted, Duration> {
+    pub async fn connect(&mut self, channel: Channel) -> Result<AdmittedConnection, Duration> {
         let node = self.node;
-        self.greetings.mark_unchanged();
+        self.handshakes.mark_unchanged();
         if self.local.claimed_address(node).is_none()
-            && self.local.view().with(|view| view.is_some_and(|view| view.state.is_gone(node)))
+            && self
+                .local
+                .view()
+                .with(|view| view.is_some_and(|view| view.state.is_departed_or_replaced(node)))
         {
-            self.troubles.clear(node);
+            self.reachability.clear(node);
             return Err(self.back_off.next());
         }
         let connected = match self.waiting.take() {
             Some(relayed) => Ok(relayed),
             None => {
-                self.start_detour(channel);
+                self.start_relay_attempt(channel);
                 tokio::select! {
                     biased;
                     direct = dial_directly(&self.local, node, channel) => direct,
-                    Some(Ok(Ok(relayed))) = self.detour.join_next() => Ok(relayed),
+                    Some(Ok(Ok(relayed))) = self.relay_attempt.join_next() => Ok(relayed),
                 }
             }
         };
         match connected {
             Ok(connection) => {
-                self.detour = JoinSet::new();
+                self.relay_attempt = JoinSet::new();
                 self.back_off.reset();
                 self.note_connected(connection.relay);
                 Ok(connection)
             }
             Err(error) => {
-                if matches!(error, ConnectError::Refused { .. }) {
+                if matches!(error, ConnectError::Rejected { .. }) {
                     // The peer would also reject a relayed connection.
-                    self.detour = JoinSet::new();
+                    self.relay_attempt = JoinSet::new();
                 }
                 counter!("ringkv_peer_connects_total", "result" => error.label()).increment(1);
-                self.troubles.note_failure(node, error.to_string());
+                self.reachability.note_failure(node, error.to_string());
                 // A peer that connects to this node ends the pause, so a long one does not delay its return.
                 Err(self.local.view().scaled(self.back_off.next()))
             }
@@ -117,7 +120,11 @@ impl Link {
     }
 
     /// Waits until a connection should be replaced. For a relayed connection, returns a direct connection once there is one. For a direct connection, returns `None` when another link has switched to a relay: an idle connection would lose a request before it detected the broken route.
-    pub async fn outdated(&self, relay: Option<NodeId>, channel: Channel) -> Option<Greeted> {
+    pub async fn superseded(
+        &self,
+        relay: Option<NodeId>,
+        channel: Channel,
+    ) -> Option<AdmittedConnection> {
         let Some(relay) = relay else {
             // Cannot fail, because `self` holds the sender.
             let _ = self.relay.subscribe().wait_for(Option::is_some).await;
@@ -128,22 +135,22 @@ impl Link {
                 self.note_connected(None);
                 return Some(direct);
             }
-            self.troubles.note_relay(self.node, relay);
+            self.reachability.note_relay(self.node, relay);
             sleep(self.local.view().scaled(DIRECT_EVERY)).await;
         }
     }
 
-    fn start_detour(&mut self, channel: Channel) {
-        if !self.detour.is_empty() {
+    fn start_relay_attempt(&mut self, channel: Channel) {
+        if !self.relay_attempt.is_empty() {
             return;
         }
         let (local, target) = (self.local.clone(), self.node);
-        let reaches = |node| self.troubles.is_direct(node);
+        let reaches = |node| self.reachability.is_direct(node);
         let last = *self.relay.borrow();
         let Some(relays) = relay::choose(&local, target, reaches, last) else { return };
-        let detours = Arc::clone(&self.troubles.detours);
-        self.detour.spawn(async move {
-            let _permit = detours.acquire().await;
+        let relay_permits = Arc::clone(&self.reachability.relay_permits);
+        self.relay_attempt.spawn(async move {
+            let _permit = relay_permits.acquire().await;
             sleep(local.view().scaled(RELAY_AFTER)).await;
             relay::dial_through(&local, &relays, target, channel).await
         });
@@ -153,18 +160,18 @@ impl Link {
         let result = if relay.is_some() { "relayed" } else { "ok" };
         counter!("ringkv_peer_connects_total", "result" => result).increment(1);
         match relay {
-            Some(relay) => self.troubles.note_relay(self.node, relay),
-            None => self.troubles.clear(self.node),
+            Some(relay) => self.reachability.note_relay(self.node, relay),
+            None => self.reachability.clear(self.node),
         }
         self.relay.send_replace(relay);
     }
 
     /// Logs and counts a closed connection.
-    pub fn lost(&self, channel: &'static str, error: &FrameError) {
+    pub fn log_closed(&self, channel: &'static str, error: &FrameError) {
         counter!("ringkv_peer_connections_lost_total", "channel" => channel).increment(1);
         let node = self.local.view().name_of(self.node);
         let is_ordinary = matches!(error, FrameError::Io(_) | FrameError::Truncated);
-        if is_ordinary || !self.breaches.failed(channel, &error.to_string()) {
+        if is_ordinary || !self.violations.failed(channel, &error.to_string()) {
             tracing::debug!(%node, channel, %error, "connection ended");
         } else {
             tracing::warn!(%node, channel, "node violated the peer protocol: {error}");
@@ -177,7 +184,7 @@ async fn dial_directly(
     local: &LocalNode,
     node: NodeId,
     channel: Channel,
-) -> Result<Greeted, ConnectError> {
+) -> Result<AdmittedConnection, ConnectError> {
     let address =
         local.view().with(|view| Some(view?.node(node)?.registration.peer_address.clone()));
     let claimed = local.claimed_address(node).filter(|it| Some(it) != address.as_ref());
@@ -186,7 +193,9 @@ async fn dial_directly(
         dialled = dial(local, &address, Some(node), channel).await;
         match dialled {
             Ok(_) => break,
-            Err(ConnectError::Silent { .. }) => local.admissions().note_silence(node, &address),
+            Err(ConnectError::TimedOut { .. }) => {
+                local.admissions().note_dial_timeout(node, &address)
+            }
             Err(_) => {}
         }
     }

@@ -20,27 +20,27 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::timeout;
 
-use super::admission::{NotMet, Wire};
-use super::answers::{AnswerQueue, Answerer, write_answers};
+use super::admission::{AdmissionError, FramedConnection};
 use super::body::{BodyError, parse_messages, parse_requests};
 use super::frame::{Frame, FrameError, FrameKind, FrameReader, Sender};
 use super::halves::{ReadHalf, WriteHalf, split};
 use super::hello::{
-    Channel, GREETING_TIMEOUT, Hello, HelloAnswer, HelloRefusal, check_name, greeting_of, judge,
-    parse_greeting,
+    Channel, HANDSHAKE_TIMEOUT, Hello, HelloRejection, HelloResponse, check_hello, check_name,
+    handshake_frame_from, parse_handshake,
 };
 use super::relay::Relays;
+use super::responses::{Responder, ResponseQueue, write_responses};
 use super::slots::Slots;
 use super::socket;
 use crate::identity::local::LocalNode;
 use crate::observability::log_once::LogOnce;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::memory::Purpose;
 
 /// The same reason for the same address is logged again only after it has not occurred for this long.
-const COMPLAINT_INTERVAL: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The most pairs of address and reason that are tracked.
-const COMPLAINTS_MAX: usize = 1024;
+const LOGGED_MAX: usize = 1024;
 /// Pause after `accept` fails.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -50,7 +50,7 @@ pub trait PeerService: Send + Sync + 'static {
     fn messages(&self, from: NodeId, messages: Vec<PeerMessage>);
 
     /// Handles a request. Dropping the [`Responder`] without a response reports an unknown outcome.
-    fn request(&self, from: NodeId, request: PeerRequest, deadline: Instant, answerer: Answerer);
+    fn request(&self, from: NodeId, request: PeerRequest, deadline: Instant, responder: Responder);
 
     /// Reports that the peer at `peer_address` uses a newer epoch.
     fn epoch_seen(&self, peer_address: &str, epoch: Epoch);
@@ -94,7 +94,7 @@ impl Drop for Listener {
 #[derive(Debug, Error)]
 enum Closed {
     #[error("timed out waiting for the handshake")]
-    NoGreeting,
+    HandshakeTimeout,
     #[error("the peer did not authenticate as a node of this cluster: {0}")]
     Untrusted(String),
     #[error("{0}")]
@@ -102,34 +102,34 @@ enum Closed {
     #[error("{0}")]
     Body(#[from] BodyError),
     #[error("{0}")]
-    NotMet(#[from] NotMet),
+    NotAdmitted(#[from] AdmissionError),
     #[error("rejected: {0}")]
-    Refused(HelloRefusal),
+    Rejected(HelloRejection),
     #[error("a frame's sender does not match the handshake")]
     OtherSender,
     #[error("a frame came from another cluster")]
     OtherCluster,
     #[error("unexpected frame of kind {0:?} on this connection")]
-    Misplaced(FrameKind),
+    UnexpectedKind(FrameKind),
     #[error("node {0}: {1}")]
-    Of(NodeName, Box<Closed>),
+    FromNode(NodeName, Box<Closed>),
 }
 
 impl Closed {
     /// Returns whether this close is expected, and not worth logging. During a bootstrap, nodes that have accepted the cluster dial nodes that have not. If a data directory was replaced, the dialing node reports it.
     fn is_ordinary(&self) -> bool {
-        if let Self::Of(_, closed) = self {
+        if let Self::FromNode(_, closed) = self {
             return closed.is_ordinary();
         }
         matches!(
             self,
             Self::Frame(FrameError::Io(_) | FrameError::Truncated)
                 // A probe closes early, and a rejection raises its own alarm.
-                | Self::NotMet(NotMet::Frame(FrameError::Io(_) | FrameError::Truncated) | NotMet::Rejected | NotMet::Overtaken)
-                | Self::Refused(
-                    HelloRefusal::NoCluster
-                        | HelloRefusal::OtherNode { .. }
-                        | HelloRefusal::AddressOfAnother { .. }
+                | Self::NotAdmitted(AdmissionError::Frame(FrameError::Io(_) | FrameError::Truncated) | AdmissionError::Rejected | AdmissionError::Superseded)
+                | Self::Rejected(
+                    HelloRejection::NoCluster
+                        | HelloRejection::OtherNode { .. }
+                        | HelloRejection::AddressTaken { .. }
                 )
         )
     }
@@ -139,42 +139,42 @@ async fn accept(socket: TcpListener, local: LocalNode, service: Arc<dyn PeerServ
     let mut connections = JoinSet::new();
     let mut addresses = HashMap::new();
     let descriptors = getrlimit(Resource::Nofile).current;
-    let (mut places, relays) = (Slots::new(descriptors), Relays::new(descriptors));
-    let mut complaints = Complaints::default();
+    let (mut slots, relays) = (Slots::new(descriptors), Relays::new(descriptors));
+    let mut rejections = RejectionLog::default();
     let accepts = LogOnce::default();
-    let (greetings, mut greeted) = mpsc::unbounded_channel();
+    let (handshakes, mut completed) = mpsc::unbounded_channel();
     loop {
         tokio::select! {
             biased;
-            Some((connection, node)) = greeted.recv() => {
-                if !places.greeted(connection, node)
+            Some((connection, node)) = completed.recv() => {
+                if !slots.established(connection, node)
                     && let Some(from) = addresses.get(&connection)
                 {
-                    complaints.log(*from, "too many connections are open");
+                    rejections.log(*from, "too many connections are open");
                 }
             }
             Some(ended) = connections.join_next_with_id() => {
-                let (connection, ended) = id_and_end(ended);
-                places.left(connection);
+                let (connection, ended) = id_and_result(ended);
+                slots.remove(connection);
                 if let Some(from) = addresses.remove(&connection)
                     && let Some(Err(closed)) = ended
                     && !closed.is_ordinary()
                 {
-                    complaints.log(from, &closed.to_string());
+                    rejections.log(from, &closed.to_string());
                 }
             }
-            accepted = socket.accept(), if places.can_accept() => match accepted {
+            accepted = socket.accept(), if slots.can_accept() => match accepted {
                 Ok((stream, from)) => {
                     accepts.succeeded(&());
                     let connection = Connection {
                         local: local.clone(),
                         service: service.clone(),
-                        greetings: greetings.clone(),
+                        handshakes: handshakes.clone(),
                         relays: relays.clone(),
                     };
                     let connection = connections.spawn(connection.serve(stream));
                     addresses.insert(connection.id(), from);
-                    places.enter(connection);
+                    slots.insert(connection);
                 }
                 Err(error) => {
                     if accepts.failed((), &error.to_string()) {
@@ -188,7 +188,7 @@ async fn accept(socket: TcpListener, local: LocalNode, service: Arc<dyn PeerServ
 }
 
 /// Returns the ID of a finished connection, and its result. The result is `None` if the connection was evicted.
-fn id_and_end(
+fn id_and_result(
     ended: Result<(Id, Result<(), Closed>), JoinError>,
 ) -> (Id, Option<Result<(), Closed>>) {
     match ended {
@@ -199,19 +199,19 @@ fn id_and_end(
 
 /// Deduplicates log lines about closed connections, so that no address floods the log.
 #[derive(Default)]
-struct Complaints {
+struct RejectionLog {
     last: HashMap<(IpAddr, String), Instant>,
 }
 
-impl Complaints {
+impl RejectionLog {
     fn log(&mut self, from: SocketAddr, reason: &str) {
         counter!("ringkv_peer_connections_refused_total").increment(1);
         let now = Instant::now();
-        if self.last.len() >= COMPLAINTS_MAX {
+        if self.last.len() >= LOGGED_MAX {
             self.last.clear();
         }
         let last = self.last.insert((from.ip(), reason.to_owned()), now);
-        if last.is_none_or(|at| now.duration_since(at) >= COMPLAINT_INTERVAL) {
+        if last.is_none_or(|at| now.duration_since(at) >= LOG_INTERVAL) {
             tracing::warn!(%from, "closed a connection on the peer port: {reason}");
         }
     }
@@ -221,7 +221,7 @@ struct Connection {
     local: LocalNode,
     service: Arc<dyn PeerService>,
     /// Reports completed handshakes to the accept loop.
-    greetings: mpsc::UnboundedSender<(Id, NodeId)>,
+    handshakes: mpsc::UnboundedSender<(Id, NodeId)>,
     relays: Relays,
 }
 
@@ -236,13 +236,13 @@ struct Remote {
 
 impl Remote {
     /// Returns the address at which to call back an unregistered node. It uses the source IP, so that a peer cannot make this node dial a third host.
-    fn own_address(&self) -> Option<String> {
+    fn callback_address(&self) -> Option<String> {
         let (_, port) = self.peer_address.rsplit_once(':')?;
         Some(SocketAddr::new(self.address?, port.parse().ok()?).to_string())
     }
 
     /// Returns whether the peer may send this request. A node may register only itself.
-    fn may_ask(&self, request: &PeerRequest) -> bool {
+    fn may_request(&self, request: &PeerRequest) -> bool {
         match request {
             PeerRequest::Register(it) => it.id == self.node && it.name == self.name,
             _ => true,
@@ -254,87 +254,87 @@ impl Connection {
     async fn serve(self, stream: TcpStream) -> Result<(), Closed> {
         socket::configure(&stream).map_err(FrameError::Io)?;
         let address = stream.peer_addr().ok().map(|address| address.ip());
-        let (stream, certified) = self.enter(stream).await?;
+        let (stream, cert_name) = self.authenticate(stream).await?;
         let (read_half, mut writer) = split(stream);
         let mut reader = FrameReader::new(read_half);
-        let Ok(first) = timeout(self.local.view().scaled(GREETING_TIMEOUT), reader.next()).await
+        let Ok(first) = timeout(self.local.view().scaled(HANDSHAKE_TIMEOUT), reader.next()).await
         else {
-            return Err(Closed::NoGreeting);
+            return Err(Closed::HandshakeTimeout);
         };
         // A port check, which closes without sending anything.
         let Some(first) = first? else { return Ok(()) };
         if self.local.admissions().is_fenced() {
             return Ok(());
         }
-        let hello: Hello = parse_greeting(&first, FrameKind::Hello)?;
-        let proven = check_name(&self.local, certified.as_ref(), &hello.name, first.sender.node);
-        proven.map_err(Closed::Untrusted)?;
-        let verdict = judge(&self.local, &first, &hello);
-        let answer = match &verdict {
-            Ok(()) => HelloAnswer::Welcome { name: self.local.registration().name.clone() },
-            Err(refusal) => HelloAnswer::Refused(refusal.clone()),
+        let hello: Hello = parse_handshake(&first, FrameKind::Hello)?;
+        let checked = check_name(&self.local, cert_name.as_ref(), &hello.name, first.sender.node);
+        checked.map_err(Closed::Untrusted)?;
+        let verdict = check_hello(&self.local, &first, &hello);
+        let response = match &verdict {
+            Ok(()) => HelloResponse::Accepted { name: self.local.registration().name.clone() },
+            Err(rejection) => HelloResponse::Rejected(rejection.clone()),
         };
         let sender = Sender::of(&self.local);
-        let answer = greeting_of(&sender, FrameKind::HelloAnswer, &answer);
-        writer.write_all(&answer).await.map_err(FrameError::Io)?;
+        let response = handshake_frame_from(&sender, FrameKind::HelloResponse, &response);
+        writer.write_all(&response).await.map_err(FrameError::Io)?;
         writer.flush().await.map_err(FrameError::Io)?;
-        verdict.map_err(Closed::Refused)?;
+        verdict.map_err(Closed::Rejected)?;
 
         let Hello { name, peer_address, .. } = hello;
         let level = sender.level.max(first.sender.level);
-        let mut wire = Wire { node: first.sender.node, name, level, reader, writer };
-        let mut pass = wire.meet(&self.local, false).await?;
+        let mut framed = FramedConnection { node: first.sender.node, name, level, reader, writer };
+        let mut permit = framed.admit(&self.local, false).await?;
         if let Channel::Relay(target) = hello.channel {
             // A separate task, so that the tunnel uses none of the peer's slots. It ends with the listener.
             tokio::spawn(async move {
                 tokio::select! {
-                    () = self.greetings.closed() => {}
-                    () = self.relays.serve(self.local, wire, pass, target) => {}
+                    () = self.handshakes.closed() => {}
+                    () = self.relays.serve(self.local, framed, permit, target) => {}
                 }
             });
             return Ok(());
         }
-        let Wire { name, mut reader, mut writer, .. } = wire;
+        let FramedConnection { name, mut reader, mut writer, .. } = framed;
         self.local.note_address(first.sender.node, &peer_address);
-        self.local.note_greeting(first.sender.node);
+        self.local.note_handshake(first.sender.node);
         let remote = Remote { node: first.sender.node, name, peer_address, address };
         // The receiver lives as long as this task.
-        let _ = self.greetings.send((tokio::task::id(), remote.node));
+        let _ = self.handshakes.send((tokio::task::id(), remote.node));
         let served = async {
             match hello.channel {
                 // Keep the writer, because dropping it would close the connection.
-                Channel::Messages => self.take_messages(&mut reader, &remote).await,
-                Channel::Requests => self.take_requests(&mut reader, &mut writer, &remote).await,
+                Channel::Messages => self.receive_messages(&mut reader, &remote).await,
+                Channel::Requests => self.serve_requests(&mut reader, &mut writer, &remote).await,
                 Channel::Relay(_) => unreachable!("it was handed to a relay above"),
             }
         };
         let ended = tokio::select! {
             biased;
-            () = pass.revoked() => Ok(()),
+            () = permit.revoked() => Ok(()),
             ended = served => ended,
         };
-        ended.map_err(|closed| Closed::Of(remote.name, Box::new(closed)))
+        ended.map_err(|closed| Closed::FromNode(remote.name, Box::new(closed)))
     }
 
     /// Authenticates the peer with TLS, if this node has credentials.
-    async fn enter(&self, stream: TcpStream) -> Result<(Stream, Option<NodeName>), Closed> {
+    async fn authenticate(&self, stream: TcpStream) -> Result<(Stream, Option<NodeName>), Closed> {
         let Some(credentials) = self.local.credentials() else {
             return Ok((Stream::Plain(stream), None));
         };
-        match timeout(self.local.view().scaled(GREETING_TIMEOUT), credentials.accept_node(stream))
+        match timeout(self.local.view().scaled(HANDSHAKE_TIMEOUT), credentials.accept_node(stream))
             .await
         {
-            Ok(Ok(entered)) => Ok(entered),
+            Ok(Ok(authenticated)) => Ok(authenticated),
             // A health check, or a peer that has abandoned its attempt.
             Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
                 Err(FrameError::Io(error).into())
             }
             Ok(Err(error)) => Err(Closed::Untrusted(error.to_string())),
-            Err(_elapsed) => Err(Closed::NoGreeting),
+            Err(_elapsed) => Err(Closed::HandshakeTimeout),
         }
     }
 
-    async fn take_messages(
+    async fn receive_messages(
         &self,
         reader: &mut FrameReader<ReadHalf>,
         remote: &Remote,
@@ -348,7 +348,7 @@ impl Connection {
         Ok(())
     }
 
-    async fn take_requests(
+    async fn serve_requests(
         &self,
         reader: &mut FrameReader<ReadHalf>,
         writer: &mut WriteHalf,
@@ -356,46 +356,46 @@ impl Connection {
     ) -> Result<(), Closed> {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let pool = self.local.memory().pool(Purpose::PeerOutput).clone();
-        let queue = Arc::new(AnswerQueue::new(sender, pool));
+        let queue = Arc::new(ResponseQueue::new(sender, pool));
         tokio::select! {
             ended = self.read_requests(reader, &queue, remote) => ended,
-            ended = write_answers(&self.local, writer, &mut receiver, &queue) => Ok(ended?),
+            ended = write_responses(&self.local, writer, &mut receiver, &queue) => Ok(ended?),
         }
     }
 
     async fn read_requests(
         &self,
         reader: &mut FrameReader<ReadHalf>,
-        queue: &Arc<AnswerQueue>,
+        queue: &Arc<ResponseQueue>,
         remote: &Remote,
     ) -> Result<(), Closed> {
         let frames: Counter = counter!("ringkv_peer_frames_received_total", "kind" => "requests");
         loop {
-            queue.room().await;
+            queue.wait_for_capacity().await;
             let Some(frame) = reader.next().await? else { return Ok(()) };
             self.check(&frame, FrameKind::Requests, remote)?;
             frames.increment(1);
             let now = Instant::now();
             for parsed in parse_requests(&frame.body)? {
                 // One frame can request thousands of large values.
-                queue.room().await;
-                let admitted = queue.admit(parsed.id);
+                queue.wait_for_capacity().await;
+                let responder = queue.admit(parsed.id);
                 let request = match parsed.request {
                     Ok(request) => request,
                     Err(_undecodable) => {
-                        admitted.refuse(Rejection::Malformed);
+                        responder.reject(Rejection::Malformed);
                         continue;
                     }
                 };
-                if !remote.may_ask(&request) {
-                    admitted.refuse(Rejection::Malformed);
+                if !remote.may_request(&request) {
+                    responder.reject(Rejection::Malformed);
                     continue;
                 }
                 if queue.is_overloaded() {
-                    admitted.refuse(Rejection::Overloaded);
+                    responder.reject(Rejection::Overloaded);
                     continue;
                 }
-                self.service.request(remote.node, request, now + parsed.remaining, admitted);
+                self.service.request(remote.node, request, now + parsed.remaining, responder);
             }
         }
     }
@@ -403,13 +403,15 @@ impl Connection {
     /// Checks that a frame's kind, sender and cluster match the connection, and reports a newer epoch.
     fn check(&self, frame: &Frame, kind: FrameKind, remote: &Remote) -> Result<(), Closed> {
         if frame.kind != kind {
-            return Err(Closed::Misplaced(frame.kind));
+            return Err(Closed::UnexpectedKind(frame.kind));
         }
         if frame.sender.node != remote.node {
             return Err(Closed::OtherSender);
         }
         match (self.local.cluster(), frame.sender.cluster) {
-            (Some(ours), Some(theirs)) if ours != theirs => return Err(Closed::OtherCluster),
+            (Some(local_cluster), Some(peer_cluster)) if local_cluster != peer_cluster => {
+                return Err(Closed::OtherCluster);
+            }
             (Some(_), Some(_)) => {}
             (None, _) | (_, None) if kind == FrameKind::Requests => {}
             (None, _) | (_, None) => return Err(Closed::OtherCluster),
@@ -418,7 +420,7 @@ impl Connection {
             let known = self.local.view().with(|view| match view {
                 Some(view) => match view.node(remote.node) {
                     Some(record) => Some(record.registration.peer_address.clone()),
-                    None => remote.own_address(),
+                    None => remote.callback_address(),
                 },
                 None => Some(remote.peer_address.clone()),
             });
@@ -430,8 +432,8 @@ impl Connection {
     }
 }
 
-impl Answerer {
-    pub fn refuse(self, refusal: Rejection) {
-        self.answer(PeerAnswer::Refused(refusal));
+impl Responder {
+    pub fn reject(self, rejection: Rejection) {
+        self.respond(PeerResponse::Rejected(rejection));
     }
 }

@@ -9,10 +9,10 @@
 //! - If a request is reported as not sent, no byte of it was written to the socket.
 
 mod admission;
-mod answers;
 mod backlog;
 pub mod body;
 mod calls;
+mod fast_path;
 pub mod frame;
 mod halves;
 mod hello;
@@ -20,18 +20,18 @@ mod link;
 mod listener;
 mod outbox;
 mod peers;
-mod plain;
+mod reachability;
 mod relay;
+mod responses;
 mod scan;
 mod slots;
 mod socket;
-mod troubles;
 
-pub use answers::Answerer;
 pub use calls::{CallError, NotSent};
-pub use hello::{ConnectError, FORGOTTEN_DOMAIN, HelloRefusal};
+pub use hello::{ConnectError, FORGOTTEN_DOMAIN, HelloRejection};
 pub use listener::{Listener, PeerService};
 pub use peers::{AddressCallError, Peers};
+pub use responses::Responder;
 
 #[cfg(test)]
 pub(crate) mod tests;

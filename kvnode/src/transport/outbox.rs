@@ -11,11 +11,11 @@ use metrics::{Counter, Histogram, counter, histogram};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
-use super::admission::Wire;
+use super::admission::FramedConnection;
 use super::backlog::{Backlog, Queued, release_buffer};
 use super::body::{ITEMS_PER_FRAME_MAX, append_message, message_items, message_size};
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
-use super::hello::{Channel, Greeted};
+use super::hello::{AdmittedConnection, Channel};
 use super::link::Link;
 use crate::runtime::memory::Pool;
 
@@ -115,7 +115,7 @@ impl OutboxTask {
                     while let Ok(Some(connection)) = next {
                         next = self.drive(&link, connection).await;
                     }
-                    next.err().inspect(|error| link.lost("messages", error));
+                    next.err().inspect(|error| link.log_closed("messages", error));
                 }
                 Err(pause) => {
                     // Messages for an unreachable peer would be stale when it returns.
@@ -130,21 +130,21 @@ impl OutboxTask {
     async fn drive(
         &mut self,
         link: &Link,
-        connection: Greeted,
-    ) -> Result<Option<Greeted>, FrameError> {
-        let Greeted { wire, mut pass, relay } = connection;
-        let mut outdated = Box::pin(link.outdated(relay, Channel::Messages));
-        let has_met = wire.has_meeting();
-        let Wire { mut reader, mut writer, .. } = wire;
+        connection: AdmittedConnection,
+    ) -> Result<Option<AdmittedConnection>, FrameError> {
+        let AdmittedConnection { framed, mut permit, relay } = connection;
+        let mut superseded = Box::pin(link.superseded(relay, Channel::Messages));
+        let has_admission = framed.has_admission();
+        let FramedConnection { mut reader, mut writer, .. } = framed;
         let mut buffer = Vec::new();
         let mut batches = Vec::new();
         loop {
             tokio::select! {
                 biased;
-                () = pass.revoked() => return Err(FrameError::Truncated),
+                () = permit.revoked() => return Err(FrameError::Truncated),
                 // The peer sends nothing on this connection, so a read only detects that it has closed.
                 ended = reader.next() => return ended.and(Err(FrameError::Truncated)),
-                next = &mut outdated => return Ok(next),
+                next = &mut superseded => return Ok(next),
                 count = self.batches.recv_many(&mut batches, BATCHES_MAX) => if count == 0 {
                     return Ok(None);
                 }
@@ -171,7 +171,7 @@ impl OutboxTask {
             if self.batches.is_empty() {
                 release_buffer(&mut buffer);
             }
-            if !has_met && sender.level >= Level::FENCING {
+            if !has_admission && sender.level >= Level::FENCING {
                 // The upgrade is finished: the next connection records both incarnations.
                 return Ok(None);
             }
@@ -201,10 +201,10 @@ fn append_messages(
         let mut items = 0;
         let mut count = 0;
         loop {
-            let room = FRAME_BYTES_SOFT.saturating_sub(body.len() - start);
+            let space = FRAME_BYTES_SOFT.saturating_sub(body.len() - start);
             let fits = |message: &PeerMessage| {
                 count == 0
-                    || (message_size(message) <= room
+                    || (message_size(message) <= space
                         && items + message_items(message) <= ITEMS_PER_FRAME_MAX)
             };
             let Some(message) = messages.next_if(fits) else { return count };

@@ -16,16 +16,16 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::timeout_at;
 
-use super::admission::Wire;
-use super::body::{append_request, parse_answers};
+use super::admission::FramedConnection;
+use super::body::{append_request, parse_responses};
 use super::calls::{CallError, Calls, NotSent, calls};
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
-use super::hello::{Channel, ConnectError, Greeted, dial};
+use super::hello::{AdmittedConnection, Channel, ConnectError, dial};
 use super::link::Link;
 use super::outbox::{Outbox, outbox};
-use super::troubles::Troubles;
+use super::reachability::Reachability;
 use crate::identity::local::LocalNode;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::runtime::memory::Purpose;
 
 /// Sends messages and requests to other nodes. Cheap to clone. The connections close when the last clone is dropped.
@@ -40,7 +40,7 @@ struct Shared {
     runtime: Handle,
     peers: ArcSwap<HashMap<NodeId, Arc<Peer>>>,
     changing: Mutex<()>,
-    troubles: Troubles,
+    reachability: Reachability,
 }
 
 /// The connections to one peer: one for messages, one for requests, and one for snapshot chunks that is opened on first use.
@@ -86,7 +86,7 @@ impl Peers {
             runtime: Handle::current(),
             peers: ArcSwap::default(),
             changing: Mutex::new(()),
-            troubles: Troubles::default(),
+            reachability: Reachability::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -110,7 +110,7 @@ impl Peers {
         to: NodeId,
         request: PeerRequest,
         deadline: Instant,
-    ) -> Result<PeerAnswer, CallError> {
+    ) -> Result<PeerResponse, CallError> {
         let peer = self.peer(to).ok_or(CallError::NotSent(NotSent::UnknownNode))?;
         peer.calls.call(request, deadline).await
     }
@@ -124,7 +124,7 @@ impl Peers {
         to: NodeId,
         request: PeerRequest,
         deadline: Instant,
-    ) -> Result<PeerAnswer, CallError> {
+    ) -> Result<PeerResponse, CallError> {
         let peer = self.peer(to).ok_or(CallError::NotSent(NotSent::UnknownNode))?;
         peer.bulk_wanted.notify_one();
         peer.bulk.call(request, deadline).await
@@ -139,28 +139,29 @@ impl Peers {
         address: &str,
         request: PeerRequest,
         deadline: Instant,
-    ) -> Result<(NodeId, PeerAnswer), AddressCallError> {
+    ) -> Result<(NodeId, PeerResponse), AddressCallError> {
         let lost = |source| AddressCallError::Lost { address: address.to_owned(), source };
         let exchange = async {
             let connection = dial(&self.shared.local, address, None, Channel::Requests).await?;
-            let (node, answer) = self.ask(connection, &request, deadline).await.map_err(lost)?;
+            let (node, response) =
+                self.exchange(connection, &request, deadline).await.map_err(lost)?;
             let unreadable =
                 |source| AddressCallError::Unreadable { address: address.to_owned(), source };
-            Ok((node, answer.map_err(unreadable)?))
+            Ok((node, response.map_err(unreadable)?))
         };
         timeout_at(deadline.into(), exchange)
             .await
             .map_err(|_elapsed| AddressCallError::Deadline { address: address.to_owned() })?
     }
 
-    async fn ask(
+    async fn exchange(
         &self,
-        connection: Greeted,
+        connection: AdmittedConnection,
         request: &PeerRequest,
         deadline: Instant,
-    ) -> Result<(NodeId, Result<PeerAnswer, DecodeError>), FrameError> {
+    ) -> Result<(NodeId, Result<PeerResponse, DecodeError>), FrameError> {
         const ID: u64 = 1;
-        let Wire { node, mut reader, mut writer, .. } = connection.wire;
+        let FramedConnection { node, mut reader, mut writer, .. } = connection.framed;
         let mut buffer = Vec::new();
         let sender = Sender::of(&self.shared.local);
         let remaining = deadline.saturating_duration_since(Instant::now());
@@ -170,13 +171,14 @@ impl Peers {
         writer.write_all(&buffer).await?;
         writer.flush().await?;
         while let Some(frame) = reader.next().await? {
-            if frame.kind != FrameKind::Answers {
+            if frame.kind != FrameKind::Responses {
                 return Err(FrameError::NotAFrame);
             }
-            let answers = parse_answers(&frame.body).map_err(|_malformed| FrameError::NotAFrame)?;
-            for (id, answer) in answers {
+            let responses =
+                parse_responses(&frame.body).map_err(|_malformed| FrameError::NotAFrame)?;
+            for (id, response) in responses {
                 if id == ID {
-                    return Ok((node, answer));
+                    return Ok((node, response));
                 }
             }
         }
@@ -191,14 +193,14 @@ impl Peers {
 
     /// Returns the currently unreachable peers, each with the reason.
     #[must_use]
-    pub fn troubles(&self) -> BTreeMap<NodeId, String> {
-        self.shared.troubles.list()
+    pub fn unreachable(&self) -> BTreeMap<NodeId, String> {
+        self.shared.reachability.unreachable()
     }
 
     /// Returns the peers that are reachable only through another node, each with that relay.
     #[must_use]
     pub fn relayed(&self) -> BTreeMap<NodeId, NodeId> {
-        self.shared.troubles.relayed()
+        self.shared.reachability.relayed()
     }
 
     /// Returns every dialed peer, with how long its connection attempts have been failing. The duration is zero for a reachable peer.
@@ -208,7 +210,7 @@ impl Peers {
             .peers
             .load()
             .keys()
-            .map(|node| (*node, self.shared.troubles.lasted(*node)))
+            .map(|node| (*node, self.shared.reachability.failing_for(*node)))
             .collect()
     }
 
@@ -234,7 +236,7 @@ impl Peers {
         }
         peers.retain(|known, _| view.node(*known).is_some());
         let [for_messages, for_requests, for_bulk] =
-            Link::all(&shared.local, node, &shared.troubles);
+            Link::all(&shared.local, node, &shared.reachability);
         let (outbox, outbox_task) = outbox(shared.local.memory().pool(Purpose::PeerOutput).clone());
         let ((calls, calls_task), (bulk, bulk_task)) = (calls(), calls());
         let bulk_wanted = Arc::new(Notify::new());

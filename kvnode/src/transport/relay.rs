@@ -14,17 +14,19 @@ use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
-use super::admission::Wire;
+use super::admission::FramedConnection;
 use super::halves::socket_of;
-use super::hello::{Channel, ConnectError, Greeted, connect, dial, greet_over, meet};
-use crate::identity::admission::Pass;
+use super::hello::{
+    AdmittedConnection, Channel, ConnectError, admit, connect, dial, handshake_over,
+};
+use crate::identity::admission::AdmissionPermit;
 use crate::identity::local::LocalNode;
 use crate::view::View;
 
 /// The most connections that a node relays. If two of three zones of 40 nodes are partitioned from each other, each relay has 160.
 const RELAYED_MAX: usize = 512;
 /// The most relays that are tried in parallel.
-const ASKED_MAX: usize = 4;
+const CANDIDATES_MAX: usize = 4;
 /// Bytes that are copied at a time, in each direction.
 const BUFFER_BYTES: usize = 32 << 10;
 
@@ -48,7 +50,7 @@ pub(super) fn choose(
     let is_third = |zone| zone != &target.zone && zone != &local.registration().zone;
     let third = all.iter().find(|it| is_third(&it.zone)).map(|it| it.id);
     all.sort_by_key(|it| Some(it.id) != last && Some(it.id) != third);
-    (!all.is_empty()).then(|| all.iter().take(ASKED_MAX).map(|it| it.id).collect())
+    (!all.is_empty()).then(|| all.iter().take(CANDIDATES_MAX).map(|it| it.id).collect())
 }
 
 /// Connects to `target` through whichever of `relays` reaches it first.
@@ -57,7 +59,7 @@ pub(super) async fn dial_through(
     relays: &[NodeId],
     target: NodeId,
     channel: Channel,
-) -> Result<Greeted, ConnectError> {
+) -> Result<AdmittedConnection, ConnectError> {
     let (address, used) = (address_of(local, target)?, Mutex::new(None));
     let connect = || async {
         let tunnels = relays.iter().map(|relay| Box::pin(tunnel(local, *relay, target)));
@@ -65,9 +67,9 @@ pub(super) async fn dial_through(
         *used.lock().unwrap_or_else(PoisonError::into_inner) = Some(relay);
         Ok(socket)
     };
-    let wire = greet_over(local, &address, (Some(target), channel), connect).await?;
+    let framed = handshake_over(local, &address, (Some(target), channel), connect).await?;
     let relay = used.into_inner().unwrap_or_else(PoisonError::into_inner);
-    Ok(Greeted { relay, ..meet(local, &address, wire).await? })
+    Ok(AdmittedConnection { relay, ..admit(local, &address, framed).await? })
 }
 
 async fn tunnel(
@@ -76,9 +78,12 @@ async fn tunnel(
     target: NodeId,
 ) -> Result<(NodeId, TcpStream), ConnectError> {
     let address = address_of(local, relay)?;
-    let mut wire = dial(local, &address, Some(relay), Channel::Relay(target)).await?.wire;
-    wire.receive::<()>(local).await.map_err(|source| ConnectError::Protocol { address, source })?;
-    Ok((relay, into_socket(wire)))
+    let mut framed = dial(local, &address, Some(relay), Channel::Relay(target)).await?.framed;
+    framed
+        .receive::<()>(local)
+        .await
+        .map_err(|source| ConnectError::Protocol { address, source })?;
+    Ok((relay, into_socket(framed)))
 }
 
 /// The connections that this node relays for others. Cheap to clone.
@@ -93,10 +98,16 @@ impl Relays {
     }
 
     /// Relays a connection between two registered nodes until it closes. Closes the connection if it cannot be relayed.
-    pub async fn serve(self, local: LocalNode, mut wire: Wire, mut pass: Pass, target: NodeId) {
+    pub async fn serve(
+        self,
+        local: LocalNode,
+        mut framed: FramedConnection,
+        mut permit: AdmissionPermit,
+        target: NodeId,
+    ) {
         let is_member =
-            |view: &View, node| view.node(node).is_some() && !view.state.is_barred(node);
-        let may_relay = |view: &View| is_member(view, wire.node) && is_member(view, target);
+            |view: &View, node| view.node(node).is_some() && !view.state.is_evicted(node);
+        let may_relay = |view: &View| is_member(view, framed.node) && is_member(view, target);
         if target == local.id() || !local.view().with(|view| view.is_some_and(may_relay)) {
             return;
         }
@@ -104,13 +115,13 @@ impl Relays {
             return;
         };
         let Ok(mut to) = connect(&address).await else { return };
-        if wire.send(&local, &()).await.is_err() {
+        if framed.send(&local, &()).await.is_err() {
             return;
         }
         counter!("ringkv_peer_connections_relayed_total").increment(1);
-        let mut from = into_socket(wire);
+        let mut from = into_socket(framed);
         tokio::select! {
-            () = pass.revoked() => {}
+            () = permit.revoked() => {}
             _ = copy_bidirectional_with_sizes(&mut from, &mut to, BUFFER_BYTES, BUFFER_BYTES) => {}
         }
     }
@@ -124,6 +135,6 @@ fn address_of(local: &LocalNode, node: NodeId) -> Result<String, ConnectError> {
         .ok_or(ConnectError::UnknownNode { node })
 }
 
-fn into_socket(wire: Wire) -> TcpStream {
-    socket_of(wire.reader.into_source(), wire.writer)
+fn into_socket(framed: FramedConnection) -> TcpStream {
+    socket_of(framed.reader.into_source(), framed.writer)
 }

@@ -81,10 +81,10 @@ pub(super) fn take_varint(bytes: &mut &[u8]) -> Result<u64, BodyError> {
     /// A varint of 64 bits has at most ten bytes of seven bits each.
     const VARINT_BYTES_MAX: usize = 10;
     let mut value = 0;
-    for (place, byte) in bytes.iter().enumerate().take(VARINT_BYTES_MAX) {
-        value |= u64::from(byte & 0x7f) << (7 * place);
+    for (index, byte) in bytes.iter().enumerate().take(VARINT_BYTES_MAX) {
+        value |= u64::from(byte & 0x7f) << (7 * index);
         if byte & 0x80 == 0 {
-            *bytes = &bytes[place + 1..];
+            *bytes = &bytes[index + 1..];
             return Ok(value);
         }
     }

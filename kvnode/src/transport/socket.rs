@@ -33,7 +33,7 @@ pub(super) struct BackOff {
 
 impl BackOff {
     const FIRST: Duration = Duration::from_millis(50);
-    const LONGEST: Duration = Duration::from_millis(800);
+    const MAX: Duration = Duration::from_millis(800);
 
     pub(super) const fn new() -> Self {
         Self { next: Self::FIRST }
@@ -42,7 +42,7 @@ impl BackOff {
     /// Returns the next pause, shortened by a jitter of up to 25% so that nodes do not retry in step.
     pub(super) fn next(&mut self) -> Duration {
         let pause = self.next;
-        self.next = (self.next * 2).min(Self::LONGEST);
+        self.next = (self.next * 2).min(Self::MAX);
         pause.mul_f64(0.75 + 0.25 * rand::random::<f64>())
     }
 

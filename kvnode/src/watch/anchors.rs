@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::time::Instant;
 
-use kvcore::outline::{Anchor, AppliedLog};
+use kvcore::log_summary::{Anchor, AppliedLog};
 use placement::PartitionId;
 
 use super::token::ANCHORS_MAX;
@@ -11,7 +11,7 @@ use super::{Scope, State};
 
 /// The known log entries of a followed partition. Empty below feature level 8.
 #[derive(Debug, Default)]
-pub(super) struct Anchored {
+pub(super) struct AnchorState {
     /// The newest known entry, and when this node learned of it.
     newest: Option<(Anchor, Instant)>,
     /// The leader's log at the last renewal.
@@ -27,7 +27,7 @@ pub(super) enum Verdict {
     Unknown,
 }
 
-impl Anchored {
+impl AnchorState {
     /// Records the leader's log.
     pub fn set_log(&mut self, log: Option<AppliedLog>) {
         if self.newest.is_none() {
@@ -58,9 +58,9 @@ impl Anchored {
 impl State {
     /// Returns the anchors for a token, newest first.
     pub(super) fn anchors(&self, scope: Scope) -> Vec<(PartitionId, Anchor)> {
-        let newest = |partition| Some((partition, self.feeds.get(&partition)?.anchored.newest?));
+        let newest = |partition| Some((partition, self.feeds.get(&partition)?.anchors.newest?));
         let mut all: Vec<_> = scope.partitions().filter_map(newest).collect();
-        all.sort_unstable_by_key(|(_, (_, heard_at))| Reverse(*heard_at));
+        all.sort_unstable_by_key(|(_, (_, learned_at))| Reverse(*learned_at));
         all.into_iter()
             .take(ANCHORS_MAX)
             .map(|(partition, (anchor, _))| (partition, anchor))

@@ -4,12 +4,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use kvcore::outline::Anchor;
+use kvcore::log_summary::Anchor;
 use kvcore::partition::KeyEvent;
 use placement::{NodeId, PartitionId};
 
 use super::Scope;
-use super::budget::{Charge, Part};
+use super::budget::{Charge, Share};
 use super::freshness::Freshness;
 use super::token::Position;
 
@@ -54,7 +54,7 @@ pub(super) struct Token {
 
 impl Batch {
     /// Creates a batch. Each partition's events must be in version order.
-    pub fn new(mut items: Vec<Item>, queues: &Part) -> Arc<Self> {
+    pub fn new(mut items: Vec<Item>, queues: &Share) -> Arc<Self> {
         items.sort_by_key(|item| item.partition);
         let bytes = |item: &Item| size_of::<Item>() + OVERHEAD_BYTES + item.event.key.len();
         let charge = queues.charge(OVERHEAD_BYTES + items.iter().map(bytes).sum::<usize>());
@@ -69,7 +69,7 @@ impl Batch {
 }
 
 impl Token {
-    pub fn new(position: &Position, freshness: Freshness, queues: &Part) -> Arc<Self> {
+    pub fn new(position: &Position, freshness: Freshness, queues: &Share) -> Arc<Self> {
         let token = position.encode();
         let lists = size_of_val(&freshness.behind[..]) + size_of_val(&freshness.unavailable[..]);
         let charge = queues.charge(OVERHEAD_BYTES + token.len() + lists);

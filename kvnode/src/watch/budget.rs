@@ -10,9 +10,9 @@ pub(super) struct Budget {
     /// The whole pool. All watch memory is charged to it.
     pub pool: Pool,
     /// Events and tokens queued for watchers.
-    pub queues: Part,
+    pub queues: Share,
     /// The cursors of watchers that are behind or ahead of the feeds.
-    pub cursors: Part,
+    pub cursors: Share,
     /// Frames that connections have taken but not yet written.
     pub frames: Pool,
     /// Encoded values that fit in one chunk.
@@ -23,7 +23,7 @@ pub(super) struct Budget {
 
 /// A share of the pool whose limit is enforced by eviction, not by blocking.
 #[derive(Clone, Debug)]
-pub(super) struct Part {
+pub(super) struct Share {
     own: Pool,
     whole: Pool,
 }
@@ -37,8 +37,8 @@ impl Budget {
         let sixteenths = |count: usize| Pool::new(pool.limit() / 16 * count);
         Self {
             pool: pool.clone(),
-            queues: Part { own: sixteenths(3), whole: pool.clone() },
-            cursors: Part { own: sixteenths(2), whole: pool.clone() },
+            queues: Share { own: sixteenths(3), whole: pool.clone() },
+            cursors: Share { own: sixteenths(2), whole: pool.clone() },
             frames: sixteenths(2),
             small_values: sixteenths(1),
             large_values: sixteenths(6),
@@ -46,7 +46,7 @@ impl Budget {
     }
 }
 
-impl Part {
+impl Share {
     pub fn charge(&self, bytes: usize) -> Charge {
         Charge([self.own.charge(bytes), self.whole.charge(bytes)])
     }

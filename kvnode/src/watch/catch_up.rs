@@ -12,12 +12,12 @@ use tokio::time::sleep;
 
 use super::batch::Item;
 use super::feed::Feed;
-use super::reader::{Cursor, Queue, Reader};
+use super::watcher::{Cursor, Queue, Watcher};
 use super::{Shared, State};
-use crate::rpc::events::{EventCursor, EventsFound, ON_THE_WAY};
+use crate::rpc::events::{EventCursor, EventsFound, RESPONSE_MARGIN};
 
 /// Delay before a failed read is retried.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Identifies the partitions that one request reads. Failed partitions are read separately from the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,35 +36,39 @@ impl Source {
 }
 
 /// Reads one page for a watcher, and returns `source`.
-pub(super) async fn read_page(shared: Arc<Shared>, reader: Arc<Reader>, source: Source) -> Source {
+pub(super) async fn read_page(
+    shared: Arc<Shared>,
+    watcher: Arc<Watcher>,
+    source: Source,
+) -> Source {
     if source.is_retry {
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
     let _slot = shared.page_reads.acquire(source.node).await;
     // The origins may have changed during the wait.
-    let cursors = shared.state().cursors(&reader, source);
+    let cursors = shared.state().cursors(&watcher, source);
     if !cursors.is_empty() {
         let now = Instant::now();
-        let found = shared.router.events(source.node, cursors.clone(), now, ON_THE_WAY).await;
+        let found = shared.router.events(source.node, cursors.clone(), now, RESPONSE_MARGIN).await;
         let mut state = shared.state();
         state.trim_queues(&shared.budget);
-        reader.update(|queue| state.take_page(queue, source.node, &cursors, found));
-        state.offer_first_token(&reader, &shared.budget);
+        watcher.update(|queue| state.apply_page(queue, source.node, &cursors, found));
+        state.offer_first_token(&watcher, &shared.budget);
     }
     source
 }
 
 impl State {
     /// Returns the sources from which a watcher can read its missed events.
-    pub(super) fn sources(&self, reader: &Reader) -> BTreeSet<Source> {
-        let queue = reader.queue();
+    pub(super) fn sources(&self, watcher: &Watcher) -> BTreeSet<Source> {
+        let queue = watcher.queue();
         let cursors = queue.cursors.iter();
         cursors.filter_map(|(id, cursor)| Source::of(cursor, self.feeds.get(id)?)).collect()
     }
 
     /// Returns the cursors to read from a source, ordered by partition.
-    fn cursors(&self, reader: &Reader, source: Source) -> Vec<EventCursor> {
-        let queue = reader.queue();
+    fn cursors(&self, watcher: &Watcher, source: Source) -> Vec<EventCursor> {
+        let queue = watcher.queue();
         let cursors = queue.cursors.iter().filter_map(|(partition, cursor)| {
             let feed = self.feeds.get(partition)?;
             (Source::of(cursor, feed) == Some(source))
@@ -73,7 +77,7 @@ impl State {
         cursors.collect()
     }
 
-    fn take_page(
+    fn apply_page(
         &mut self,
         queue: &mut Queue,
         source: NodeId,
@@ -87,7 +91,7 @@ impl State {
             let index = requested.binary_search_by_key(&partition, |it| it.partition).ok()?;
             Some(requested[index].after)
         };
-        for partition in found.gone {
+        for partition in found.truncated {
             if let Some(after) = requested_after(partition)
                 && let Some(feed) = self.feeds.get_mut(&partition)
             {
@@ -97,18 +101,18 @@ impl State {
             }
         }
         let (mut items, mut has_advanced) = (Vec::new(), false);
-        for news in found.news {
-            let partition = news.partition;
+        for update in found.updates {
+            let partition = update.partition;
             let Some(start) = requested_after(partition) else { continue };
             let Some(feed) = self.feeds.get(&partition) else { continue };
             let Some((after, through)) =
-                queue.advance(partition, start..=news.through, feed.through)
+                queue.advance(partition, start..=update.through, feed.through)
             else {
                 continue;
             };
             has_advanced = true;
             let anchor = found.anchors.get(&partition).copied();
-            let events = news.events.into_iter();
+            let events = update.events.into_iter();
             let events = events.filter(|event| after < event.version && event.version <= through);
             items.extend(events.map(|event| Item { partition, event, anchor, source }));
         }

@@ -2,18 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use kvcore::outline::Anchor;
+use kvcore::log_summary::Anchor;
 use kvcore::{LogIndex, Time, Version};
 use placement::{NodeId, PartitionId};
 
-use super::anchors::{Anchored, Verdict};
+use super::anchors::{AnchorState, Verdict};
 use super::freshness::Evidence;
 use crate::rpc::error::RequestError;
-use crate::rpc::events::{EventCursor, Kept};
+use crate::rpc::events::{EventCursor, Retention};
 use crate::runtime::clock;
 
 /// How often event retention is renewed. Retention lasts 15 minutes.
-const RENEW_EVERY: Duration = Duration::from_secs(210);
+const RENEW_INTERVAL: Duration = Duration::from_secs(210);
 /// Spreads the renewals of 4,096 partitions over half a minute.
 const RENEW_SPACING: Duration = Duration::from_millis(8);
 /// The initial backoff. It doubles with each failure.
@@ -37,7 +37,7 @@ pub(super) struct Feed {
     pub kept_after: Version,
     /// The node that last served the partition. Earlier events and values are read from it.
     pub origin: NodeId,
-    pub anchored: Anchored,
+    pub anchors: AnchorState,
     pub evidence: Evidence,
     /// When the last watcher left.
     pub unwatched_since: Option<Instant>,
@@ -74,15 +74,15 @@ pub(super) struct Renewal {
 }
 
 impl Feed {
-    pub fn new(here: NodeId, now: Instant) -> Self {
+    pub fn new(local: NodeId, now: Instant) -> Self {
         Self {
             is_started: false,
             through: Version(0),
             seen: LogIndex(0),
             kept_since: Version(0),
             kept_after: Version(0),
-            origin: here,
-            anchored: Anchored::default(),
+            origin: local,
+            anchors: AnchorState::default(),
             evidence: Evidence::default(),
             unwatched_since: None,
             poll: Poll { request: None, failed: Vec::new(), failed_passes: 0, retry_at: now },
@@ -146,22 +146,23 @@ impl Feed {
     pub fn renewed(
         &mut self,
         partition: PartitionId,
-        kept: Kept,
+        retention: Retention,
         leader: NodeId,
         requested_at: Time,
     ) {
         let now = Instant::now();
         if !std::mem::replace(&mut self.is_started, true) {
-            (self.through, self.kept_since, self.origin) = (kept.since, kept.since, leader);
+            (self.through, self.kept_since, self.origin) =
+                (retention.since, retention.since, leader);
             self.evidence.confirm(requested_at);
             self.evidence.follow(clock::now());
         }
-        self.kept_after = self.kept_after.max(kept.after);
-        self.anchored.set_log(kept.log);
+        self.kept_after = self.kept_after.max(retention.after);
+        self.anchors.set_log(retention.log);
         let renewal = &mut self.renewal;
         renewal.succeeded_at = renewal.running_since.take();
         (renewal.error, renewal.failures, renewal.is_urgent) = (None, 0, false);
-        renewal.due_at = now + RENEW_EVERY + RENEW_SPACING * partition.get();
+        renewal.due_at = now + RENEW_INTERVAL + RENEW_SPACING * partition.get();
     }
 
     /// Records that the renewal in progress has failed, and schedules a retry.
@@ -185,7 +186,7 @@ impl Feed {
     pub fn check_anchor(&mut self, anchor: Anchor, since: Instant) -> Verdict {
         // The token may come from a node that was ahead of this node. A leader that has committed a renewal since the token arrived cannot be behind it.
         let is_log_current = self.renewal.succeeded_at.is_some_and(|at| at >= since);
-        let verdict = self.anchored.check(anchor, is_log_current);
+        let verdict = self.anchors.check(anchor, is_log_current);
         if verdict == Verdict::Unknown {
             self.renew_after(since);
         }

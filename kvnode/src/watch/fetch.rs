@@ -16,7 +16,7 @@ use crate::router::{Consistency, RequestOptions};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a slow read checks whether its node or its partition has failed.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Shared {
     /// Returns the value that an event wrote, or `None` if the key has changed since.
@@ -61,7 +61,7 @@ impl Shared {
         node: NodeId,
     ) -> Result<(), Unavailable> {
         loop {
-            sleep(CHECK_EVERY).await;
+            sleep(CHECK_INTERVAL).await;
             match self.origin_of(partition)? {
                 (origin, _) if origin != node => return Ok(()),
                 (_, true) => return Err(Unavailable),

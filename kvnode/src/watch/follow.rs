@@ -15,17 +15,17 @@ use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use super::batch::{Batch, Item};
 use super::budget::Budget;
 use super::feed::Feed;
-use super::reader::Advances;
 use super::token::History;
+use super::watcher::Advances;
 use super::{Scope, Shared, State, values};
 use crate::rpc::error::RequestError;
 use crate::rpc::events::{
-    Confirmation, EventCursor, EventsFound, Kept, ON_THE_WAY, Probe, SILENCE_MAX,
+    Confirmation, EventCursor, EventsFound, Probe, RESPONSE_MARGIN, Retention, SILENCE_MAX,
 };
 use crate::runtime::clock;
 
 /// The long poll duration: a replica without events responds after this long. It bounds the time to detect a paused node.
-const WAIT: Duration = Duration::from_millis(500);
+const LONG_POLL_TIME: Duration = Duration::from_millis(500);
 /// If a node's response is this late, the poll fails over to another replica. Scaled with the election timeout.
 const GRACE: Duration = Duration::from_millis(300);
 /// Minimum time between two rounds, so that a stream of writes is read in batches.
@@ -68,11 +68,11 @@ enum Response {
         partition: PartitionId,
         began: Instant,
         requested_at: Time,
-        kept: Kept,
+        retention: Retention,
         leader: NodeId,
     },
     /// Peers can reach the leaders of these partitions.
-    LeadersElsewhere(Vec<PartitionId>),
+    LeadersFound(Vec<PartitionId>),
     NotRenewed {
         partition: PartitionId,
         began: Instant,
@@ -114,7 +114,7 @@ pub(super) async fn follow(shared: Arc<Shared>) {
     loop {
         tokio::select! {
             Some(response) = requests.running.next() => {
-                if shared.take(response) >= BACKLOG_EVENTS {
+                if shared.apply_response(response) >= BACKLOG_EVENTS {
                     earliest_round = Instant::now();
                 }
                 is_round_due = true;
@@ -164,14 +164,14 @@ impl Requests {
             feed.poll.request = Some(*request);
             cursors.push(feed.cursor(partition, feed.through, feed.seen));
         }
-        if self.wait_until < now + WAIT / 10 {
-            self.wait_until = now + WAIT;
+        if self.wait_until < now + LONG_POLL_TIME / 10 {
+            self.wait_until = now + LONG_POLL_TIME;
         }
         for ((node, attempt), (request, cursors)) in polls {
             let (wait_until, grace) = match attempt {
                 Attempt::Regular => (self.wait_until, shared.scaled(GRACE)),
                 Attempt::Failover => (now, shared.scaled(2 * GRACE)),
-                Attempt::Recheck => (now, ON_THE_WAY),
+                Attempt::Recheck => (now, RESPONSE_MARGIN),
             };
             let router = Arc::clone(&shared.router);
             let poll = async move {
@@ -198,7 +198,7 @@ impl Requests {
             (Arc::clone(&shared.router), now + shared.scaled(LEADER_SEARCH_TIME));
         self.next_leader_search = deadline;
         let search = async move {
-            Response::LeadersElsewhere(router.with_leaders_elsewhere(partitions, deadline).await)
+            Response::LeadersFound(router.find_leaders_via_peers(partitions, deadline).await)
         };
         self.running.push(search.boxed());
     }
@@ -224,8 +224,8 @@ impl Requests {
             let renewal = async move {
                 let requested_at = clock::now();
                 match router.keep_events(partition, began + timeout).await {
-                    Ok((kept, leader)) => {
-                        Response::Renewed { partition, began, requested_at, kept, leader }
+                    Ok((retention, leader)) => {
+                        Response::Renewed { partition, began, requested_at, retention, leader }
                     }
                     Err(error) => {
                         let probe = match is_started {
@@ -245,12 +245,12 @@ impl Requests {
 impl Polled {
     /// Derives confirmations for an older peer that sends none: its current replicas were in contact with a leader within `silence_max`.
     fn implied_confirmations(&self, silence_max: Duration) -> Vec<Confirmation> {
-        let events: usize = self.found.news.iter().map(|news| news.events.len()).sum();
+        let events: usize = self.found.updates.iter().map(|update| update.events.len()).sum();
         if events >= WHOLE_RESPONSE_EVENTS || self.found.size() >= WHOLE_RESPONSE_BYTES {
             return Vec::new();
         }
-        let elsewhere = BTreeSet::from_iter(&self.found.elsewhere);
-        let current = self.partitions.iter().filter(|partition| !elsewhere.contains(partition));
+        let unserved = BTreeSet::from_iter(&self.found.unserved);
+        let current = self.partitions.iter().filter(|partition| !unserved.contains(partition));
         let time = self.requested_at - silence_max;
         current
             .filter_map(|partition| Confirmation::new(*partition, time, self.requested_at))
@@ -270,7 +270,7 @@ impl Attempt {
 
 impl Shared {
     /// Applies a response. Returns the number of new events.
-    fn take(&self, response: Response) -> usize {
+    fn apply_response(&self, response: Response) -> usize {
         let (mut state, now) = (self.state(), Instant::now());
         match response {
             Response::Polled(mut polled) => {
@@ -283,12 +283,12 @@ impl Shared {
                 state.publish(items, &advances, &self.budget);
                 return count;
             }
-            Response::Renewed { partition, began, requested_at, kept, leader } => {
+            Response::Renewed { partition, began, requested_at, retention, leader } => {
                 if let Some(feed) = state.renewing(partition, began) {
-                    feed.renewed(partition, kept, leader, requested_at);
+                    feed.renewed(partition, retention, leader, requested_at);
                 }
             }
-            Response::LeadersElsewhere(partitions) => {
+            Response::LeadersFound(partitions) => {
                 for partition in partitions {
                     if let Some(feed) =
                         state.feeds.get_mut(&partition).filter(|it| it.is_unavailable())
@@ -313,12 +313,12 @@ impl Shared {
     fn tick(&self) {
         let mut state = self.state();
         if let Some(view) = self.router.view() {
-            state.meet(History::of(&view));
+            state.set_history(History::of(&view));
         }
         state.drop_unwatched_feeds();
-        state.tend_readers(Instant::now() + TICK / 2, self.limits(), &self.budget);
+        state.tick_watchers(Instant::now() + TICK / 2, self.limits(), &self.budget);
         drop(state);
-        self.values.remove_idle(values::KEPT_FOR);
+        self.values.remove_idle(values::UNUSED_TTL);
     }
 }
 
@@ -337,25 +337,25 @@ impl State {
     fn polled(&mut self, polled: Polled) -> (Vec<Item>, Advances) {
         let Polled { request, requested_at, node, partitions, found } = polled;
         let (mut items, mut advances) = (Vec::new(), Advances::new());
-        for news in found.news {
-            let partition = news.partition;
+        for update in found.updates {
+            let partition = update.partition;
             let Some(feed) = self.polling(partition, request) else { continue };
-            feed.seen = feed.seen.max(news.seen);
+            feed.seen = feed.seen.max(update.seen);
             let (after, anchor) = (feed.through, found.anchors.get(&partition).copied());
-            if news.through <= after {
+            if update.through <= after {
                 continue;
             }
-            (feed.through, feed.origin) = (news.through, node);
+            (feed.through, feed.origin) = (update.through, node);
             if let Some(anchor) = anchor {
-                feed.anchored.advance(anchor);
+                feed.anchors.advance(anchor);
             }
-            advances.insert(partition, after..=news.through);
-            let events = news.events.into_iter().filter(|event| event.version > after);
+            advances.insert(partition, after..=update.through);
+            let events = update.events.into_iter().filter(|event| event.version > after);
             items.extend(events.map(|event| Item { partition, event, anchor, source: node }));
         }
-        for partition in found.gone {
+        for partition in found.truncated {
             if self.polling(partition, request).is_some() {
-                self.lose(partition);
+                self.drop_truncated_feed(partition);
             }
         }
         let received_at = clock::now();
@@ -364,11 +364,11 @@ impl State {
                 feed.evidence.confirm(confirmation.time(requested_at).min(received_at));
             }
         }
-        let (elsewhere, now) = (BTreeSet::from_iter(found.elsewhere), Instant::now());
+        let (unserved, now) = (BTreeSet::from_iter(found.unserved), Instant::now());
         for partition in partitions {
             let Some(feed) = self.polling(partition, request) else { continue };
             feed.poll.request = None;
-            match elsewhere.contains(&partition) {
+            match unserved.contains(&partition) {
                 true => feed.poll.failed.push(node),
                 false => feed.poll_succeeded(node, now),
             }
@@ -382,8 +382,8 @@ impl State {
         }
         self.trim_queues(budget);
         let batch = Batch::new(items, &budget.queues);
-        for reader in self.readers.values() {
-            reader.update(|queue| queue.push_live(&batch, advances));
+        for watcher in self.watchers.values() {
+            watcher.update(|queue| queue.push_live(&batch, advances));
         }
     }
 

@@ -75,7 +75,7 @@ impl Evidence {
     }
 
     /// Whether the partition has had a leader for longer than this node would need to find it.
-    fn is_led_elsewhere(&self, now: Time, limits: Limits) -> bool {
+    fn has_unreachable_leader(&self, now: Time, limits: Limits) -> bool {
         self.reported.is_some_and(|(first, last)| {
             now.since(first) >= limits.lost && now.since(last) < limits.report
         })
@@ -140,7 +140,7 @@ impl State {
     ) -> Option<PartitionId> {
         let mut follows_any = false;
         for (&partition, feed) in self.feeds.range(scope.range()) {
-            if feed.evidence.is_led_elsewhere(now, limits) {
+            if feed.evidence.has_unreachable_leader(now, limits) {
                 return Some(partition);
             }
             follows_any |= !feed.is_started || !feed.evidence.is_lost(now, limits);

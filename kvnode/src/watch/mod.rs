@@ -17,13 +17,13 @@ mod fetch;
 mod field;
 mod follow;
 mod freshness;
+mod handle;
 mod open;
-mod reader;
-mod readers;
 mod slots;
 mod token;
 mod values;
-mod watching;
+mod watcher;
+mod watchers;
 mod window;
 
 use std::collections::{BTreeMap, HashMap};
@@ -42,16 +42,16 @@ use crate::view::View;
 use budget::Budget;
 use feed::Feed;
 use freshness::{Behind, Limits};
-use reader::Reader;
 use slots::Slots;
 use token::History;
 use values::Values;
+use watcher::Watcher;
 
 pub use batch::{Item, Progress};
-pub use reader::{Interest, Notice, PROGRESS_INTERVALS};
+pub use handle::{ValueField, WatchHandle};
 pub use token::{Position, encode_anchor};
 pub use values::Unavailable;
-pub use watching::{ValueField, Watching};
+pub use watcher::{Notification, PROGRESS_INTERVALS, Subscription};
 pub use window::Window;
 
 /// Maximum concurrent reads of missed events per source node.
@@ -114,8 +114,8 @@ struct State {
     behind: Behind,
     /// The number of open and opening watches of each scope.
     scopes: HashMap<Scope, usize>,
-    readers: BTreeMap<u64, Arc<Reader>>,
-    last_reader: u64,
+    watchers: BTreeMap<u64, Arc<Watcher>>,
+    last_watcher_id: u64,
     is_following: bool,
     is_stopped: bool,
 }
@@ -154,38 +154,38 @@ impl Scope {
     }
 
     /// Whether a token's position covers exactly these partitions.
-    fn is_of(self, position: &Position) -> bool {
+    fn matches(self, position: &Position) -> bool {
         position.first.get() == self.first && position.versions.len() == self.count as usize
     }
 
-    fn has(self, partition: PartitionId) -> bool {
+    fn contains(self, partition: PartitionId) -> bool {
         (self.first..self.first + self.count).contains(&partition.get())
     }
 }
 
 /// Keeps a scope followed and a watcher registered until it is dropped.
 #[derive(Debug)]
-struct Hold {
+struct ScopeGuard {
     shared: Arc<Shared>,
     scope: Scope,
-    reader: Option<u64>,
+    watcher: Option<u64>,
 }
 
-impl Hold {
+impl ScopeGuard {
     fn new(shared: &Arc<Shared>, scope: Scope) -> Self {
         *shared.state().scopes.entry(scope).or_default() += 1;
-        Self { shared: Arc::clone(shared), scope, reader: None }
+        Self { shared: Arc::clone(shared), scope, watcher: None }
     }
 }
 
-impl Drop for Hold {
+impl Drop for ScopeGuard {
     fn drop(&mut self) {
         let mut state = self.shared.state();
         if let Some(count) = state.scopes.remove(&self.scope).filter(|count| *count > 1) {
             state.scopes.insert(self.scope, count - 1);
         }
-        if let Some(reader) = self.reader {
-            state.readers.remove(&reader);
+        if let Some(watcher) = self.watcher {
+            state.watchers.remove(&watcher);
         }
     }
 }
@@ -215,14 +215,14 @@ impl Watches {
         let mut state = self.shared.state();
         state.is_stopped = true;
         state.feeds.clear();
-        state.readers.values().for_each(|reader| reader.end());
+        state.watchers.values().for_each(|watcher| watcher.end());
         self.shared.changed.notify_one();
     }
 
     /// Returns the number of open watches.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.shared.state().readers.len()
+        self.shared.state().watchers.len()
     }
 }
 
@@ -243,18 +243,18 @@ impl Shared {
 
 impl State {
     /// Sets the history that versions refer to. If the history has changed, drops all feeds and ends all watches.
-    fn meet(&mut self, history: History) {
+    fn set_history(&mut self, history: History) {
         if self.history.replace(history).is_some_and(|before| before != history) {
             self.feeds.clear();
-            self.readers.values().for_each(|reader| reader.end());
+            self.watchers.values().for_each(|watcher| watcher.end());
         }
     }
 
     /// Drops the feed of a partition whose events were discarded, and ends the watches that include it.
-    fn lose(&mut self, partition: PartitionId) {
+    fn drop_truncated_feed(&mut self, partition: PartitionId) {
         self.feeds.remove(&partition);
-        let readers = self.readers.values().filter(|reader| reader.scope.has(partition));
-        readers.for_each(|reader| reader.end());
+        let watchers = self.watchers.values().filter(|watcher| watcher.scope.contains(partition));
+        watchers.for_each(|watcher| watcher.end());
     }
 
     /// Returns the position at the heads of a scope's feeds.

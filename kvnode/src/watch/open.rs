@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvcore::outline::Anchor;
+use kvcore::log_summary::Anchor;
 use placement::PartitionId;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{timeout, timeout_at};
@@ -12,9 +12,9 @@ use super::anchors::Verdict;
 use super::batch::Progress;
 use super::feed::Feed;
 use super::freshness::Limits;
-use super::reader::{CURSOR_BYTES, Cursor, Interest, Reader};
 use super::token::{History, Position};
-use super::{Hold, Scope, Shared, State, WatchError, Watches, Watching, follow};
+use super::watcher::{CURSOR_BYTES, Cursor, Subscription, Watcher};
+use super::{Scope, ScopeGuard, Shared, State, WatchError, WatchHandle, Watches, follow};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 
@@ -28,7 +28,7 @@ const CONTACT_WAIT: Duration = Duration::from_millis(2500);
 struct Opening<'a> {
     scope: Scope,
     history: History,
-    interest: &'a Interest,
+    subscription: &'a Subscription,
     from: Option<&'a Position>,
     /// The token's anchors that are not confirmed yet.
     anchors: Vec<(PartitionId, Anchor)>,
@@ -52,39 +52,40 @@ enum Step {
     WaitForContact,
     Reject(WatchError),
     /// Includes the first token, unless the watch is resuming.
-    Registered(Arc<Reader>, Option<Arc<Progress>>),
+    Registered(Arc<Watcher>, Option<Arc<Progress>>),
 }
 
 impl Watches {
     /// Opens a watch, starting at the resume token's position `from`, or else at the current position.
-    pub async fn begin(
+    pub async fn open(
         &self,
-        interest: Interest,
+        subscription: Subscription,
         from: Option<Position>,
         deadline: Instant,
-    ) -> Result<Watching, WatchError> {
+    ) -> Result<WatchHandle, WatchError> {
         let (shared, from) = (&self.shared, from.as_ref());
         let view = shared.router.view().ok_or(RequestError::NotInitialised)?;
-        let (scope, history) = (Scope::of(&view, &interest.prefix), History::of(&view));
+        let (scope, history) = (Scope::of(&view, &subscription.prefix), History::of(&view));
         // A token from another history is too old whatever its scope, because a restored cluster may have different partitions.
         let known = from.filter(|from| from.history == history);
-        if known.is_some_and(|from| !scope.is_of(from)) {
+        if known.is_some_and(|from| !scope.matches(from)) {
             return Err(WatchError::OtherKeys);
         }
         let mut anchors = known.map(|from| from.anchors.clone()).unwrap_or_default();
-        anchors.retain(|(partition, _)| scope.has(*partition));
+        anchors.retain(|(partition, _)| scope.contains(*partition));
         let since = Instant::now();
-        let mut opening = Opening { scope, history, interest: &interest, from, anchors, since };
-        let mut hold = Hold::new(shared, scope);
+        let mut opening =
+            Opening { scope, history, subscription: &subscription, from, anchors, since };
+        let mut guard = ScopeGuard::new(shared, scope);
         let contact_deadline = deadline.min(since + shared.scaled(CONTACT_WAIT));
-        let (reader, first_token, _slot) = loop {
+        let (watcher, first_token, _slot) = loop {
             let slot = match known {
                 Some(_) => Some(shared.resume_slot(scope, deadline).await?),
                 None => None,
             };
             let progressed = shared.progressed.notified();
-            match shared.try_register(&mut opening, &mut hold) {
-                Step::Registered(reader, first_token) => break (reader, first_token, slot),
+            match shared.try_register(&mut opening, &mut guard) {
+                Step::Registered(watcher, first_token) => break (watcher, first_token, slot),
                 Step::Reject(error) => return Err(error),
                 Step::Wait(partition, awaited) => {
                     drop(slot);
@@ -101,14 +102,14 @@ impl Watches {
                 }
             }
         };
-        let mut watching = Watching::new(hold, reader, history, first_token);
+        let mut handle = WatchHandle::new(guard, watcher, history, first_token);
         if known.is_some() {
-            let _ = timeout(FIRST_PAGES_WAIT, watching.read_first_pages()).await;
+            let _ = timeout(FIRST_PAGES_WAIT, handle.read_first_pages()).await;
             if let Some(error) = shared.state().expiry_error(&opening) {
                 return Err(error);
             }
         }
-        Ok(watching)
+        Ok(handle)
     }
 }
 
@@ -124,7 +125,7 @@ impl Shared {
         slot.ok().and_then(Result::ok).ok_or(RequestError::Overloaded)
     }
 
-    fn try_register(self: &Arc<Self>, opening: &mut Opening<'_>, hold: &mut Hold) -> Step {
+    fn try_register(self: &Arc<Self>, opening: &mut Opening<'_>, guard: &mut ScopeGuard) -> Step {
         let mut state = self.state();
         if state.is_stopped {
             return Step::Reject(RequestError::ShuttingDown.into());
@@ -135,7 +136,7 @@ impl Shared {
             let partition = PartitionId::new(scope.first);
             return Step::Reject(RequestError::NoLeader { partition }.into());
         }
-        state.meet(opening.history);
+        state.set_history(opening.history);
         for partition in scope.partitions() {
             let new = || Feed::new(here, opening.since);
             let feed = state.feeds.entry(partition).or_insert_with(new);
@@ -148,10 +149,11 @@ impl Shared {
         if let Some(step) = state.obstacle(opening, self.limits()) {
             return step;
         }
-        let reader = Reader::new(scope, opening.interest.clone(), opening.since, &self.budget);
-        let reader = Arc::new(reader);
+        let watcher =
+            Watcher::new(scope, opening.subscription.clone(), opening.since, &self.budget);
+        let watcher = Arc::new(watcher);
         let mut first_token = None;
-        reader.update(|queue| match opening.from {
+        watcher.update(|queue| match opening.from {
             None => {
                 let (token, freshness) = (state.position(scope).encode(), state.freshness(scope));
                 first_token = Some(Arc::new(Progress { token, freshness }));
@@ -172,12 +174,12 @@ impl Shared {
         if self.budget.cursors.is_full() {
             state.trim_cursors(&self.budget);
         }
-        state.offer_first_token(&reader, &self.budget);
-        state.last_reader += 1;
-        let id = state.last_reader;
-        state.readers.insert(id, Arc::clone(&reader));
-        hold.reader = Some(id);
-        Step::Registered(reader, first_token)
+        state.offer_first_token(&watcher, &self.budget);
+        state.last_watcher_id += 1;
+        let id = state.last_watcher_id;
+        state.watchers.insert(id, Arc::clone(&watcher));
+        guard.watcher = Some(id);
+        Step::Registered(watcher, first_token)
     }
 
     async fn wait(
@@ -239,7 +241,7 @@ impl State {
         if self.check_anchors(&mut opening.anchors, opening.since) {
             return Some(Step::Reject(self.too_old(scope, true)));
         }
-        if opening.interest.needs_full_resume
+        if opening.subscription.needs_full_resume
             && let Some(partition) = scope.partitions().find(|it| !self.feeds[it].is_available())
         {
             return Some(Step::Wait(partition, Awaited::Available));

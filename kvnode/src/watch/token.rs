@@ -6,7 +6,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use kvcore::outline::Anchor;
+use kvcore::log_summary::Anchor;
 use kvcore::{LogIndex, LogPosition, Term, Version};
 use placement::PartitionId;
 use xxhash_rust::xxh3::xxh3_64;
@@ -59,15 +59,15 @@ impl Position {
     pub fn encode(&self) -> String {
         let mut bytes = vec![if self.anchors.is_empty() { FORMAT } else { FORMAT_WITH_ANCHORS }];
         bytes.extend(self.history.cluster.to_le_bytes());
-        put(&mut bytes, self.history.recoveries);
-        put(&mut bytes, u64::from(self.first.get()));
+        put_varint(&mut bytes, self.history.recoveries);
+        put_varint(&mut bytes, u64::from(self.first.get()));
         if !self.anchors.is_empty() {
-            put(&mut bytes, self.anchors.len() as u64);
+            put_varint(&mut bytes, self.anchors.len() as u64);
         }
         self.anchors
             .iter()
             .for_each(|&(partition, anchor)| put_anchor(&mut bytes, partition, anchor));
-        self.versions.iter().for_each(|version| put(&mut bytes, version.get()));
+        self.versions.iter().for_each(|version| put_varint(&mut bytes, version.get()));
         seal(bytes)
     }
 
@@ -85,17 +85,19 @@ impl Position {
         let (format, body) = bytes.split_first()?;
         let (cluster, mut body) = body.split_first_chunk()?;
         let cluster = u64::from_le_bytes(*cluster);
-        let recoveries = take(&mut body)?;
+        let recoveries = take_varint(&mut body)?;
         let first = take_partition(&mut body)?;
         let count = match *format {
             FORMAT => 0,
-            FORMAT_WITH_ANCHORS => take(&mut body).filter(|count| *count <= ANCHORS_MAX as u64)?,
+            FORMAT_WITH_ANCHORS => {
+                take_varint(&mut body).filter(|count| *count <= ANCHORS_MAX as u64)?
+            }
             _ => return None,
         };
         let anchors = (0..count).map(|_| take_anchor(&mut body)).collect::<Option<_>>()?;
         let mut versions = Vec::new();
         while !body.is_empty() {
-            versions.push(Version(take(&mut body)?));
+            versions.push(Version(take_varint(&mut body)?));
         }
         Some(Self { history: History { cluster, recoveries }, first, versions, anchors })
     }
@@ -123,11 +125,11 @@ fn unseal(text: &str) -> Option<Vec<u8>> {
 
 fn put_anchor(bytes: &mut Vec<u8>, partition: PartitionId, Anchor { position, mark }: Anchor) {
     for number in [partition.get().into(), position.index.get(), position.term.get(), mark] {
-        put(bytes, number);
+        put_varint(bytes, number);
     }
 }
 
-fn put(bytes: &mut Vec<u8>, mut number: u64) {
+fn put_varint(bytes: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         bytes.push(number as u8 | 0x80);
         number >>= 7;
@@ -137,15 +139,16 @@ fn put(bytes: &mut Vec<u8>, mut number: u64) {
 
 fn take_anchor(bytes: &mut &[u8]) -> Option<(PartitionId, Anchor)> {
     let partition = take_partition(bytes)?;
-    let position = LogPosition { index: LogIndex(take(bytes)?), term: Term(take(bytes)?) };
-    Some((partition, Anchor { position, mark: take(bytes)? }))
+    let position =
+        LogPosition { index: LogIndex(take_varint(bytes)?), term: Term(take_varint(bytes)?) };
+    Some((partition, Anchor { position, mark: take_varint(bytes)? }))
 }
 
 fn take_partition(bytes: &mut &[u8]) -> Option<PartitionId> {
-    Some(PartitionId::new(u32::try_from(take(bytes)?).ok()?))
+    Some(PartitionId::new(u32::try_from(take_varint(bytes)?).ok()?))
 }
 
-fn take(bytes: &mut &[u8]) -> Option<u64> {
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..u64::BITS).step_by(7) {
         let (&byte, rest) = bytes.split_first()?;
@@ -160,14 +163,14 @@ fn take(bytes: &mut &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use kvcore::cluster::refounded;
+    use kvcore::cluster::recover_cluster_state;
     use placement::NodeId;
 
     use super::*;
     use crate::http::tests::fake::first_view;
 
     #[test]
-    fn a_token_comes_back_as_it_was_and_nothing_else_is_one() {
+    fn a_token_round_trips_and_corrupt_tokens_are_rejected() {
         let versions = [0, 1, 127, 128, 300, 1 << 40, u64::MAX].map(Version).to_vec();
         let history = History { cluster: 7, recoveries: 2 };
         let first = PartitionId::new(3);
@@ -187,10 +190,14 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_begins_another_history() {
-        let (view, gone) = (first_view(), [2, 3].map(NodeId::from_u128).into());
-        let recovered =
-            refounded(&view.state, (NodeId::from_u128(1), Default::default()), &gone, 0);
+    fn a_recovery_starts_a_new_history() {
+        let (view, evicted) = (first_view(), [2, 3].map(NodeId::from_u128).into());
+        let recovered = recover_cluster_state(
+            &view.state,
+            (NodeId::from_u128(1), Default::default()),
+            &evicted,
+            0,
+        );
         assert_ne!(History::of(&View::new(recovered.into())), History::of(&view));
     }
 }

@@ -19,7 +19,7 @@ use super::token::History;
 use crate::runtime::memory::{Permit, Pool};
 
 /// How long an unused value is kept for watchers that are a little behind.
-pub(super) const KEPT_FOR: Duration = Duration::from_secs(2);
+pub(super) const UNUSED_TTL: Duration = Duration::from_secs(2);
 /// How long a value in use may be idle while one other value waits. The time is divided by the number of waiting
 /// values, so that many stalled watchers delay others little more than one does.
 const IDLE_MAX: Duration = Duration::from_millis(500);
@@ -27,7 +27,7 @@ const IDLE_MIN: Duration = Duration::from_millis(10);
 /// A value that is read slowly is evicted after this many times the idle limit.
 const RESIDENCE_FACTOR: u32 = 4;
 /// How often the first waiting value checks for free capacity.
-const ADMIT_EVERY: Duration = Duration::from_millis(2);
+const ADMIT_INTERVAL: Duration = Duration::from_millis(2);
 /// Memory of an entry, excluding its key and chunks.
 const ENTRY_BYTES: usize = 384;
 
@@ -68,9 +68,9 @@ pub(super) struct Values {
 
 #[derive(Debug)]
 struct Lane {
-    room: Pool,
+    capacity: Pool,
     /// Held by the first waiting value.
-    turn: tokio::sync::Mutex<()>,
+    admission: tokio::sync::Mutex<()>,
     /// Each waiting value holds a reference.
     waiters: Arc<()>,
 }
@@ -96,7 +96,7 @@ struct Stored {
     chunks: Vec<Bytes>,
     loaded_at: Instant,
     used_at: Instant,
-    _room: Permit,
+    _capacity: Permit,
     _overhead: Permit,
 }
 
@@ -120,9 +120,12 @@ impl Offset {
 
 impl Values {
     pub fn new(budget: &Budget) -> Self {
-        let rooms = [budget.small_values.clone(), budget.large_values.clone(), Pool::new(0)];
-        let lanes =
-            rooms.map(|room| Lane { room, turn: Default::default(), waiters: Arc::new(()) });
+        let capacities = [budget.small_values.clone(), budget.large_values.clone(), Pool::new(0)];
+        let lanes = capacities.map(|capacity| Lane {
+            capacity,
+            admission: Default::default(),
+            waiters: Arc::new(()),
+        });
         let (cache, reloading) = Default::default();
         Self { pool: budget.pool.clone(), lanes, cache, reloading }
     }
@@ -188,17 +191,17 @@ impl Values {
     where
         F: Future<Output = Result<Option<Bytes>, Unavailable>>,
     {
-        let (lane, room) = match known {
+        let (lane, capacity) = match known {
             Some(bytes) => {
-                let _turn = self.reloading.lock().await;
+                let _guard = self.reloading.lock().await;
                 self.admit(entry, bytes).await
             }
             None => {
                 let bytes = {
                     let value = read().await?;
                     let field = Field::new(value.as_deref());
-                    if let Some((lane, room)) = self.admit_now(entry, field.bytes) {
-                        return Ok(self.store(entry, &field, lane, room));
+                    if let Some((lane, capacity)) = self.admit_now(entry, field.bytes) {
+                        return Ok(self.store(entry, &field, lane, capacity));
                     }
                     field.bytes
                 };
@@ -206,14 +209,19 @@ impl Values {
             }
         };
         let value = read().await?;
-        Ok(self.store(entry, &Field::new(value.as_deref()), lane, room))
+        Ok(self.store(entry, &Field::new(value.as_deref()), lane, capacity))
     }
 
-    fn store(&self, entry: &Arc<Entry>, field: &Field<'_>, lane: usize, room: Permit) -> usize {
+    fn store(&self, entry: &Arc<Entry>, field: &Field<'_>, lane: usize, capacity: Permit) -> usize {
         let (chunks, overhead) = (field.encode(&self.pool), self.pool.charge(entry.overhead()));
         let now = Instant::now();
-        *entry.stored() =
-            Some(Stored { chunks, loaded_at: now, used_at: now, _room: room, _overhead: overhead });
+        *entry.stored() = Some(Stored {
+            chunks,
+            loaded_at: now,
+            used_at: now,
+            _capacity: capacity,
+            _overhead: overhead,
+        });
         self.cache().by_lane[lane].push_back(Arc::clone(entry));
         field.bytes
     }
@@ -221,7 +229,7 @@ impl Values {
     fn lane_of(&self, bytes: usize) -> usize {
         if bytes <= CHUNK_BYTES {
             SMALL
-        } else if bytes <= self.lanes[LARGE].room.limit() / 2 {
+        } else if bytes <= self.lanes[LARGE].capacity.limit() / 2 {
             LARGE
         } else {
             OVERSIZED
@@ -231,38 +239,38 @@ impl Values {
     /// Reserves capacity for a value. Returns `None` if the value must wait.
     fn admit_now(&self, entry: &Entry, bytes: usize) -> Option<(usize, Permit)> {
         let (lane, bytes) = (self.lane_of(bytes), bytes + entry.overhead());
-        let room = match lane {
+        let capacity = match lane {
             // A small value may exceed the limit, because a watcher uses it only briefly.
-            SMALL => {
-                self.make_room(lane, bytes).unwrap_or_else(|| self.lanes[lane].room.charge(bytes))
-            }
-            _ if self.lanes[lane].waiting() == 0 => self.make_room(lane, bytes)?,
+            SMALL => self
+                .evict_and_reserve(lane, bytes)
+                .unwrap_or_else(|| self.lanes[lane].capacity.charge(bytes)),
+            _ if self.lanes[lane].waiting() == 0 => self.evict_and_reserve(lane, bytes)?,
             _ => return None,
         };
-        Some((lane, room))
+        Some((lane, capacity))
     }
 
     /// Waits for capacity, in FIFO order.
     async fn admit(&self, entry: &Entry, bytes: usize) -> (usize, Permit) {
         let (lane, bytes) = (self.lane_of(bytes), bytes + entry.overhead());
         let _waiting = Arc::clone(&self.lanes[lane].waiters);
-        let _turn = self.lanes[lane].turn.lock().await;
+        let _guard = self.lanes[lane].admission.lock().await;
         loop {
-            if let Some(room) = self.make_room(lane, bytes) {
-                return (lane, room);
+            if let Some(capacity) = self.evict_and_reserve(lane, bytes) {
+                return (lane, capacity);
             }
-            sleep(ADMIT_EVERY).await;
+            sleep(ADMIT_INTERVAL).await;
         }
     }
 
     /// Reserves `bytes` in a lane. Evicts unused values, then the values of stalled or slow watchers, until the bytes fit.
-    fn make_room(&self, lane: usize, bytes: usize) -> Option<Permit> {
+    fn evict_and_reserve(&self, lane: usize, bytes: usize) -> Option<Permit> {
         let waiting = u32::try_from(self.lanes[lane].waiting()).unwrap_or(u32::MAX);
         let idle = (IDLE_MAX / waiting.max(1)).max(IDLE_MIN);
         let mut cache = self.cache();
         loop {
-            if let Some(room) = self.lanes[lane].room.try_reserve(bytes) {
-                return Some(room);
+            if let Some(capacity) = self.lanes[lane].capacity.try_reserve(bytes) {
+                return Some(capacity);
             }
             let entries = &mut cache.by_lane[lane];
             let index = entries.iter().position(is_unused).or_else(|| {

@@ -52,7 +52,7 @@ impl Window {
     /// Waits until the stream may send another frame.
     pub async fn ready(&self) {
         loop {
-            let limit = if self.has_room() { BYTES_MAX } else { GUARANTEED_BYTES };
+            let limit = if self.has_capacity() { BYTES_MAX } else { GUARANTEED_BYTES };
             if self.unwritten.bytes.load(Ordering::Acquire) < limit {
                 return;
             }
@@ -63,14 +63,14 @@ impl Window {
     /// Builds a frame from a value's chunk. While the frame budget has capacity, the frame also includes `following` chunks, because older clients rescan the whole event after each frame.
     #[must_use]
     pub fn send_chunks(&self, first: Bytes, following: impl Iterator<Item = Bytes>) -> Bytes {
-        if !self.has_room() {
+        if !self.has_capacity() {
             return self.send_shared(first);
         }
         let chunks = std::iter::once(first).chain(following).take(BYTES_MAX / CHUNK_BYTES);
         self.send(chunks.collect::<Vec<Bytes>>().concat())
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.frames.used() < self.frames.limit()
     }
 
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_are_merged_only_while_the_node_has_room() {
+    fn chunks_are_merged_only_while_the_frame_budget_has_capacity() {
         let window = Window::new(&Budget::new(&Pool::new(BYTES_MAX)));
         let chunk = Bytes::from(vec![0; CHUNK_BYTES]);
         let send = || window.send_chunks(chunk.clone(), std::iter::repeat(chunk.clone()));

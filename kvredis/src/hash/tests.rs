@@ -48,7 +48,7 @@ fn every_read_rejects_a_value_that_is_not_an_object_of_strings() {
     ];
     for value in invalid {
         for read in reads(&"a".into()) {
-            assert!(read.answer(Some(&record(value))).is_err(), "{read:?} of {value:?}");
+            assert!(read.execute(Some(&record(value))).is_err(), "{read:?} of {value:?}");
         }
     }
 }
@@ -60,7 +60,7 @@ fn an_object_from_http_may_have_spaces_escapes_and_repeated_fields() {
     let canonical = r#"{"a":"3","b":"2"}"#;
     assert_eq!((hash.stored_bytes(), hash.encode()), (canonical.len(), canonical.into()));
     for read in reads(&"a".into()) {
-        assert_eq!(read.answer(Some(&record)), Ok(hash.read(&read)), "{read:?}");
+        assert_eq!(read.execute(Some(&record)), Ok(hash.read(&read)), "{read:?}");
     }
 }
 
@@ -79,7 +79,7 @@ fn any_write() -> impl Strategy<Value = HashWrite> {
 
 proptest! {
     #[test]
-    fn a_hash_keeps_its_order_and_knows_its_exact_size(
+    fn a_hash_keeps_its_order_and_tracks_its_exact_size(
         writes in prop::collection::vec(any_write(), 1..24),
         field in any_text(),
     ) {
@@ -104,7 +104,7 @@ proptest! {
             prop_assert_eq!((hash.stored_bytes(), hash.encode()), (value.len(), value.clone()));
         }
         for read in reads(&field) {
-            prop_assert_eq!(read.answer(stored.as_ref()), Ok(hash.read(&read)));
+            prop_assert_eq!(read.execute(stored.as_ref()), Ok(hash.read(&read)));
         }
     }
 }

@@ -59,7 +59,7 @@ fn only_commands_without_conditions_are_split_and_only_if_the_setting_allows_it(
     for (lines, watched) in cases {
         assert_eq!(
             plan(lines, watched, CrossTag::Split).unwrap_err(),
-            CrossTag::never(),
+            CrossTag::cross_slot_error(),
             "{lines:?}"
         );
     }

@@ -46,10 +46,10 @@ impl Store {
             Ok(other) => panic!("{other:?} is not a single-key command"),
             Err(reply) => return reply,
         };
-        let mut effect = operation.next(Event::Begun, &self.context());
+        let mut effect = operation.next(Event::Start, &self.context());
         loop {
             let event = match effect {
-                Effect::Answer(reply) => return reply,
+                Effect::Reply(reply) => return reply,
                 Effect::Read => {
                     let record = self.read(&operation.key);
                     between(self);
@@ -58,7 +58,7 @@ impl Store {
                 Effect::Replace(write, reply) => {
                     match Event::of(self.rows.apply(&mut self.state, Command::Write(write))) {
                         Some(Event::Written(_)) => return reply,
-                        _ => Event::Begun,
+                        _ => Event::Start,
                     }
                 }
                 Effect::Write(writes) => {
@@ -76,7 +76,7 @@ impl Store {
 }
 
 /// Runs lines such as `get a -> 1`, each a command and its expected reply as text.
-fn story(store: &mut Store, lines: &str) {
+fn run_scenario(store: &mut Store, lines: &str) {
     for line in lines.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let (command, expected) = line.split_once(" -> ").unwrap();
         if let Some(millis) = command.strip_prefix("wait ") {
@@ -98,7 +98,7 @@ fn story(store: &mut Store, lines: &str) {
 
 #[test]
 fn values_are_stored_exchanged_and_removed() {
-    story(
+    run_scenario(
         &mut Store::new(),
         r#"
         get a -> nil
@@ -123,8 +123,8 @@ fn values_are_stored_exchanged_and_removed() {
 }
 
 #[test]
-fn numbers_and_parts_of_values_change() {
-    story(
+fn increments_appends_and_ranges_change_values() {
+    run_scenario(
         &mut Store::new(),
         r#"
         incr n -> 1
@@ -150,8 +150,8 @@ fn numbers_and_parts_of_values_change() {
 }
 
 #[test]
-fn a_hash_keeps_its_expiry_and_ends_with_its_last_field() {
-    story(
+fn a_hash_keeps_its_expiry_and_is_deleted_with_its_last_field() {
+    run_scenario(
         &mut Store::new(),
         r#"
         hset h a 1 b 2 a 3 -> 2
@@ -178,8 +178,8 @@ fn a_hash_keeps_its_expiry_and_ends_with_its_last_field() {
 }
 
 #[test]
-fn keys_expire_and_are_kept() {
-    story(
+fn expiry_commands_set_keep_and_clear_the_ttl() {
+    run_scenario(
         &mut Store::new(),
         r#"
         set a 1 ex 100 -> OK
@@ -223,11 +223,11 @@ fn keys_expire_and_are_kept() {
 }
 
 #[test]
-fn a_named_time_is_stored_exactly_although_the_leader_applies_it_later() {
+fn an_absolute_expiry_is_stored_exactly_although_the_leader_applies_it_later() {
     let mut store = Store::new();
     store.run("set a 1");
     store.node_lag_ms = 3;
-    story(
+    run_scenario(
         &mut store,
         "
         pexpireat a 4000000000000 -> 1
@@ -239,7 +239,7 @@ fn a_named_time_is_stored_exactly_although_the_leader_applies_it_later() {
 }
 
 #[test]
-fn who_was_overtaken_begins_anew() {
+fn an_operation_restarts_after_a_conflicting_write() {
     let mut store = Store::new();
     store.run("set a 1 ex 100");
     let mut others = vec!["set a 2 ex 100", "append a 3"];
@@ -289,7 +289,7 @@ fn model(values: &mut BTreeMap<&'static str, String>, line: &'static str) -> Rep
 
 proptest! {
     #[test]
-    fn any_commands_in_a_row_do_what_a_map_does(
+    fn any_command_sequence_matches_the_model(
         lines in proptest::collection::vec(prop::sample::select(vec![
             "get a", "get b", "set a 7", "set b x", "getset a 1", "getdel a", "getdel b", "append a 2", "append b y",
             "incr a", "incr b",

@@ -53,7 +53,7 @@ fn dropped_requests_are_counted_and_hold_no_memory() {
 }
 
 #[test]
-fn plain_text_is_a_request_as_well() {
+fn inline_requests_are_parsed() {
     let input = "\r\nSET a 'b c'\r\n  get \"\\x41\\n\\\"\" 'it\\'s'  \nPING";
     let expected = [command(&["SET", "a", "b c"]), command(&["get", "A\n\"", "it's"])];
     assert_eq!(read_all(input).unwrap(), expected);
@@ -63,7 +63,7 @@ fn plain_text_is_a_request_as_well() {
 }
 
 #[test]
-fn what_is_no_request_is_told_in_the_words_of_redis() {
+fn protocol_errors_match_redis() {
     let cases = [
         ("*3000000000\r\n", "invalid multibulk length"),
         ("*x\r\n", "invalid multibulk length"),
@@ -88,16 +88,16 @@ fn what_is_no_request_is_told_in_the_words_of_redis() {
 }
 
 #[test]
-fn strangers_send_short_requests() {
-    let stranger = || {
+fn unauthenticated_clients_are_limited_to_short_requests() {
+    let unauthenticated = || {
         let mut parser =
             Parser::new(ParserLimits { argument_bytes_max: 1 << 20, request_bytes_max: 1 << 20 });
-        parser.treat_as_stranger(true);
+        parser.set_unauthenticated(true);
         parser
     };
-    let read = |input: &str| read([input.as_bytes()], stranger());
-    assert_eq!(read("*11\r\n"), Err(ProtocolError::StrangerCount));
-    assert_eq!(read("*2\r\n$16385\r\n"), Err(ProtocolError::StrangerLength));
+    let read = |input: &str| read([input.as_bytes()], unauthenticated());
+    assert_eq!(read("*11\r\n"), Err(ProtocolError::UnauthenticatedCount));
+    assert_eq!(read("*2\r\n$16385\r\n"), Err(ProtocolError::UnauthenticatedLength));
     assert_eq!(read("*1\r\n$4\r\nPING\r\n"), Ok(vec![command(&["PING"])]));
 }
 
@@ -137,7 +137,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_read_or_refused(
+    fn arbitrary_bytes_parse_the_same_whole_or_in_pieces(
         input in vec(prop_oneof![Just(b'*'), Just(b'$'), Just(b'1'), Just(b'\r'), Just(b'\n'), any::<u8>()], 0..200),
         piece in 1_usize..50,
     ) {

@@ -3,7 +3,7 @@
 use super::keys::on_key;
 use super::{Arguments, number};
 use crate::call::Call;
-use crate::operation::{Deed, Ends, ExpiryRule, Look};
+use crate::operation::{Expiry, ExpiryRule, Lookup, OperationKind};
 use crate::reply::Reply;
 
 type Parsed = Result<Call, Reply>;
@@ -32,94 +32,94 @@ fn now(arguments: &Arguments<'_>) -> i64 {
 }
 
 /// Parses a positive TTL.
-pub(super) fn ends_after_now(
+pub(super) fn parse_ttl(
     arguments: &Arguments<'_>,
     word: &[u8],
     unit: Unit,
-) -> Result<Ends, Reply> {
+) -> Result<Expiry, Reply> {
     let millis = unit.millis(number(word)?).filter(|millis| *millis > 0);
     let at = millis.and_then(|millis| millis.checked_add(now(arguments)));
-    at.map(Ends::At).ok_or_else(|| invalid(arguments))
+    at.map(Expiry::FromTtl).ok_or_else(|| invalid(arguments))
 }
 
 /// Parses the option `ex`, `px`, `exat` or `pxat` with its argument.
-pub(super) fn ends_of_word(
+pub(super) fn parse_expiry_option(
     arguments: &Arguments<'_>,
     option: &[u8],
     word: &[u8],
-) -> Result<Ends, Reply> {
+) -> Result<Expiry, Reply> {
     let unit = if option.starts_with(b"p") { Unit::Millis } else { Unit::Seconds };
     if !option.ends_with(b"at") {
-        return ends_after_now(arguments, word, unit);
+        return parse_ttl(arguments, word, unit);
     }
     let at = unit.millis(number(word)?).filter(|at| *at > 0);
-    at.map(Ends::Exactly).ok_or_else(|| invalid(arguments))
+    at.map(Expiry::Absolute).ok_or_else(|| invalid(arguments))
 }
 
 pub(super) fn expire(arguments: &Arguments<'_>) -> Parsed {
-    change(arguments, Unit::Seconds, now(arguments))
+    parse_expire(arguments, Unit::Seconds, now(arguments))
 }
 
 pub(super) fn pexpire(arguments: &Arguments<'_>) -> Parsed {
-    change(arguments, Unit::Millis, now(arguments))
+    parse_expire(arguments, Unit::Millis, now(arguments))
 }
 
 pub(super) fn expireat(arguments: &Arguments<'_>) -> Parsed {
-    change(arguments, Unit::Seconds, 0)
+    parse_expire(arguments, Unit::Seconds, 0)
 }
 
 pub(super) fn pexpireat(arguments: &Arguments<'_>) -> Parsed {
-    change(arguments, Unit::Millis, 0)
+    parse_expire(arguments, Unit::Millis, 0)
 }
 
 /// `EXPIRE key time [NX | XX | GT | LT ...]`. A time in the past deletes the key.
-fn change(arguments: &Arguments<'_>, unit: Unit, since: i64) -> Parsed {
+fn parse_expire(arguments: &Arguments<'_>, unit: Unit, since: i64) -> Parsed {
     let mut rule = ExpiryRule::default();
     for word in &arguments.words[3..] {
         match &word.to_ascii_lowercase()[..] {
-            b"nx" => rule.none = true,
-            b"xx" => rule.some = true,
-            b"gt" => rule.earlier = true,
-            b"lt" => rule.later = true,
+            b"nx" => rule.if_no_expiry = true,
+            b"xx" => rule.if_has_expiry = true,
+            b"gt" => rule.if_greater = true,
+            b"lt" => rule.if_less = true,
             _ => {
                 let option = String::from_utf8_lossy(word);
                 return Err(Reply::error(format_args!("Unsupported option {option}")));
             }
         }
     }
-    if rule.none && (rule.some || rule.earlier || rule.later) {
+    if rule.if_no_expiry && (rule.if_has_expiry || rule.if_greater || rule.if_less) {
         let text = "NX and XX, GT or LT options at the same time are not compatible";
         return Err(Reply::error(text));
     }
-    if rule.earlier && rule.later {
+    if rule.if_greater && rule.if_less {
         return Err(Reply::error("GT and LT options at the same time are not compatible"));
     }
     let at = unit.millis(arguments.number(2)?).and_then(|millis| millis.checked_add(since));
     let at = at.ok_or_else(|| invalid(arguments))?;
-    let ends = if since == 0 { Ends::Exactly(at) } else { Ends::At(at) };
-    on_key(arguments, Deed::Expire(ends, rule))
+    let expiry = if since == 0 { Expiry::Absolute(at) } else { Expiry::FromTtl(at) };
+    on_key(arguments, OperationKind::Expire(expiry, rule))
 }
 
 pub(super) fn persist(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, Deed::Persist)
+    on_key(arguments, OperationKind::Persist)
 }
 
-fn look(arguments: &Arguments<'_>, is_absolute: bool, in_millis: bool) -> Parsed {
-    on_key(arguments, Deed::Look(Look::Expiry { is_absolute, in_millis }))
+fn lookup(arguments: &Arguments<'_>, is_absolute: bool, in_millis: bool) -> Parsed {
+    on_key(arguments, OperationKind::Lookup(Lookup::Expiry { is_absolute, in_millis }))
 }
 
 pub(super) fn ttl(arguments: &Arguments<'_>) -> Parsed {
-    look(arguments, false, false)
+    lookup(arguments, false, false)
 }
 
 pub(super) fn pttl(arguments: &Arguments<'_>) -> Parsed {
-    look(arguments, false, true)
+    lookup(arguments, false, true)
 }
 
 pub(super) fn expiretime(arguments: &Arguments<'_>) -> Parsed {
-    look(arguments, true, false)
+    lookup(arguments, true, false)
 }
 
 pub(super) fn pexpiretime(arguments: &Arguments<'_>) -> Parsed {
-    look(arguments, true, true)
+    lookup(arguments, true, true)
 }

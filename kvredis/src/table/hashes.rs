@@ -5,17 +5,17 @@ use super::keyspace::scan_options;
 use super::{Arguments, number_within, syntax};
 use crate::call::Call;
 use crate::hash::{HashRead, HashWrite};
-use crate::operation::Deed;
+use crate::operation::OperationKind;
 use crate::reply::Reply;
 
 type Parsed = Result<Call, Reply>;
 
 fn read(arguments: &Arguments<'_>, read: HashRead) -> Parsed {
-    on_key(arguments, Deed::ReadHash(read))
+    on_key(arguments, OperationKind::ReadHash(read))
 }
 
 fn write(arguments: &Arguments<'_>, write: HashWrite) -> Parsed {
-    on_key(arguments, Deed::WriteHash(write))
+    on_key(arguments, OperationKind::WriteHash(write))
 }
 
 pub(super) fn hget(arguments: &Arguments<'_>) -> Parsed {
@@ -63,7 +63,7 @@ pub(super) fn hmset(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn hsetnx(arguments: &Arguments<'_>) -> Parsed {
-    write(arguments, HashWrite::Create(arguments.word(2), arguments.word(3)))
+    write(arguments, HashWrite::SetIfAbsent(arguments.word(2), arguments.word(3)))
 }
 
 pub(super) fn hdel(arguments: &Arguments<'_>) -> Parsed {
@@ -71,7 +71,7 @@ pub(super) fn hdel(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn hincrby(arguments: &Arguments<'_>) -> Parsed {
-    write(arguments, HashWrite::Add(arguments.word(2), arguments.number(3)?))
+    write(arguments, HashWrite::Increment(arguments.word(2), arguments.number(3)?))
 }
 
 pub(super) fn hincrbyfloat(arguments: &Arguments<'_>) -> Parsed {
@@ -79,7 +79,7 @@ pub(super) fn hincrbyfloat(arguments: &Arguments<'_>) -> Parsed {
     if by.is_infinite() {
         return Err(Reply::error("value is NaN or Infinity"));
     }
-    write(arguments, HashWrite::AddFloat(arguments.word(2), by))
+    write(arguments, HashWrite::IncrementFloat(arguments.word(2), by))
 }
 
 /// `HRANDFIELD key [count [WITHVALUES]]`

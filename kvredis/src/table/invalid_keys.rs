@@ -6,7 +6,7 @@ use kvcore::Level;
 use kvcore::partition::{Condition, Limits, WriteResult};
 
 use crate::call::{Call, Combine, Control};
-use crate::operation::{Context, Deed, Effect, Event, Look, Operation};
+use crate::operation::{Context, Effect, Event, Lookup, Operation, OperationKind};
 use crate::reply::Reply;
 
 /// Whether a stored key has a valid length.
@@ -23,8 +23,12 @@ pub(super) fn treat_as_missing(mut call: Call) -> Call {
             operations.is_empty().then_some(Reply::Number(0))
         }
         Call::Keys(operations, Combine::List) => keep_positions(operations),
-        Call::Transfer(transfer) if !is_valid_key(&transfer.from) => {
-            Some(if transfer.is_rename { Reply::error("no such key") } else { Reply::flag(false) })
+        Call::CopyOrRename(copy_or_rename) if !is_valid_key(&copy_or_rename.from) => {
+            Some(if copy_or_rename.is_rename {
+                Reply::error("no such key")
+            } else {
+                Reply::flag(false)
+            })
         }
         Call::Eval(eval) => {
             eval.keys.retain(|key| is_valid_key(key));
@@ -35,32 +39,32 @@ pub(super) fn treat_as_missing(mut call: Call) -> Call {
             None
         }
         Call::Key(_)
-        | Call::Transfer(_)
+        | Call::CopyOrRename(_)
         | Call::Control(_)
-        | Call::Together(_)
-        | Call::Answered(_)
+        | Call::MultiSet(_)
+        | Call::Immediate(_)
         | Call::Session(_)
         | Call::Scan(_)
-        | Call::Size
-        | Call::Names(_)
+        | Call::DbSize
+        | Call::ListKeys(_)
         | Call::FlushDatabase
         | Call::FlushAll
         | Call::Scripts(_) => None,
     };
-    reply.map_or(call, Call::Answered)
+    reply.map_or(call, Call::Immediate)
 }
 
 /// Returns the operation's reply for a missing key, or `None` if the operation would create the key.
 fn reply_if_missing(operation: &Operation) -> Option<Reply> {
     // Nothing is written, so no value is allowed and the time does not matter.
     let context = Context { now_ms: 0, value_bytes_max: 0, level: Level::default() };
-    let mut event = Event::Begun;
+    let mut event = Event::Start;
     loop {
         event = match operation.next(event, &context) {
-            Effect::Answer(reply) => return Some(reply).filter(|reply| !reply.is_error()),
+            Effect::Reply(reply) => return Some(reply).filter(|reply| !reply.is_error()),
             Effect::Read => Event::Read(None),
             Effect::Write(writes) if writes.iter().any(|it| it.condition == Condition::Present) => {
-                Event::Refused(WriteResult::Absent)
+                Event::Rejected(WriteResult::Absent)
             }
             Effect::Write(_) | Effect::Replace(..) => return None,
         };
@@ -73,7 +77,7 @@ fn keep_positions(operations: &mut [Operation]) -> Option<Reply> {
     let Some(valid) = operations.iter().find(|it| is_valid_key(&it.key)) else {
         return Some(Reply::Array(vec![Reply::Null; operations.len()]));
     };
-    let null = Operation { key: valid.key.clone(), deed: Deed::Look(Look::Nothing) };
+    let null = Operation { key: valid.key.clone(), kind: OperationKind::Lookup(Lookup::Null) };
     operations.iter_mut().filter(|it| !is_valid_key(&it.key)).for_each(|it| *it = null.clone());
     None
 }

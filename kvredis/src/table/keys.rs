@@ -2,135 +2,144 @@
 
 use kvcore::partition::Condition;
 
-use super::expiry::{Unit, ends_after_now, ends_of_word};
+use super::expiry::{Unit, parse_expiry_option, parse_ttl};
 use super::{Arguments, syntax};
-use crate::call::{Call, Combine, Together};
-use crate::operation::{Deed, Ends, Look, Operation, Told};
+use crate::call::{Call, Combine, MultiSet};
+use crate::operation::{Expiry, Lookup, Operation, OperationKind, ReplyFormat};
 use crate::reply::Reply;
 
 type Parsed = Result<Call, Reply>;
 
 /// Builds an operation on the request's first key.
-pub(super) fn on_key(arguments: &Arguments<'_>, deed: Deed) -> Parsed {
-    Ok(Call::Key(Operation { key: arguments.key(), deed }))
+pub(super) fn on_key(arguments: &Arguments<'_>, kind: OperationKind) -> Parsed {
+    Ok(Call::Key(Operation { key: arguments.key(), kind }))
 }
 
-fn on_all(arguments: &Arguments<'_>, deed: Deed, combine: Combine) -> Parsed {
+fn on_all(arguments: &Arguments<'_>, kind: OperationKind, combine: Combine) -> Parsed {
     let keys = arguments.words[1..].iter().map(|key| arguments.stored(key));
-    Ok(Call::Keys(keys.map(|key| Operation { key, deed: deed.clone() }).collect(), combine))
+    Ok(Call::Keys(keys.map(|key| Operation { key, kind: kind.clone() }).collect(), combine))
 }
 
 pub(super) fn get(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, Deed::Look(Look::Value))
+    on_key(arguments, OperationKind::Lookup(Lookup::Value))
 }
 
 pub(super) fn strlen(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, Deed::Look(Look::Length))
+    on_key(arguments, OperationKind::Lookup(Lookup::Length))
 }
 
-pub(super) fn kind(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, Deed::Look(Look::Type))
+pub(super) fn key_type(arguments: &Arguments<'_>) -> Parsed {
+    on_key(arguments, OperationKind::Lookup(Lookup::Type))
 }
 
 pub(super) fn getrange(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, Deed::Look(Look::Range(arguments.number(2)?, arguments.number(3)?)))
+    on_key(
+        arguments,
+        OperationKind::Lookup(Lookup::Range(arguments.number(2)?, arguments.number(3)?)),
+    )
 }
 
 pub(super) fn mget(arguments: &Arguments<'_>) -> Parsed {
-    on_all(arguments, Deed::Look(Look::ValueIfString), Combine::List)
+    on_all(arguments, OperationKind::Lookup(Lookup::ValueIfString), Combine::List)
 }
 
 pub(super) fn exists(arguments: &Arguments<'_>) -> Parsed {
-    on_all(arguments, Deed::Look(Look::Exists), Combine::Sum)
+    on_all(arguments, OperationKind::Lookup(Lookup::Exists), Combine::Sum)
 }
 
 pub(super) fn del(arguments: &Arguments<'_>) -> Parsed {
-    on_all(arguments, Deed::Delete, Combine::Sum)
+    on_all(arguments, OperationKind::Delete, Combine::Sum)
 }
 
 pub(super) fn getdel(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, Deed::Take)
+    on_key(arguments, OperationKind::GetAndDelete)
 }
 
 pub(super) fn append(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, Deed::Append(arguments.word(2)))
+    on_key(arguments, OperationKind::Append(arguments.word(2)))
 }
 
 pub(super) fn setrange(arguments: &Arguments<'_>) -> Parsed {
     let offset = usize::try_from(arguments.number(2)?)
         .map_err(|_| Reply::error("offset is out of range"))?;
-    on_key(arguments, Deed::Overwrite { offset, part: arguments.word(3) })
+    on_key(arguments, OperationKind::Overwrite { offset, part: arguments.word(3) })
 }
 
 pub(super) fn incr(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, Deed::Add(1))
+    on_key(arguments, OperationKind::Increment(1))
 }
 
 pub(super) fn decr(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, Deed::Add(-1))
+    on_key(arguments, OperationKind::Increment(-1))
 }
 
 pub(super) fn incrby(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, Deed::Add(arguments.number(2)?))
+    on_key(arguments, OperationKind::Increment(arguments.number(2)?))
 }
 
 pub(super) fn decrby(arguments: &Arguments<'_>) -> Parsed {
     let by = arguments.number(2)?.checked_neg();
-    on_key(arguments, Deed::Add(by.ok_or_else(|| Reply::error("decrement would overflow"))?))
+    on_key(
+        arguments,
+        OperationKind::Increment(by.ok_or_else(|| Reply::error("decrement would overflow"))?),
+    )
 }
 
 fn put(
     arguments: &Arguments<'_>,
     value: usize,
-    ends: Ends,
+    expiry: Expiry,
     condition: Condition,
-    told: Told,
+    reply_format: ReplyFormat,
 ) -> Parsed {
-    on_key(arguments, Deed::Put { value: arguments.word(value), ends, condition, told })
+    on_key(
+        arguments,
+        OperationKind::Put { value: arguments.word(value), expiry, condition, reply_format },
+    )
 }
 
 pub(super) fn setnx(arguments: &Arguments<'_>) -> Parsed {
-    put(arguments, 2, Ends::Never, Condition::Absent, Told::Flag)
+    put(arguments, 2, Expiry::Never, Condition::Absent, ReplyFormat::Flag)
 }
 
 pub(super) fn setex(arguments: &Arguments<'_>) -> Parsed {
-    let ends = ends_after_now(arguments, &arguments.words[2], Unit::Seconds)?;
-    put(arguments, 3, ends, Condition::Always, Told::Status)
+    let expiry = parse_ttl(arguments, &arguments.words[2], Unit::Seconds)?;
+    put(arguments, 3, expiry, Condition::Always, ReplyFormat::Status)
 }
 
 pub(super) fn psetex(arguments: &Arguments<'_>) -> Parsed {
-    let ends = ends_after_now(arguments, &arguments.words[2], Unit::Millis)?;
-    put(arguments, 3, ends, Condition::Always, Told::Status)
+    let expiry = parse_ttl(arguments, &arguments.words[2], Unit::Millis)?;
+    put(arguments, 3, expiry, Condition::Always, ReplyFormat::Status)
 }
 
 pub(super) fn getset(arguments: &Arguments<'_>) -> Parsed {
-    let (value, ends, condition) = (arguments.word(2), Ends::Never, Condition::Always);
-    on_key(arguments, Deed::Exchange { value, ends, condition })
+    let (value, expiry, condition) = (arguments.word(2), Expiry::Never, Condition::Always);
+    on_key(arguments, OperationKind::GetAndSet { value, expiry, condition })
 }
 
 /// `SET key value [NX | XX] [GET] [EX seconds | PX millis | EXAT time | PXAT time | KEEPTTL]`
 pub(super) fn set(arguments: &Arguments<'_>) -> Parsed {
     let mut condition = Condition::Always;
-    let mut ends: Option<(Vec<u8>, Option<usize>)> = None;
-    let mut answers_value = false;
-    let mut place = 3;
-    while let Some(word) = arguments.words.get(place) {
+    let mut expiry: Option<(Vec<u8>, Option<usize>)> = None;
+    let mut returns_value = false;
+    let mut position = 3;
+    while let Some(word) = arguments.words.get(position) {
         let word = word.to_ascii_lowercase();
         let new = match &word[..] {
             b"nx" => Condition::Absent,
             b"xx" => Condition::Present,
             b"get" => {
-                answers_value = true;
+                returns_value = true;
                 condition
             }
             b"keepttl" | b"ex" | b"px" | b"exat" | b"pxat" => {
-                let operand = (word != b"keepttl").then_some(place + 1);
-                let is_other = ends.as_ref().is_some_and(|(before, _)| *before != word);
-                if is_other || operand.is_some_and(|place| place >= arguments.words.len()) {
+                let operand = (word != b"keepttl").then_some(position + 1);
+                let is_other = expiry.as_ref().is_some_and(|(before, _)| *before != word);
+                if is_other || operand.is_some_and(|position| position >= arguments.words.len()) {
                     return syntax();
                 }
-                place += usize::from(operand.is_some());
-                ends = Some((word, operand));
+                position += usize::from(operand.is_some());
+                expiry = Some((word, operand));
                 condition
             }
             _ => return syntax(),
@@ -139,17 +148,22 @@ pub(super) fn set(arguments: &Arguments<'_>) -> Parsed {
             return syntax();
         }
         condition = new;
-        place += 1;
+        position += 1;
     }
-    let ends = match ends {
-        None => Ends::Never,
-        Some((_, None)) => Ends::Kept,
-        Some((word, Some(place))) => ends_of_word(arguments, &word, &arguments.words[place])?,
+    let expiry = match expiry {
+        None => Expiry::Never,
+        Some((_, None)) => Expiry::Kept,
+        Some((word, Some(position))) => {
+            parse_expiry_option(arguments, &word, &arguments.words[position])?
+        }
     };
-    if answers_value {
-        return on_key(arguments, Deed::Exchange { value: arguments.word(2), ends, condition });
+    if returns_value {
+        return on_key(
+            arguments,
+            OperationKind::GetAndSet { value: arguments.word(2), expiry, condition },
+        );
     }
-    put(arguments, 2, ends, condition, Told::Status)
+    put(arguments, 2, expiry, condition, ReplyFormat::Status)
 }
 
 /// `GETEX key [EX seconds | PX millis | EXAT time | PXAT time | PERSIST]`
@@ -161,31 +175,31 @@ pub(super) fn getex(arguments: &Arguments<'_>) -> Parsed {
     let repeats = |length: usize| {
         options.chunks(length).all(|it| it.len() == length && it[0].eq_ignore_ascii_case(&option))
     };
-    let ends = match &option[..] {
-        b"persist" if repeats(1) => Ends::Never,
+    let expiry = match &option[..] {
+        b"persist" if repeats(1) => Expiry::Never,
         b"ex" | b"px" | b"exat" | b"pxat" if repeats(2) => {
-            ends_of_word(arguments, &option, &options[options.len() - 1])?
+            parse_expiry_option(arguments, &option, &options[options.len() - 1])?
         }
         _ => return syntax(),
     };
-    on_key(arguments, Deed::LookAndExpire(ends))
+    on_key(arguments, OperationKind::GetAndExpire(expiry))
 }
 
 pub(super) fn mset(arguments: &Arguments<'_>) -> Parsed {
-    together(arguments, false)
+    multi_set(arguments, false)
 }
 
 pub(super) fn msetnx(arguments: &Arguments<'_>) -> Parsed {
-    together(arguments, true)
+    multi_set(arguments, true)
 }
 
-fn together(arguments: &Arguments<'_>, only_new: bool) -> Parsed {
+fn multi_set(arguments: &Arguments<'_>, only_new: bool) -> Parsed {
     let pairs = arguments.pairs(1)?.map(|(key, value)| (arguments.stored(&key), value));
     // If a key is repeated, its last value wins.
     let pairs: std::collections::BTreeMap<_, _> = pairs.collect();
-    Ok(Call::Together(Together { pairs: pairs.into_iter().collect(), only_new }))
+    Ok(Call::MultiSet(MultiSet { pairs: pairs.into_iter().collect(), only_new }))
 }
 
 pub(super) fn incrbyfloat(arguments: &Arguments<'_>) -> Parsed {
-    on_key(arguments, Deed::AddFloat(arguments.float(2)?))
+    on_key(arguments, OperationKind::IncrementFloat(arguments.float(2)?))
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{Arguments, database, number, syntax};
-use crate::call::{Call, Scan, Transfer};
+use crate::call::{Call, CopyOrRename, Scan};
 use crate::reply::Reply;
 
 type Parsed = Result<Call, Reply>;
@@ -47,11 +47,11 @@ fn pattern(word: &Bytes) -> Result<Bytes, Reply> {
 }
 
 pub(super) fn keys(arguments: &Arguments<'_>) -> Parsed {
-    pattern(&arguments.words[1]).map(Call::Names)
+    pattern(&arguments.words[1]).map(Call::ListKeys)
 }
 
 pub(super) fn dbsize(_: &Arguments<'_>) -> Parsed {
-    Ok(Call::Size)
+    Ok(Call::DbSize)
 }
 
 pub(super) fn flushdb(arguments: &Arguments<'_>) -> Parsed {
@@ -71,17 +71,17 @@ pub(super) fn flush_mode(words: &[Bytes]) -> Result<(), Reply> {
     }
 }
 
-fn transfer(arguments: &Arguments<'_>, is_rename: bool, replaces: bool) -> Parsed {
+fn copy_or_rename(arguments: &Arguments<'_>, is_rename: bool, replaces: bool) -> Parsed {
     let (from, to) = (arguments.key(), arguments.stored(&arguments.words[2]));
-    Ok(Call::Transfer(Transfer { from, to, is_rename, replaces }))
+    Ok(Call::CopyOrRename(CopyOrRename { from, to, is_rename, replaces }))
 }
 
 pub(super) fn rename(arguments: &Arguments<'_>) -> Parsed {
-    transfer(arguments, true, true)
+    copy_or_rename(arguments, true, true)
 }
 
 pub(super) fn renamenx(arguments: &Arguments<'_>) -> Parsed {
-    transfer(arguments, true, false)
+    copy_or_rename(arguments, true, false)
 }
 
 /// `COPY source destination [DB database] [REPLACE]`
@@ -102,5 +102,5 @@ pub(super) fn copy(arguments: &Arguments<'_>) -> Parsed {
     if arguments.words[1] == arguments.words[2] {
         return Err(Reply::error("source and destination objects are the same"));
     }
-    transfer(arguments, false, replaces)
+    copy_or_rename(arguments, false, replaces)
 }

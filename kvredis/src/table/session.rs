@@ -2,45 +2,45 @@
 
 use bytes::Bytes;
 
-use super::{Arguments, ROWS, Row, database, row, syntax, takes};
+use super::{Arguments, ROWS, Row, database, matches_arity, row, syntax};
 use crate::call::{Call, ClusterQuery, Session};
 use crate::number::integer;
 use crate::reply::{Protocol, Reply};
 
 type Parsed = Result<Call, Reply>;
 
-fn answered(reply: Reply) -> Parsed {
-    Ok(Call::Answered(reply))
+fn immediate(reply: Reply) -> Parsed {
+    Ok(Call::Immediate(reply))
 }
 
-fn ask(session: Session) -> Parsed {
+fn session_call(session: Session) -> Parsed {
     Ok(Call::Session(session))
 }
 
 pub(super) fn ping(arguments: &Arguments<'_>) -> Parsed {
     match arguments.words {
-        [_] => answered(Reply::status("PONG")),
-        [_, text] => answered(Reply::Bulk(text.clone())),
-        _ => Err(arguments.wrong_number()),
+        [_] => immediate(Reply::status("PONG")),
+        [_, text] => immediate(Reply::Bulk(text.clone())),
+        _ => Err(arguments.wrong_arity()),
     }
 }
 
 pub(super) fn echo(arguments: &Arguments<'_>) -> Parsed {
-    answered(Reply::Bulk(arguments.word(1)))
+    immediate(Reply::Bulk(arguments.word(1)))
 }
 
 pub(super) fn select(arguments: &Arguments<'_>) -> Parsed {
-    ask(Session::Select(database(&arguments.words[1])?))
+    session_call(Session::Select(database(&arguments.words[1])?))
 }
 
 pub(super) fn time(arguments: &Arguments<'_>) -> Parsed {
     let now_ms = arguments.origin.now_ms;
     let parts = [now_ms / 1000, now_ms % 1000 * 1000].map(|part| Reply::text(part.to_string()));
-    answered(Reply::Array(parts.into()))
+    immediate(Reply::Array(parts.into()))
 }
 
 pub(super) fn cluster(arguments: &Arguments<'_>) -> Parsed {
-    ask(Session::Cluster(match arguments.subcommand {
+    session_call(Session::Cluster(match arguments.subcommand {
         "slots" => ClusterQuery::Slots,
         "shards" => ClusterQuery::Shards,
         "nodes" => ClusterQuery::Nodes,
@@ -51,15 +51,15 @@ pub(super) fn cluster(arguments: &Arguments<'_>) -> Parsed {
 
 /// Redis Cluster clients send `READONLY` before they read from a replica. It is a no-op here, because every node serves every read.
 pub(super) fn readonly(_: &Arguments<'_>) -> Parsed {
-    answered(Reply::OK)
+    immediate(Reply::OK)
 }
 
 pub(super) fn reset(_: &Arguments<'_>) -> Parsed {
-    ask(Session::Reset)
+    session_call(Session::Reset)
 }
 
 pub(super) fn quit(_: &Arguments<'_>) -> Parsed {
-    ask(Session::Quit)
+    session_call(Session::Quit)
 }
 
 pub(super) fn auth(arguments: &Arguments<'_>) -> Parsed {
@@ -68,7 +68,7 @@ pub(super) fn auth(arguments: &Arguments<'_>) -> Parsed {
         [_, user, password] => (Some(user.clone()), password),
         _ => return syntax(),
     };
-    ask(Session::Authenticate { user, password: password.clone() })
+    session_call(Session::Authenticate { user, password: password.clone() })
 }
 
 /// `HELLO [version [AUTH user password] [SETNAME name]]`
@@ -76,8 +76,8 @@ pub(super) fn hello(arguments: &Arguments<'_>) -> Parsed {
     let protocol = match arguments.words.get(1) {
         None => None,
         Some(word) => Some(match integer(word) {
-            Some(2) => Protocol::Two,
-            Some(3) => Protocol::Three,
+            Some(2) => Protocol::Resp2,
+            Some(3) => Protocol::Resp3,
             Some(_) => {
                 return Err(Reply::Error("NOPROTO unsupported protocol version".to_owned()));
             }
@@ -96,7 +96,7 @@ pub(super) fn hello(arguments: &Arguments<'_>) -> Parsed {
                 rest
             }
             [word, rest @ ..] if option.eq_ignore_ascii_case(b"setname") => {
-                name = Some(legal_name(word)?);
+                name = Some(validate_name(word)?);
                 rest
             }
             _ => {
@@ -105,11 +105,11 @@ pub(super) fn hello(arguments: &Arguments<'_>) -> Parsed {
             }
         };
     }
-    ask(Session::Hello { protocol, credentials, name })
+    session_call(Session::Hello { protocol, credentials, name })
 }
 
 /// Validates a client name, which appears in the space-separated output of `CLIENT INFO`.
-fn legal_name(word: &Bytes) -> Result<Bytes, Reply> {
+fn validate_name(word: &Bytes) -> Result<Bytes, Reply> {
     if word.iter().all(u8::is_ascii_graphic) {
         return Ok(word.clone());
     }
@@ -119,38 +119,38 @@ fn legal_name(word: &Bytes) -> Result<Bytes, Reply> {
 pub(super) fn client(arguments: &Arguments<'_>) -> Parsed {
     let operands = &arguments.words[2..];
     match arguments.subcommand {
-        "id" => ask(Session::Id),
-        "getname" => ask(Session::Name),
-        "setname" => ask(Session::SetName(legal_name(&operands[0])?)),
-        "info" => ask(Session::Describe),
+        "id" => session_call(Session::Id),
+        "getname" => session_call(Session::Name),
+        "setname" => session_call(Session::SetName(validate_name(&operands[0])?)),
+        "info" => session_call(Session::ClientInfo),
         "setinfo" => match &operands[0].to_ascii_lowercase()[..] {
-            b"lib-name" | b"lib-ver" => answered(Reply::OK),
+            b"lib-name" | b"lib-ver" => immediate(Reply::OK),
             other => {
                 let option = String::from_utf8_lossy(other);
                 Err(Reply::error(format_args!("Unrecognized option '{option}'")))
             }
         },
         _ => match &operands[0].to_ascii_lowercase()[..] {
-            b"on" | b"off" => answered(Reply::OK),
+            b"on" | b"off" => immediate(Reply::OK),
             _ => syntax(),
         },
     }
 }
 
 pub(super) fn config(arguments: &Arguments<'_>) -> Parsed {
-    ask(Session::Settings(arguments.words[2..].to_vec()))
+    session_call(Session::ConfigGet(arguments.words[2..].to_vec()))
 }
 
 pub(super) fn info(arguments: &Arguments<'_>) -> Parsed {
-    ask(Session::Info(arguments.words[1..].to_vec()))
+    session_call(Session::Info(arguments.words[1..].to_vec()))
 }
 
 pub(super) fn command(arguments: &Arguments<'_>) -> Parsed {
     let all = || ROWS.iter().map(Row::describe).collect();
     if arguments.words.len() == 1 {
-        return answered(Reply::Array(all()));
+        return immediate(Reply::Array(all()));
     }
-    answered(match (arguments.subcommand, &arguments.words[2..]) {
+    immediate(match (arguments.subcommand, &arguments.words[2..]) {
         ("count", _) => Reply::count(ROWS.len()),
         ("list", _) => Reply::Array(ROWS.iter().map(|row| Reply::text(row.name)).collect()),
         ("getkeys", words) => keys_of(words)?,
@@ -165,7 +165,7 @@ pub(super) fn command(arguments: &Arguments<'_>) -> Parsed {
 /// Executes `COMMAND GETKEYS`.
 fn keys_of(request: &[Bytes]) -> Result<Reply, Reply> {
     let row = row(&request[0]).ok_or_else(|| Reply::error("Invalid command specified"))?;
-    if !takes(row.arity, request.len()) {
+    if !matches_arity(row.arity, request.len()) {
         return Err(Reply::error("Invalid number of arguments specified for command"));
     }
     if row.name.starts_with("eval") {
@@ -175,7 +175,7 @@ fn keys_of(request: &[Bytes]) -> Result<Reply, Reply> {
             keys.unwrap_or_default().iter().cloned().map(Reply::Bulk).collect(),
         ));
     }
-    let [first, last, step] = row.keys.map(|place| usize::try_from(place).ok());
+    let [first, last, step] = row.keys.map(|position| usize::try_from(position).ok());
     let (Some(first @ 1..), Some(step)) = (first, step) else {
         return Err(Reply::error("The command has no key arguments"));
     };

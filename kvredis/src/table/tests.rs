@@ -5,14 +5,14 @@ use crate::reply::Reply;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
-fn understand(line: &str) -> Result<Call, Reply> {
+fn parse_line(line: &str) -> Result<Call, Reply> {
     let words: Vec<Bytes> =
         line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
     super::parse(&words, super::Origin { now_ms: NOW_MS, database: Default::default() })
 }
 
 #[test]
-fn what_is_wrong_is_told_in_the_words_of_redis() {
+fn errors_match_redis() {
     let cases = [
         ("foo a b", "ERR unknown command 'foo', with args beginning with: 'a' 'b' "),
         ("GET", "ERR wrong number of arguments for 'get' command"),
@@ -55,40 +55,40 @@ fn what_is_wrong_is_told_in_the_words_of_redis() {
         ("client setname", "ERR wrong number of arguments for 'client|setname' command"),
     ];
     for (line, expected) in cases {
-        assert_eq!(understand(line), Err(Reply::Error(expected.to_owned())), "{line}");
+        assert_eq!(parse_line(line), Err(Reply::Error(expected.to_owned())), "{line}");
     }
 }
 
 #[test]
-fn times_that_are_far_away_or_over_are_understood() {
+fn expiry_times_far_in_the_future_or_past_are_accepted() {
     for line in ["pexpireat a 9223372036854770000", "pexpireat a -9223372036854770000"] {
-        assert!(understand(line).is_ok(), "{line}");
+        assert!(parse_line(line).is_ok(), "{line}");
     }
 }
 
 #[test]
-fn of_several_values_for_a_key_the_last_one_is_stored() {
-    let Ok(Call::Together(together)) = understand("mset a{t} 1 b{t} 2 a{t} 3") else { panic!() };
+fn mset_keeps_the_last_value_of_a_repeated_key() {
+    let Ok(Call::MultiSet(multi_set)) = parse_line("mset a{t} 1 b{t} 2 a{t} 3") else { panic!() };
     let pair = |key: &'static str, value: &'static str| (Bytes::from(key), Bytes::from(value));
-    assert_eq!(together.pairs, [pair("a{t}", "3"), pair("b{t}", "2")]);
+    assert_eq!(multi_set.pairs, [pair("a{t}", "3"), pair("b{t}", "2")]);
 }
 
 #[test]
-fn commands_tell_where_their_keys_are() {
-    let keys = |line: &str| match understand(line).unwrap() {
-        Call::Answered(Reply::Array(keys)) => keys.len(),
+fn command_getkeys_returns_the_keys() {
+    let keys = |line: &str| match parse_line(line).unwrap() {
+        Call::Immediate(Reply::Array(keys)) => keys.len(),
         other => panic!("{other:?}"),
     };
     assert_eq!(keys("command getkeys mset a 1 b 2"), 2);
     assert_eq!(keys("command getkeys get a"), 1);
     assert_eq!(keys("command getkeys evalsha x 2 a b c"), 2);
-    assert!(understand("command getkeys ping a").is_err());
+    assert!(parse_line("command getkeys ping a").is_err());
 }
 
 #[test]
 fn only_a_command_that_can_create_an_invalid_key_keeps_it() {
     let key = "k".repeat(5000);
-    let uses = |line: &str| understand(&line.replace('K', &key)).unwrap().uses().len();
+    let uses = |line: &str| parse_line(&line.replace('K', &key)).unwrap().key_uses().len();
     for line in ["get K", "getdel K", "set K v xx", "expire K 1", "hdel K f", "rename K a"] {
         assert_eq!(uses(line), 0, "{line}");
     }

@@ -7,7 +7,7 @@ use placement::share_tag;
 use super::edits::edit;
 use super::workspace::Workspace;
 use super::{Guard, Stop, Transaction};
-use crate::call::{Call, Combine, Eval, Transfer};
+use crate::call::{Call, Combine, CopyOrRename, Eval};
 use crate::database::Database;
 use crate::hash::is_hash;
 use crate::operation::{Effect, Event, Operation, wrong_type};
@@ -30,7 +30,7 @@ impl Executor<'_, '_> {
         database: Database,
         interpreter: &mut dyn Interpreter,
     ) -> Result<Reply, Stop> {
-        self.proceed()?;
+        self.check_guard()?;
         match call {
             Call::Eval(eval) => self.eval(&eval, database, interpreter),
             call => self.command(call),
@@ -39,7 +39,7 @@ impl Executor<'_, '_> {
 
     pub fn require_tag(&self, key: &Bytes) -> Result<(), Stop> {
         match &self.transaction.anchor {
-            None => Err(Stop::Elsewhere(key.clone())),
+            None => Err(Stop::NeedsAnchor(key.clone())),
             Some(anchor) if share_tag(anchor, key) => Ok(()),
             Some(_) => Err(Stop::Rejected(Reply::Error(format!(
                 "{}: all keys that a script uses need the same {{tag}}; nothing was changed",
@@ -49,7 +49,7 @@ impl Executor<'_, '_> {
     }
 
     /// Checks with the guard that the next command may run.
-    fn proceed(&self) -> Result<(), Stop> {
+    fn check_guard(&self) -> Result<(), Stop> {
         match (self.guard)(self.workspace.drafts.extra_bytes()) {
             true => Ok(()),
             false => Err(Stop::Interrupted),
@@ -67,8 +67,9 @@ impl Executor<'_, '_> {
         let origin = Origin { now_ms: self.workspace.context().now_ms, database };
         let mut stop = None;
         let mut host = |words: &[Bytes]| {
-            let reply =
-                self.proceed().and_then(|()| self.called_by_script(words, origin, is_read_only));
+            let reply = self
+                .check_guard()
+                .and_then(|()| self.called_by_script(words, origin, is_read_only));
             reply.map_err(|cause| {
                 stop = Some(cause);
                 Halt(Reply::Null)
@@ -105,36 +106,36 @@ impl Executor<'_, '_> {
 
     /// Executes any command except a script.
     fn command(&mut self, call: Call) -> Result<Reply, Stop> {
-        for used in call.uses() {
+        for used in call.key_uses() {
             if !self.transaction.scopes.as_ref().is_none_or(|scopes| used.is_allowed(scopes)) {
                 return Ok(Reply::Error(strings::FORBIDDEN.to_owned()));
             }
             if !(1..=Limits::KEY_BYTES_MAX).contains(&used.key.len()) {
-                let most = Limits::KEY_BYTES_MAX;
-                return Ok(Reply::error(format_args!("a key must be 1 to {most} bytes long")));
+                let bytes_max = Limits::KEY_BYTES_MAX;
+                return Ok(Reply::error(format_args!("a key must be 1 to {bytes_max} bytes long")));
             }
             self.require_tag(used.key)?;
         }
         match call {
-            Call::Answered(reply) => Ok(reply),
+            Call::Immediate(reply) => Ok(reply),
             Call::Key(operation) => self.operation(&operation),
             Call::Keys(operations, combine) => {
                 let replies = operations.iter().map(|operation| self.operation(operation));
                 Ok(Combine::replies(combine, replies.collect::<Result<_, _>>()?))
             }
-            Call::Together(together) => {
-                let only_new = together.only_new;
-                Ok(match self.write(together.writes())? {
+            Call::MultiSet(multi_set) => {
+                let only_new = multi_set.only_new;
+                Ok(match self.write(multi_set.writes())? {
                     Ok(event) if only_new => Reply::flag(matches!(event, Event::Written(_))),
                     Ok(_) => Reply::OK,
                     Err(error) => error,
                 })
             }
-            Call::Transfer(transfer) => self.transfer(transfer),
+            Call::CopyOrRename(copy_or_rename) => self.copy_or_rename(copy_or_rename),
             Call::Session(_)
             | Call::Scan(_)
-            | Call::Size
-            | Call::Names(_)
+            | Call::DbSize
+            | Call::ListKeys(_)
             | Call::FlushDatabase
             | Call::FlushAll
             | Call::Eval(_)
@@ -151,10 +152,10 @@ impl Executor<'_, '_> {
         if let Some(reply) = edit(self.workspace, operation)? {
             return Ok(reply);
         }
-        let (context, mut event) = (self.workspace.context(), Event::Begun);
+        let (context, mut event) = (self.workspace.context(), Event::Start);
         loop {
             event = match operation.next(event, &context) {
-                Effect::Answer(reply) => return Ok(reply),
+                Effect::Reply(reply) => return Ok(reply),
                 Effect::Read => Event::Read(self.workspace.read(key)?),
                 Effect::Write(writes) => match self.write(writes)? {
                     Ok(event) => event,
@@ -168,8 +169,8 @@ impl Executor<'_, '_> {
         }
     }
 
-    fn transfer(&mut self, transfer: Transfer) -> Result<Reply, Stop> {
-        let Transfer { from, to, is_rename, replaces } = transfer;
+    fn copy_or_rename(&mut self, copy_or_rename: CopyOrRename) -> Result<Reply, Stop> {
+        let CopyOrRename { from, to, is_rename, replaces } = copy_or_rename;
         let reply = |is_done| if is_rename && replaces { Reply::OK } else { Reply::flag(is_done) };
         let Some(record) = self.workspace.read(&from)? else {
             return Ok(if is_rename { Reply::error("no such key") } else { Reply::flag(false) });
@@ -190,7 +191,7 @@ impl Executor<'_, '_> {
             key: key.clone(),
             action,
             condition: Condition::Always,
-            once: None,
+            idempotency_key: None,
         };
         let put = Action::Put { value, content_type: record.content_type, lifetime };
         let mut writes = vec![write(&to, put)];

@@ -7,49 +7,56 @@ use super::Stop;
 use super::drafts::{Draft, Value};
 use super::workspace::Workspace;
 use crate::hash::Hash;
-use crate::operation::{Deed, Look, Operation, overwrite, range, wrong_type};
+use crate::operation::{Lookup, Operation, OperationKind, overwrite, range, wrong_type};
 use crate::reply::Reply;
 
 /// Executes an operation on a draft. Returns `None` if the operation must run on the key's record, which then has everything that the operation needs. The caller must already have rejected string writes to a hash.
 pub(super) fn edit(
     workspace: &mut Workspace<'_>,
-    Operation { key, deed }: &Operation,
+    Operation { key, kind }: &Operation,
 ) -> Result<Option<Reply>, Stop> {
     let value_bytes_max = workspace.context().value_bytes_max;
-    let is_first_read = matches!(deed, Deed::ReadHash(_)) && workspace.drafts.is_first_read(key);
+    let is_first_read =
+        matches!(kind, OperationKind::ReadHash(_)) && workspace.drafts.is_first_read(key);
     let string = match workspace.drafts.get(key) {
         Some(Value::String(string)) => Some(string),
         Some(Value::Hash(_)) | None => None,
     };
-    Ok(match deed {
-        Deed::ReadHash(_) | Deed::WriteHash(_) if string.is_some() => Some(wrong_type()),
+    Ok(match kind {
+        OperationKind::ReadHash(_) | OperationKind::WriteHash(_) if string.is_some() => {
+            Some(wrong_type())
+        }
         // A single read is cheaper without a draft.
-        Deed::ReadHash(_) if is_first_read => None,
-        Deed::ReadHash(read) => Some(on_hash(workspace, key, |it| Ok((it.read(read), false)))?),
-        Deed::WriteHash(write) => {
+        OperationKind::ReadHash(_) if is_first_read => None,
+        OperationKind::ReadHash(read) => {
+            Some(on_hash(workspace, key, |it| Ok((it.read(read), false)))?)
+        }
+        OperationKind::WriteHash(write) => {
             Some(on_hash(workspace, key, |hash| hash.write(write, value_bytes_max))?)
         }
-        Deed::Look(Look::Length) => string.map(|string| Reply::count(string.len())),
-        Deed::Look(Look::Range(first, last)) => {
+        OperationKind::Lookup(Lookup::Length) => string.map(|string| Reply::count(string.len())),
+        OperationKind::Lookup(Lookup::Range(first, last)) => {
             string.map(|string| Reply::Bulk(range(string, *first, *last)))
         }
-        Deed::Overwrite { offset: _, part } if part.is_empty() => {
+        OperationKind::Overwrite { offset: _, part } if part.is_empty() => {
             string.map(|string| Reply::count(string.len()))
         }
-        Deed::Overwrite { offset, part } => Some(on_string(workspace, key, Some(*offset), part)?),
-        Deed::Append(part) => Some(on_string(workspace, key, None, part)?),
-        Deed::Look(Look::Exists | Look::Type | Look::Expiry { .. })
-        | Deed::Put { .. }
-        | Deed::Delete
-        | Deed::Expire(_, _)
-        | Deed::Persist => None,
+        OperationKind::Overwrite { offset, part } => {
+            Some(on_string(workspace, key, Some(*offset), part)?)
+        }
+        OperationKind::Append(part) => Some(on_string(workspace, key, None, part)?),
+        OperationKind::Lookup(Lookup::Exists | Lookup::Type | Lookup::Expiry { .. })
+        | OperationKind::Put { .. }
+        | OperationKind::Delete
+        | OperationKind::Expire(_, _)
+        | OperationKind::Persist => None,
         // These operations need the whole string. On a hash they fail without reading its value.
-        Deed::Look(_)
-        | Deed::Exchange { .. }
-        | Deed::Take
-        | Deed::Add(_)
-        | Deed::AddFloat(_)
-        | Deed::LookAndExpire(_) => {
+        OperationKind::Lookup(_)
+        | OperationKind::GetAndSet { .. }
+        | OperationKind::GetAndDelete
+        | OperationKind::Increment(_)
+        | OperationKind::IncrementFloat(_)
+        | OperationKind::GetAndExpire(_) => {
             if string.is_some() {
                 workspace.close(key);
             }
@@ -78,7 +85,12 @@ fn on_hash(
         workspace.open(key, Draft { value: Value::Hash(hash), is_changed })?;
     } else if has_changed {
         let (action, condition) = (Action::Delete, Condition::Always);
-        workspace.write(vec![Write { key: key.clone(), action, condition, once: None }])?;
+        workspace.write(vec![Write {
+            key: key.clone(),
+            action,
+            condition,
+            idempotency_key: None,
+        }])?;
     }
     Ok(reply)
 }

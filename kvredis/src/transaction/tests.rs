@@ -71,11 +71,11 @@ impl Partition {
     fn prepare(&self, transactions: &[Transaction]) -> (Vec<Result<Verdict, NotRun>>, Vec<Write>) {
         let mut source = |key: &Bytes| Ok(self.read(key));
         let mut round = Round::new(self.context(), &mut source);
-        let ran = transactions
+        let verdicts = transactions
             .iter()
             .map(|it| Ok(round.run(it, &mut Commands, &|_| true)?.verdict))
             .collect();
-        (ran, round.into_batch())
+        (verdicts, round.into_batch())
     }
 
     fn commit(&mut self, batch: Vec<Write>) -> bool {
@@ -121,7 +121,7 @@ fn a_round_fails_if_a_key_that_it_has_read_changes_in_any_way() {
                 key: key.into(),
                 action,
                 condition: Condition::Always,
-                once: None,
+                idempotency_key: None,
             };
             match action.clone() {
                 Some(action) => assert!(partition.commit(vec![write(action)])),
@@ -134,10 +134,10 @@ fn a_round_fails_if_a_key_that_it_has_read_changes_in_any_way() {
 }
 
 #[test]
-fn watch_notices_a_write_in_the_same_round() {
+fn watch_detects_a_write_in_the_same_round() {
     let mut partition = Partition::new();
     partition.run(&["set {t}a 1"]);
-    let seen = Condition::still(partition.read(b"{t}a").as_ref().map(Record::head));
+    let seen = Condition::unchanged_since(partition.read(b"{t}a").as_ref().map(Record::head));
     let watching =
         Transaction { watched: vec![("{t}a".into(), seen)], ..transaction(&["set {t}a 1"]) };
     assert_eq!(
@@ -148,7 +148,7 @@ fn watch_notices_a_write_in_the_same_round() {
 }
 
 #[test]
-fn a_transaction_that_is_stopped_leaves_nothing() {
+fn a_stopped_transaction_leaves_no_writes() {
     let keys: String = (0..=KEYS_MAX).map(|number| format!(" {{t}}{number}")).collect();
     let large: Vec<_> = (0..5).map(|number| format!("setrange,{{t}}{number},1000000,x")).collect();
     let stopping = [
@@ -176,7 +176,7 @@ fn a_transaction_that_does_not_fit_waits_for_the_next_round() {
 }
 
 #[test]
-fn a_script_is_held_to_its_token_and_to_read_only() {
+fn a_script_is_limited_by_its_token_and_by_read_only_mode() {
     let scopes =
         Scopes { read: vec!["{t}r".into()], write: vec!["{t}w".into()], ..Scopes::default() };
     let cases = [
@@ -225,7 +225,7 @@ fn an_append_to_a_long_value_logs_only_the_new_part() {
 
 proptest! {
     #[test]
-    fn one_transaction_does_what_a_transaction_for_each_command_does(
+    fn one_transaction_is_equivalent_to_a_transaction_per_command(
         commands in proptest::collection::vec((any::<bool>(), prop::sample::select(vec![
             "hset A f 1", "hset A g 2 h 3", "hdel A f", "hdel A g h", "hincrby A f 1", "hsetnx A h x", "hget A f",
             "hlen A", "hgetall A", "append A 1", "append A ", "setrange A 1 2", "setrange A 9 ", "setrange A 2000000 x",
@@ -259,7 +259,7 @@ proptest! {
     }
 
     #[test]
-    fn one_round_does_what_a_round_for_each_command_does(
+    fn one_round_is_equivalent_to_a_round_per_command(
         lines in proptest::collection::vec(prop::sample::select(vec![
             "incr {t}a", "set {t}a 5 px 9", "set {t}b x nx", "set {t}a 1 keepttl", "set {t}b 1 pxat 1", "del {t}a {t}b",
             "append {t}b y", "persist {t}a", "pexpire {t}b 7", "pttl {t}a", "hset {t}b f 1", "hdel {t}b f",

@@ -7,7 +7,7 @@ use std::mem;
 
 use bytes::Bytes;
 use kvcore::Version;
-use kvcore::partition::system::Memory;
+use kvcore::partition::system::IdempotencyRecord;
 use kvcore::partition::{
     Action, Condition, Lifetime, Limits, PartitionState, Record, RecordHead, Records, Write, apply,
 };
@@ -202,7 +202,8 @@ impl<'a> Workspace<'a> {
         if kept.is_empty() && read.len() <= 1 && !self.has_expired {
             return Vec::new();
         }
-        let still = |record: &Option<Record>| Condition::still(record.as_ref().map(Record::head));
+        let still =
+            |record: &Option<Record>| Condition::unchanged_since(record.as_ref().map(Record::head));
         let mut batch = Vec::with_capacity(read.len() + kept.len());
         for (key, after) in kept {
             let before = read.remove(&key);
@@ -212,14 +213,14 @@ impl<'a> Workspace<'a> {
                 key,
                 action: change(before.flatten(), after),
                 condition,
-                once: None,
+                idempotency_key: None,
             });
         }
         let check = |(key, record)| Write {
             key,
             action: Action::Check,
             condition: still(&record),
-            once: None,
+            idempotency_key: None,
         };
         batch.extend(read.into_iter().map(check));
         batch
@@ -296,7 +297,7 @@ impl Records for Layers {
         self.set_pending(key, None);
     }
 
-    fn memory(&self, _: &[u8]) -> Result<Option<Memory>, Bytes> {
+    fn idempotency_record(&self, _: &[u8]) -> Result<Option<IdempotencyRecord>, Bytes> {
         Ok(None)
     }
 

@@ -18,7 +18,7 @@ use tokio::net::TcpListener;
 
 use super::*;
 use crate::plan::{Distribution, PlanOptions};
-use crate::tally::{Report, Tally};
+use crate::stats::{Report, Stats};
 use crate::worker::{Load, Pace, Worker};
 
 /// How a mock node handles every request.
@@ -27,13 +27,13 @@ enum Behavior {
     /// Acts as the leader of every partition.
     Leads,
     /// Redirects to this node.
-    Names(DirectoryNode),
+    Redirects(DirectoryNode),
     /// Redirects this many requests to this node, then acts as the leader.
-    NamesAtFirst(DirectoryNode, u64),
+    RedirectsAtFirst(DirectoryNode, u64),
     /// Rejects the request with this code.
     Rejects(ProblemCode),
     /// Reads the request and closes the connection.
-    Breaks,
+    Disconnects,
     /// Never responds.
     Hangs,
 }
@@ -59,14 +59,14 @@ async fn respond(
     let _ = request.into_body().collect().await;
     let rejected = |code| Problem::new(code, "as told");
     Ok(match behavior {
-        Behavior::NamesAtFirst(_, count) if earlier >= count => Response::new(Full::default()),
+        Behavior::RedirectsAtFirst(_, count) if earlier >= count => Response::new(Full::default()),
         Behavior::Leads => Response::new(Full::default()),
-        Behavior::Names(leader) | Behavior::NamesAtFirst(leader, _) => {
+        Behavior::Redirects(leader) | Behavior::RedirectsAtFirst(leader, _) => {
             let rejection = rejected(ProblemCode::NotLeader);
             rejection.with_leader(Some(leader.leader_hint()), vec![]).to_response(0).map(Full::new)
         }
         Behavior::Rejects(code) => rejected(code).to_response(0).map(Full::new),
-        Behavior::Breaks => return Err("closed"),
+        Behavior::Disconnects => return Err("closed"),
         Behavior::Hangs => {
             let never: Infallible = std::future::pending().await;
             match never {}
@@ -157,17 +157,17 @@ impl Pair {
             plan,
             pace,
             next: AtomicU64::new(0),
-            is_ended: Arc::default(),
+            should_stop: Arc::default(),
             is_aborted: AtomicBool::new(false),
         };
-        let tally = Arc::new(Mutex::new(Tally::new(None)));
+        let stats = Arc::new(Mutex::new(Stats::new(None)));
         let load = Arc::new(load);
         if matches!(load.pace, Pace::Closed(_)) {
-            tokio::spawn(end_after_two_operations(Arc::clone(&load)));
+            tokio::spawn(stop_after_two_operations(Arc::clone(&load)));
         }
-        Worker::new(load, Arc::clone(&tally), client).run().await;
-        let tally = tally.lock().expect("no worker panicked");
-        tally.report(Duration::from_secs(1))
+        Worker::new(load, Arc::clone(&stats), client).run().await;
+        let stats = stats.lock().expect("no worker panicked");
+        stats.report(Duration::from_secs(1))
     }
 
     fn calls(&self) -> [u64; 2] {
@@ -180,11 +180,11 @@ fn closed_loop() -> Pace {
     Pace::Closed(Instant::now() + Duration::from_secs(60))
 }
 
-async fn end_after_two_operations(load: Arc<Load>) {
+async fn stop_after_two_operations(load: Arc<Load>) {
     while load.next.load(Ordering::Relaxed) < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    load.is_ended.store(true, Ordering::Relaxed);
+    load.should_stop.store(true, Ordering::Relaxed);
 }
 
 #[tokio::test]
@@ -197,36 +197,37 @@ async fn requests_go_to_the_primary_of_each_key() {
 }
 
 #[tokio::test]
-async fn a_leader_that_a_rejection_names_is_remembered_for_its_partition() {
-    let pair = Pair::start(|nodes| [Behavior::Names(nodes[1].clone()), Behavior::Leads]).await;
+async fn a_leader_hint_is_cached_per_partition() {
+    let pair = Pair::start(|nodes| [Behavior::Redirects(nodes[1].clone()), Behavior::Leads]).await;
     let report = pair.write_all(Pace::Preload).await;
     assert_eq!(report.operations, 64);
     assert!(report.errors.is_empty(), "{report:?}");
-    let [asked_in_vain, led] = pair.calls();
-    assert_eq!(led, 64);
-    assert!((1..=16).contains(&asked_in_vain), "once per partition, not {asked_in_vain} times");
-    assert_eq!(report.redirects, asked_in_vain);
+    let [redirected, leader_calls] = pair.calls();
+    assert_eq!(leader_calls, 64);
+    assert!((1..=16).contains(&redirected), "once per partition, not {redirected} times");
+    assert_eq!(report.redirects, redirected);
 }
 
 #[tokio::test]
 async fn an_operation_waits_while_a_leader_changes() {
     let pair = Pair::start(|nodes| {
-        [Behavior::Names(nodes[1].clone()), Behavior::NamesAtFirst(nodes[0].clone(), 7)]
+        [Behavior::Redirects(nodes[1].clone()), Behavior::RedirectsAtFirst(nodes[0].clone(), 7)]
     })
     .await;
     let report = pair.write_all(Pace::Preload).await;
     assert_eq!(report.operations, 64);
     assert!(report.errors.is_empty(), "{report:?}");
-    let [asked_in_vain, asked_of_the_leader] = pair.calls();
-    assert_eq!(asked_of_the_leader, 64 + 7);
-    assert_eq!(report.redirects, asked_in_vain + 7);
+    let [redirected, leader_calls] = pair.calls();
+    assert_eq!(leader_calls, 64 + 7);
+    assert_eq!(report.redirects, redirected + 7);
 }
 
 #[tokio::test]
-async fn nodes_that_name_each_other_end_an_operation_and_not_the_run() {
-    let pair =
-        Pair::start(|nodes| [Behavior::Names(nodes[1].clone()), Behavior::Names(nodes[0].clone())])
-            .await;
+async fn a_redirect_loop_fails_the_operation_but_not_the_run() {
+    let pair = Pair::start(|nodes| {
+        [Behavior::Redirects(nodes[1].clone()), Behavior::Redirects(nodes[0].clone())]
+    })
+    .await;
     // Each operation follows redirects until its timeout.
     let report = pair.write_all_within(Duration::from_secs(2), closed_loop()).await;
     assert_eq!(report.operations, 0);
@@ -240,7 +241,7 @@ async fn failures_are_counted_by_kind() {
         (Behavior::Rejects(ProblemCode::Overloaded), "retryable-503"),
         (Behavior::Rejects(ProblemCode::OutcomeUnknown), "outcome-unknown"),
         (Behavior::Rejects(ProblemCode::Internal), "status-500"),
-        (Behavior::Breaks, "connection-broken"),
+        (Behavior::Disconnects, "connection-broken"),
         (Behavior::Hangs, "timeout"),
     ];
     for (behavior, kind) in table {

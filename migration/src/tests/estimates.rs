@@ -2,7 +2,7 @@
 
 use placement::{Epoch, PartitionId};
 
-use super::bench::{member, plan_of};
+use super::harness::{member, plan_of};
 use crate::{Meter, Move, Phase, Plan, Stage, Step};
 
 const MIB: u64 = 1 << 20;
@@ -100,7 +100,7 @@ fn the_time_left_is_within_a_factor_of_two_in_nine_of_ten_samples_after_the_firs
 }
 
 #[test]
-fn a_paused_plan_has_no_time_left_and_the_pause_does_not_lower_its_rate() {
+fn a_paused_plan_has_no_estimate_and_the_pause_does_not_lower_its_rate() {
     let target = Target {
         moves: 64,
         mebibytes: 32,

@@ -2,12 +2,12 @@
 
 use proptest::prelude::*;
 
-use super::bench::Bench;
+use super::harness::Harness;
 use crate::plan::Phase;
 
 #[derive(Clone, Copy, Debug)]
-enum Deed {
-    Facts,
+enum Event {
+    AdvanceMoves,
     Step,
     Write(u64),
     Verify,
@@ -22,96 +22,96 @@ enum Deed {
     Destroy(u64),
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn event() -> impl Strategy<Value = Event> {
     let replica = 1_u64..6;
     prop_oneof![
-        6 => Just(Deed::Facts),
-        6 => Just(Deed::Step),
-        2 => (1_u64..400).prop_map(Deed::Write),
-        3 => Just(Deed::Verify),
-        2 => Just(Deed::Publish),
-        1 => Just(Deed::Cancel),
-        1 => any::<bool>().prop_map(Deed::Pause),
-        1 => Just(Deed::EndGrace),
-        4 => replica.clone().prop_map(Deed::Install),
-        1 => replica.clone().prop_map(Deed::Lose),
-        2 => replica.clone().prop_map(Deed::Down),
-        3 => replica.clone().prop_map(Deed::Up),
-        2 => replica.prop_map(Deed::Destroy),
+        6 => Just(Event::AdvanceMoves),
+        6 => Just(Event::Step),
+        2 => (1_u64..400).prop_map(Event::Write),
+        3 => Just(Event::Verify),
+        2 => Just(Event::Publish),
+        1 => Just(Event::Cancel),
+        1 => any::<bool>().prop_map(Event::Pause),
+        1 => Just(Event::EndGrace),
+        4 => replica.clone().prop_map(Event::Install),
+        1 => replica.clone().prop_map(Event::Lose),
+        2 => replica.clone().prop_map(Event::Down),
+        3 => replica.clone().prop_map(Event::Up),
+        2 => replica.prop_map(Event::Destroy),
     ]
 }
 
-fn commit(bench: &mut Bench, deed: Deed) {
-    match deed {
-        Deed::Facts => bench.facts(),
-        Deed::Step => bench.step(),
-        Deed::Write(entries) => bench.write(entries),
-        Deed::Verify => drop(bench.verify()),
-        Deed::Publish => drop(bench.publish()),
-        Deed::Cancel => bench.cancel(),
-        Deed::Pause(paused) => bench.plan.paused = paused,
-        Deed::EndGrace => bench.plan.grace_ended = true,
-        Deed::Install(number) => install(bench, number),
-        Deed::Lose(number) => {
-            if let Some(it) = bench.follower(number) {
-                it.copying = true;
+fn run_event(harness: &mut Harness, event: Event) {
+    match event {
+        Event::AdvanceMoves => harness.advance_moves(),
+        Event::Step => harness.step(),
+        Event::Write(entries) => harness.write(entries),
+        Event::Verify => drop(harness.verify()),
+        Event::Publish => drop(harness.publish()),
+        Event::Cancel => harness.cancel(),
+        Event::Pause(paused) => harness.plan.paused = paused,
+        Event::EndGrace => harness.plan.grace_ended = true,
+        Event::Install(number) => install(harness, number),
+        Event::Lose(number) => {
+            if let Some(it) = harness.follower(number) {
+                it.needs_snapshot = true;
             }
         }
-        Deed::Down(number) => set_up(bench, number, false),
-        Deed::Up(number) => set_up(bench, number, true),
-        Deed::Destroy(number) => bench.destroy(number),
+        Event::Down(number) => set_up(harness, number, false),
+        Event::Up(number) => set_up(harness, number, true),
+        Event::Destroy(number) => harness.destroy(number),
     }
-    bench.check();
+    harness.check();
 }
 
-fn install(bench: &mut Bench, number: u64) {
-    let last = bench.observed.last;
-    if let Some(it) = bench.follower(number).filter(|it| it.active) {
-        (it.copying, it.matched) = (false, last);
+fn install(harness: &mut Harness, number: u64) {
+    let last = harness.observed.last;
+    if let Some(it) = harness.follower(number).filter(|it| it.active) {
+        (it.needs_snapshot, it.matched) = (false, last);
     }
 }
 
-fn set_up(bench: &mut Bench, number: u64, up: bool) {
-    let Some(it) = bench.follower(number) else { return };
+fn set_up(harness: &mut Harness, number: u64, up: bool) {
+    let Some(it) = harness.follower(number) else { return };
     it.active = up;
     let node = it.member.node;
     if up {
-        bench.down.remove(&node);
+        harness.down.remove(&node);
     } else {
-        bench.down.insert(node);
+        harness.down.insert(node);
     }
 }
 
 proptest! {
     #[test]
-    fn whatever_happens_everything_ends_after_healing(
-        deeds in prop::collection::vec(deed(), 0..80),
+    fn every_move_ends_once_faults_heal(
+        events in prop::collection::vec(event(), 0..80),
         both in any::<bool>(),
     ) {
         let moves: &[_] = match both {
             true => &[(Some(4), Some(3)), (Some(5), Some(1))],
             false => &[(Some(4), Some(1))],
         };
-        let mut bench = Bench::new(&[1, 2, 3], moves);
-        for deed in deeds {
-            commit(&mut bench, deed);
+        let mut harness = Harness::new(&[1, 2, 3], moves);
+        for event in events {
+            run_event(&mut harness, event);
         }
-        bench.plan.paused = false;
-        bench.down.clear();
+        harness.plan.paused = false;
+        harness.down.clear();
         for _ in 0..60 {
             for number in 1..6 {
-                set_up(&mut bench, number, true);
-                install(&mut bench, number);
-                bench.destroy(number);
+                set_up(&mut harness, number, true);
+                install(&mut harness, number);
+                harness.destroy(number);
             }
-            bench.plan.grace_ended = true;
-            for deed in [Deed::Facts, Deed::Step, Deed::Verify, Deed::Publish] {
-                commit(&mut bench, deed);
+            harness.plan.grace_ended = true;
+            for event in [Event::AdvanceMoves, Event::Step, Event::Verify, Event::Publish] {
+                run_event(&mut harness, event);
             }
         }
-        let over = bench.plan.moves.iter().all(crate::moves::Move::is_over);
-        prop_assert!(over, "{}", bench.show());
-        prop_assert!(!matches!(bench.plan.phase, Phase::Moving));
-        prop_assert!(bench.show().ends_with("steady"), "{}", bench.show());
+        let over = harness.plan.moves.iter().all(crate::moves::Move::is_over);
+        prop_assert!(over, "{}", harness.show());
+        prop_assert!(!matches!(harness.plan.phase, Phase::Moving));
+        prop_assert!(harness.show().ends_with("steady"), "{}", harness.show());
     }
 }

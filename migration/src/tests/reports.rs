@@ -4,42 +4,42 @@ use std::collections::BTreeSet;
 
 use placement::PartitionId;
 
-use super::bench::{Bench, member};
+use super::harness::{Harness, member};
 use crate::ids::LogIndex;
-use crate::{Move, Stage, Standing, Step, Verification, next_advance};
+use crate::{AdvanceContext, Move, Stage, Step, Verification, next_advance};
 
 #[test]
-fn no_number_in_a_report_is_too_large() {
-    let mut bench = Bench::new(&[1, 2, 3], &[(Some(4), Some(3))]);
+fn maximal_values_in_a_report_do_not_overflow() {
+    let mut harness = Harness::new(&[1, 2, 3], &[(Some(4), Some(3))]);
     for round in 0..20 {
-        for it in &mut bench.observed.followers {
-            (it.matched, it.copy.retry_in_ms) = (LogIndex(u64::MAX), Some(u64::MAX));
-            it.copying = round < 5;
+        for it in &mut harness.observed.followers {
+            (it.matched, it.transfer.retry_in_ms) = (LogIndex(u64::MAX), Some(u64::MAX));
+            it.needs_snapshot = round < 5;
         }
-        bench.facts();
-        bench.step();
-        bench.verify();
-        bench.publish();
+        harness.advance_moves();
+        harness.step();
+        harness.verify();
+        harness.publish();
     }
-    assert!(bench.owners.contains(&member(4)), "{}", bench.show());
+    assert!(harness.owners.contains(&member(4)), "{}", harness.show());
 }
 
 #[test]
-fn a_comparison_verifies_a_copy_only_if_it_is_recent_and_leaves_nobody_out() {
-    let mut observed = Bench::new(&[1, 2, 3, 4], &[]).observed;
+fn a_comparison_verifies_a_move_only_if_it_is_recent_and_covers_all_required_replicas() {
+    let mut observed = Harness::new(&[1, 2, 3, 4], &[]).observed;
     let owners = [1, 2, 3].map(member);
     let (staying, down) = (&owners[..2], &BTreeSet::new());
-    let standing = Standing { owners: &owners, staying, down, grace_over: false, now_ms: 0 };
+    let context = AdvanceContext { owners: &owners, staying, down, grace_over: false, now_ms: 0 };
     let mut subject = Move::new(PartitionId::new(0), Some(member(4)), Some(member(3)), 0);
     subject.stage = Stage::Running(Step::CatchingUp);
-    for (watermark, changed_at, asked, verifies) in [
+    for (watermark, changed_at, compared, verifies) in [
         (7, 7, [1, 2, 4], true),
         (8, 7, [1, 2, 4], false),
         (7, 8, [1, 2, 4], false),
         (7, 7, [1, 2, 3], false),
         (7, 7, [1, 3, 4], false),
     ] {
-        let replicas = asked.map(|it| member(it).replica).into();
+        let replicas = compared.map(|it| member(it).replica).into();
         observed.verification = Some(Verification::Agreed {
             index: LogIndex(7),
             digest: 1,
@@ -48,27 +48,28 @@ fn a_comparison_verifies_a_copy_only_if_it_is_recent_and_leaves_nobody_out() {
         });
         observed.changed_at = LogIndex(changed_at);
         subject.watermark = Some(LogIndex(watermark));
-        let gate = next_advance(&subject, &observed, &standing).gate;
-        assert_eq!(gate.is_some(), verifies, "{watermark}, {changed_at}, {asked:?}");
+        let gate = next_advance(&subject, &observed, &context).gate;
+        assert_eq!(gate.is_some(), verifies, "{watermark}, {changed_at}, {compared:?}");
     }
 }
 
 #[test]
-fn progress_goes_back_when_a_transfer_starts_over_but_not_under_a_new_leader() {
-    let mut observed = Bench::new(&[1, 2, 3, 4], &[]).observed;
+fn progress_resets_when_a_transfer_restarts_but_not_under_a_new_leader() {
+    let mut observed = Harness::new(&[1, 2, 3, 4], &[]).observed;
     observed.voters.retain(|it| *it != member(4).replica);
     let owners = [1, 2, 3].map(member);
     let (staying, down) = (&owners[..2], &BTreeSet::new());
-    let standing = Standing { owners: &owners, staying, down, grace_over: false, now_ms: 5000 };
+    let context =
+        AdvanceContext { owners: &owners, staying, down, grace_over: false, now_ms: 5000 };
     let mut subject = Move::new(PartitionId::new(0), Some(member(4)), Some(member(3)), 0);
     subject.stage = Stage::Running(Step::Copying);
     (subject.progress.bytes_done, subject.progress.bytes_total) = (500, 700);
     for (reported, recorded) in [((8, 700), Some(8)), ((0, 0), None)] {
         for it in &mut observed.followers {
-            (it.matched, it.copying) = (LogIndex(0), true);
-            (it.copy.bytes_done, it.copy.bytes_total) = reported;
+            (it.matched, it.needs_snapshot) = (LogIndex(0), true);
+            (it.transfer.bytes_done, it.transfer.bytes_total) = reported;
         }
-        let progress = next_advance(&subject, &observed, &standing).progress;
+        let progress = next_advance(&subject, &observed, &context).progress;
         assert_eq!(progress.map(|it| it.bytes_done), recorded);
     }
 }

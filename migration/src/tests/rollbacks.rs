@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use placement::PartitionId;
 
-use super::bench::{Bench, member};
+use super::harness::{Harness, member};
 use crate::{
-    Advance, EarlierGate, Gate, Installation, LogIndex, Move, Observed, Obstacle, ReplicaId, Stage,
-    Standing, Step, Transition, Verification, installation_wanted, next_advance,
+    Advance, AdvanceContext, EarlierGate, Gate, Installation, LogIndex, Move, Observed, Obstacle,
+    ReplicaId, Stage, Step, Transition, Verification, installation_wanted, next_advance,
     verification_wanted,
 };
 
@@ -17,16 +17,16 @@ const GATE: Gate = Gate { index: LogIndex(5), digest: 1 };
 fn catching_up(earlier_gate: Option<EarlierGate>) -> (Move, Observed) {
     let moved = Move::back_to(PartitionId::new(0), member(4), Some(member(3)), 0);
     let (stage, watermark) = (Stage::Running(Step::CatchingUp), Some(LogIndex(10)));
-    (Move { stage, watermark, earlier_gate, ..moved }, Bench::new(&[1, 2, 3, 4], &[]).observed)
+    (Move { stage, watermark, earlier_gate, ..moved }, Harness::new(&[1, 2, 3, 4], &[]).observed)
 }
 
 /// Returns the update to log, and whether the leader starts a comparison.
 fn decide(moved: &Move, observed: &Observed) -> (Advance, bool) {
     let owners = [1, 2, 3].map(member);
     let (staying, down) = (&owners[..2], &BTreeSet::new());
-    let standing = Standing { owners: &owners, staying, down, grace_over: false, now_ms: 0 };
+    let context = AdvanceContext { owners: &owners, staying, down, grace_over: false, now_ms: 0 };
     (
-        next_advance(moved, observed, &standing),
+        next_advance(moved, observed, &context),
         verification_wanted(moved, observed, &owners, staying),
     )
 }
@@ -41,7 +41,7 @@ fn the_gate_records_the_generation_of_the_old_replica_only_if_it_was_compared() 
             Some(Verification::Agreed { index: LogIndex(10), digest: 1, replicas, generations });
         moved.advance(&decide(&moved, &observed).0, 0).unwrap();
         assert_eq!(moved.gate_of_old_replica().map(|it| it.generation), recorded);
-        moved.begin_anew(0);
+        moved.restart(0);
         assert_eq!(moved.gate_of_old_replica(), None);
     }
 }
@@ -89,7 +89,7 @@ fn a_comparison_that_the_earlier_plan_started_does_not_replace_the_earlier_gate(
 }
 
 #[test]
-fn a_mismatch_that_is_found_before_publication_takes_back_a_reused_gate() {
+fn a_mismatch_before_publication_revokes_a_reused_gate() {
     let (moved, mut observed) = catching_up(Some(EarlierGate { gate: GATE, generation: 7 }));
     let moved = Move { stage: Stage::Running(Step::Verified), gate: Some(GATE), ..moved };
     assert_eq!(decide(&moved, &observed).0.transition, None);

@@ -4,9 +4,9 @@
 
 use std::path::{Path, PathBuf};
 
-use super::bench::{Bench, member, node};
+use super::harness::{Harness, member, node};
 use crate::ids::{Member, ReplicaId};
-use crate::observed::{CopyTrouble, Verification};
+use crate::observed::{TransferProblem, Verification};
 use crate::reconcile::Desired;
 
 fn numbers(words: &[&str]) -> Vec<u64> {
@@ -14,58 +14,61 @@ fn numbers(words: &[&str]) -> Vec<u64> {
 }
 
 /// Parses a line such as `group 1 2 3 moves +4-3 +5-2`.
-fn set_up(words: &[&str]) -> Bench {
+fn set_up(words: &[&str]) -> Harness {
     let (owners, moves) = words.split_at(words.iter().position(|word| *word == "moves").unwrap());
     let parse = |word: &&str| {
         let (gain, lose) = word.split_once('-').unwrap_or((word, ""));
         (gain.trim_start_matches('+').parse().ok(), lose.parse().ok())
     };
-    Bench::new(&numbers(owners), &moves[1..].iter().map(parse).collect::<Vec<_>>())
+    Harness::new(&numbers(owners), &moves[1..].iter().map(parse).collect::<Vec<_>>())
 }
 
 /// Runs an event, and returns whether it was possible in the current state.
-fn carry_out(bench: &mut Bench, words: &[&str]) -> bool {
+fn run_event(harness: &mut Harness, words: &[&str]) -> bool {
     let number = words.get(1).and_then(|word| word.parse().ok()).unwrap_or(0);
     match words[0] {
-        "facts" => bench.facts(),
-        "step" => bench.step(),
-        "write" => bench.write(number),
-        "verify" => return bench.verify(),
-        "publish" => return bench.publish(),
-        "cancel" => bench.cancel(),
-        "pause" => bench.plan.paused = true,
-        "end-grace" => bench.plan.grace_ended = true,
-        "destroyed" => bench.destroy(number),
-        "lost-for-good" => bench.plan.moves.iter_mut().for_each(|moved| moved.lose_is_dead = true),
+        "facts" => harness.advance_moves(),
+        "step" => harness.step(),
+        "write" => harness.write(number),
+        "verify" => return harness.verify(),
+        "publish" => return harness.publish(),
+        "cancel" => harness.cancel(),
+        "pause" => harness.plan.paused = true,
+        "end-grace" => harness.plan.grace_ended = true,
+        "destroyed" => harness.destroy(number),
+        "lost-for-good" => {
+            harness.plan.moves.iter_mut().for_each(|moved| moved.lose_is_dead = true)
+        }
         "down" => {
-            bench.down.insert(node(number));
-            bench.follower(number).unwrap().active = false;
+            harness.down.insert(node(number));
+            harness.follower(number).unwrap().active = false;
         }
         "up" => {
-            bench.down.remove(&node(number));
-            bench.follower(number).unwrap().active = true;
+            harness.down.remove(&node(number));
+            harness.follower(number).unwrap().active = true;
         }
         "installed" => {
-            let last = bench.observed.last;
-            let follower = bench.follower(number).unwrap();
-            (follower.copying, follower.matched) = (false, last);
+            let last = harness.observed.last;
+            let follower = harness.follower(number).unwrap();
+            (follower.needs_snapshot, follower.matched) = (false, last);
         }
         "falls-off" => {
-            let follower = bench.follower(number).unwrap();
-            follower.copying = true;
-            follower.copy.failures += 1;
-            follower.copy.trouble = Some(CopyTrouble::FellOff);
+            let follower = harness.follower(number).unwrap();
+            follower.needs_snapshot = true;
+            follower.transfer.failures += 1;
+            follower.transfer.last_problem = Some(TransferProblem::LogTruncated);
         }
         "disk-full" => {
-            bench.follower(number).unwrap().copy.trouble = Some(CopyTrouble::DiskFull);
+            harness.follower(number).unwrap().transfer.last_problem =
+                Some(TransferProblem::DiskFull);
         }
         "differs" => {
-            bench.write(1);
-            let (index, range) = (bench.observed.last, "key hashes 00 to 3f".to_owned());
+            harness.write(1);
+            let (index, range) = (harness.observed.last, "key hashes 00 to 3f".to_owned());
             let member = member(number);
-            bench.observed.verification = Some(Verification::Differs { index, member, range });
+            harness.observed.verification = Some(Verification::Differs { index, member, range });
         }
-        "leads" => bench.observed.leader = ReplicaId(number),
+        "leads" => harness.observed.leader = ReplicaId(number),
         other => panic!("unknown event {other:?}"),
     }
     true
@@ -73,23 +76,23 @@ fn carry_out(bench: &mut Bench, words: &[&str]) -> bool {
 
 fn play(text: &str) -> String {
     let mut played = String::new();
-    let mut bench: Option<Bench> = None;
+    let mut harness: Option<Harness> = None;
     for line in text.lines().filter(|line| !line.starts_with("  ")) {
         played.push_str(line);
         played.push('\n');
         let words: Vec<&str> = line.split_whitespace().collect();
-        let fitted = match words.first() {
+        let was_possible = match words.first() {
             None | Some(&"#") => continue,
             Some(&"group") => {
-                bench = Some(set_up(&words));
+                harness = Some(set_up(&words));
                 true
             }
-            Some(_) => carry_out(bench.as_mut().expect("a group comes first"), &words),
+            Some(_) => run_event(harness.as_mut().expect("a group comes first"), &words),
         };
-        let bench = bench.as_ref().expect("it was set up");
-        bench.check();
-        let note = if fitted { "" } else { "(not now) " };
-        played.push_str(&format!("  {note}{}\n", bench.show()));
+        let harness = harness.as_ref().expect("it was set up");
+        harness.check();
+        let note = if was_possible { "" } else { "(not now) " };
+        played.push_str(&format!("  {note}{}\n", harness.show()));
     }
     played
 }
@@ -108,7 +111,7 @@ pub fn check(path: &Path, text: &str) {
 }
 
 #[test]
-fn every_scenario_goes_as_written() {
+fn every_scenario_matches_its_golden_file() {
     let mut count = 0;
     for entry in std::fs::read_dir(testdata()).unwrap() {
         let path = entry.unwrap().path();
@@ -125,7 +128,7 @@ fn every_scenario_goes_as_written() {
 fn a_learner_waits_until_its_node_holds_no_other_member() {
     let second = Member { replica: ReplicaId(9), ..member(4) };
     let desired = Desired { voters: vec![member(3)], learners: vec![second] };
-    assert_eq!(desired.clone().beside(&[member(3), member(4)]).learners, []);
-    assert_eq!(desired.clone().beside(&[member(3)]), desired);
-    assert_eq!(desired.clone().beside(&[member(3), second]), desired);
+    assert_eq!(desired.clone().without_conflicts(&[member(3), member(4)]).learners, []);
+    assert_eq!(desired.clone().without_conflicts(&[member(3)]), desired);
+    assert_eq!(desired.clone().without_conflicts(&[member(3), second]), desired);
 }

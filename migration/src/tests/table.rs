@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::bench::{member, node, plan_of};
+use super::harness::{member, node, plan_of};
 use super::scenarios::{check, testdata};
 use crate::ids::PlanId;
 use crate::moves::Move;
@@ -30,7 +30,7 @@ fn transitions() -> Vec<(&'static str, Transition)> {
 }
 
 #[test]
-fn the_whole_relation_is_as_written() {
+fn the_transition_relation_matches_its_golden_file() {
     let mut stages: Vec<Stage> = Step::ALL.into_iter().map(Stage::Running).collect();
     stages.extend([Stage::Done, Stage::Aborted(AbortReason::Cancelled)]);
     let mut text = String::new();
@@ -47,26 +47,26 @@ fn the_whole_relation_is_as_written() {
 }
 
 #[test]
-fn a_blocked_move_goes_on_from_its_step_alone() {
+fn a_blocked_move_has_the_same_transitions_as_its_step() {
     for step in Step::ALL {
         let reason = Obstacle::VoterDown(node(2));
         let blocked = Stage::Blocked { at: step, reason };
         for (_, transition) in transitions() {
-            let free = Stage::Running(step).after(&transition);
-            assert_eq!(blocked.after(&transition).ok(), free.ok());
+            let unblocked = Stage::Running(step).after(&transition);
+            assert_eq!(blocked.after(&transition).ok(), unblocked.ok());
         }
     }
 }
 
 #[test]
-fn a_partition_without_a_majority_holds_up_no_publication() {
+fn a_partition_without_a_majority_does_not_block_publication() {
     for step in Step::ALL {
         let blocked = Stage::Blocked { at: step, reason: Obstacle::NoMajority };
         for (_, transition) in transitions() {
-            let free = Stage::Running(step).after(&transition).ok();
+            let unblocked = Stage::Running(step).after(&transition).ok();
             let next = match transition == Transition::Published && step.is_before_publication() {
                 true => Some(Stage::Blocked { at: Step::Swapping, reason: Obstacle::NoMajority }),
-                false => free,
+                false => unblocked,
             };
             assert_eq!(blocked.after(&transition).ok(), next);
         }
@@ -81,8 +81,8 @@ fn every_cause_is_explained_with_the_command_that_helps() {
         Obstacle::VoterDown(node(2)),
         Obstacle::OldOwnerDown(node(3)),
         Obstacle::TargetDiskFull(node(4)),
-        Obstacle::CopyTooSlow(node(4), 3),
-        Obstacle::CopyFails(node(4), "the source is gone".to_owned()),
+        Obstacle::TransferTooSlow(node(4), 3),
+        Obstacle::TransferFailing(node(4), "the source is gone".to_owned()),
         Obstacle::Mismatch { node: node(4), range },
         Obstacle::NoMajority,
     ];
@@ -97,9 +97,10 @@ fn every_cause_is_explained_with_the_command_that_helps() {
         subject.stage = stage;
         let name = |id: placement::NodeId| format!("n{}", id.as_u128());
         let plan = plan_of(vec![subject]);
-        let told = why(&plan, &plan.moves[0], 1 << 20, name, |_| true);
-        let command = told.command.as_deref().unwrap_or("-");
-        writeln!(text, "{}\n  {}\n  {command}", plan.moves[0].stage.name(), told.reason).unwrap();
+        let explanation = why(&plan, &plan.moves[0], 1 << 20, name, |_| true);
+        let command = explanation.command.as_deref().unwrap_or("-");
+        writeln!(text, "{}\n  {}\n  {command}", plan.moves[0].stage.name(), explanation.reason)
+            .unwrap();
     }
     check(&testdata().join("why.txt"), &text);
 }

@@ -18,13 +18,13 @@ fn groups(state: impl Fn(u128) -> VoterState) -> Vec<Group> {
         .collect()
 }
 
-fn look(groups: Vec<Group>) -> Availability {
+fn availability_of(groups: Vec<Group>) -> Availability {
     let zones = zones();
     Availability::of(groups, 3, |node| zones.get(usize::try_from(node.as_u128()).ok()? - 1))
 }
 
 fn with_down(down: &[u128]) -> Availability {
-    look(groups(|number| match down.contains(&number) {
+    availability_of(groups(|number| match down.contains(&number) {
         true => VoterState::Down,
         false => VoterState::Current,
     }))
@@ -46,7 +46,7 @@ fn with_all_nodes_up_the_next_loss_stops_nothing() {
 }
 
 #[test]
-fn with_a_node_down_the_next_loss_stops_what_it_shares_with_another_zone() {
+fn with_a_node_down_a_loss_in_another_zone_stops_the_shared_partitions() {
     let all = with_down(&[4]);
     assert_eq!((all.with_leader(), all.under_replicated), (8, 4));
     assert_eq!(by_node(&all), [(2, 2), (3, 2), (5, 2), (6, 2)], "n1 shares no partition with n4");
@@ -70,10 +70,10 @@ fn a_zone_down_stops_nothing_and_any_other_loss_does() {
 }
 
 #[test]
-fn a_majority_without_a_leader_is_electing_one() {
+fn a_majority_without_a_leader_counts_as_electing() {
     let mut groups = groups(|_| VoterState::Current);
     groups[0].has_leader = false;
-    let all = look(groups);
+    let all = availability_of(groups);
     assert_eq!((all.without_leader, all.electing, all.with_leader()), (1, 1, 7));
 }
 
@@ -84,22 +84,22 @@ fn a_leader_without_a_majority_serves_nothing() {
         _ => VoterState::Down,
     });
     groups.iter_mut().for_each(|group| group.has_leader = true);
-    let all = look(groups);
+    let all = availability_of(groups);
     assert_eq!((all.without_leader, all.electing), (8, 0));
 }
 
 #[test]
 fn a_voter_that_is_behind_keeps_a_partition_up_and_does_not_protect_it() {
     let state = |number| if number == 4 { VoterState::Behind } else { VoterState::Current };
-    let all = look(groups(state));
+    let all = availability_of(groups(state));
     assert_eq!((all.without_leader, all.under_replicated), (0, 4));
     assert_eq!(by_node(&all), [(2, 2), (3, 2), (5, 2), (6, 2)]);
 }
 
 #[test]
-fn a_full_disk_protects_nothing_and_two_of_three_leave_reads_alone() {
+fn a_full_disk_adds_no_redundancy_and_two_of_three_make_a_group_read_only() {
     let full = |numbers: &'static [u128]| {
-        look(groups(move |number| match numbers.contains(&number) {
+        availability_of(groups(move |number| match numbers.contains(&number) {
             true => VoterState::Full,
             false => VoterState::Current,
         }))
@@ -113,7 +113,7 @@ fn a_full_disk_protects_nothing_and_two_of_three_leave_reads_alone() {
 }
 
 #[test]
-fn while_voters_change_both_halves_need_their_majority() {
+fn a_joint_configuration_needs_both_majorities() {
     let voter = |number, state| Voter { node: node(number), state };
     let up = VoterState::Current;
     let group = |state| Group {
@@ -121,8 +121,8 @@ fn while_voters_change_both_halves_need_their_majority() {
         voters_outgoing: vec![voter(4, state), voter(2, up), voter(3, up)],
         has_leader: true,
     };
-    assert!(by_node(&look(vec![group(up)])).is_empty());
-    let all = look(vec![group(VoterState::Down)]);
+    assert!(by_node(&availability_of(vec![group(up)])).is_empty());
+    let all = availability_of(vec![group(VoterState::Down)]);
     assert_eq!((all.without_leader, all.under_replicated), (0, 0));
     assert_eq!(
         by_node(&all),
@@ -131,11 +131,11 @@ fn while_voters_change_both_halves_need_their_majority() {
     );
     let mut broken = group(VoterState::Down);
     broken.voters_outgoing[1].state = VoterState::Down;
-    assert_eq!(look(vec![broken]).without_leader, 1);
+    assert_eq!(availability_of(vec![broken]).without_leader, 1);
 }
 
 #[test]
 fn a_group_without_voters_serves_nothing() {
-    let all = look(vec![Group { has_leader: true, ..Group::default() }]);
+    let all = availability_of(vec![Group { has_leader: true, ..Group::default() }]);
     assert_eq!((all.without_leader, all.electing), (1, 0));
 }

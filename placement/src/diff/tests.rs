@@ -1,13 +1,13 @@
 //! Tests diffs of small rings.
 
-use crate::tests::support::{Plan, equal_nodes};
+use crate::tests::support::{RingSpec, equal_nodes};
 use crate::{DiffError, RingDiff};
 
 #[test]
 fn a_ring_does_not_differ_from_itself() {
-    let plan = Plan::balanced(6, 3);
-    let ring = plan.ring(&equal_nodes(5, 3), None);
-    let again = plan.ring(&equal_nodes(5, 3), Some(&ring));
+    let spec = RingSpec::balanced(6, 3);
+    let ring = spec.ring(&equal_nodes(5, 3), None);
+    let again = spec.ring(&equal_nodes(5, 3), Some(&ring));
     let diff = RingDiff::between(&ring, &again).unwrap();
     assert!(diff.is_empty());
     assert_eq!((diff.from.get(), diff.to.get()), (1, 2));
@@ -15,10 +15,10 @@ fn a_ring_does_not_differ_from_itself() {
 }
 
 #[test]
-fn totals_are_the_sums_of_what_the_partitions_say() {
-    for plan in [Plan::balanced(8, 3), Plan::random(8, 3, 16)] {
-        let before = plan.ring(&equal_nodes(7, 3), None);
-        let after = plan.ring(&equal_nodes(9, 3), Some(&before));
+fn totals_are_the_sums_over_all_partitions() {
+    for spec in [RingSpec::balanced(8, 3), RingSpec::random(8, 3, 16)] {
+        let before = spec.ring(&equal_nodes(7, 3), None);
+        let after = spec.ring(&equal_nodes(9, 3), Some(&before));
         let diff = RingDiff::between(&before, &after).unwrap();
         let gained: usize = diff.partitions.iter().map(|change| change.gained.len()).sum();
         let lost: usize = diff.partitions.iter().map(|change| change.lost.len()).sum();
@@ -37,9 +37,9 @@ fn totals_are_the_sums_of_what_the_partitions_say() {
 }
 
 #[test]
-fn rings_of_other_fineness_cannot_be_compared() {
-    let coarse = Plan::balanced(3, 3).ring(&equal_nodes(3, 3), None);
-    let fine = Plan::balanced(4, 3).ring(&equal_nodes(3, 3), None);
-    let refused = RingDiff::between(&coarse, &fine).unwrap_err();
-    assert_eq!(refused, DiffError::PartitionBitsDiffer { old: 3, new: 4 });
+fn rings_with_different_partition_counts_cannot_be_compared() {
+    let coarse = RingSpec::balanced(3, 3).ring(&equal_nodes(3, 3), None);
+    let fine = RingSpec::balanced(4, 3).ring(&equal_nodes(3, 3), None);
+    let rejected = RingDiff::between(&coarse, &fine).unwrap_err();
+    assert_eq!(rejected, DiffError::PartitionBitsDiffer { old: 3, new: 4 });
 }

@@ -54,7 +54,7 @@ impl NodeMovement {
 
 /// The replicas that one node receives from another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyFlow {
+pub struct ReplicaFlow {
     /// The expected source. An owner in the target's zone is preferred, then an owner that loses the replica. Any other owner may be used instead while the plan runs.
     pub source: NodeId,
     /// The receiving node.
@@ -96,7 +96,12 @@ pub(super) fn by_node(base: &Ring, target: &Ring, diff: &RingDiff) -> Vec<NodeMo
 }
 
 /// Groups the replica transfers by source and target.
-pub(super) fn flows(base: &Ring, target: &Ring, diff: &RingDiff, staged: &Staged) -> Vec<CopyFlow> {
+pub(super) fn flows(
+    base: &Ring,
+    target: &Ring,
+    diff: &RingDiff,
+    staged: &Staged,
+) -> Vec<ReplicaFlow> {
     let mut flows: BTreeMap<(NodeId, NodeId), u32> = BTreeMap::new();
     for change in &diff.partitions {
         for gained in &change.gained {
@@ -108,7 +113,7 @@ pub(super) fn flows(base: &Ring, target: &Ring, diff: &RingDiff, staged: &Staged
     }
     flows
         .into_iter()
-        .map(|((source, target), copies)| CopyFlow { source, target, copies })
+        .map(|((source, target), copies)| ReplicaFlow { source, target, copies })
         .collect()
 }
 

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::staging::Staged;
-use super::{AffectedPartitions, PlanRefusal};
+use super::{AffectedPartitions, PlanRejection};
 use crate::ids::{NodeId, PartitionId, Zone};
 use crate::ring::Ring;
 
@@ -28,46 +28,47 @@ pub fn check_protection(
     base: &Ring,
     target: &Ring,
     dead: &BTreeSet<NodeId>,
-) -> Result<(), PlanRefusal> {
+) -> Result<(), PlanRejection> {
     let pairs: Vec<(PartitionId, Protection, Protection)> = base
         .partition_bits()
         .partitions()
         .map(|partition| {
-            let now = Protection::of(base, target, partition, |node| !dead.contains(&node));
-            (partition, now, Protection::of(target, target, partition, |_| true))
+            let before = Protection::of(base, target, partition, |node| !dead.contains(&node));
+            (partition, before, Protection::of(target, target, partition, |_| true))
         })
         .collect();
     let where_lower = |is_lower: fn(&Protection, &Protection) -> bool| {
-        let lower = pairs.iter().filter(|(_, now, then)| is_lower(now, then));
+        let lower = pairs.iter().filter(|(_, before, after)| is_lower(before, after));
         AffectedPartitions::collect(lower.map(|(partition, _, _)| *partition))
     };
-    if let Some(partitions) = where_lower(|now, then| then.copies < now.copies) {
-        return Err(PlanRefusal::Redundancy {
+    if let Some(partitions) = where_lower(|before, after| after.replicas < before.replicas) {
+        return Err(PlanRejection::Redundancy {
             nodes_left: target.nodes().len(),
             replication_factor: target.snapshot().replication_factor().get(),
             partitions,
         });
     }
-    if let Some(partitions) = where_lower(|now, then| then.zones < now.zones) {
+    if let Some(partitions) = where_lower(|before, after| after.zones < before.zones) {
         let zones_left = zones(target);
         let zones_lost = zones(base).into_iter().filter(|zone| !zones_left.contains(zone));
-        return Err(PlanRefusal::ZoneCover {
+        return Err(PlanRejection::ZoneCover {
             zones_left: zones_left.len(),
             zones_lost: zones_lost.collect(),
             partitions,
         });
     }
-    let survives_no_more =
-        |now: &Protection, then: &Protection| now.survives_zone_loss && !then.survives_zone_loss;
-    match where_lower(survives_no_more) {
-        Some(partitions) => Err(PlanRefusal::ZoneLoss { partitions }),
+    let loses_zone_tolerance = |before: &Protection, after: &Protection| {
+        before.survives_zone_loss && !after.survives_zone_loss
+    };
+    match where_lower(loses_zone_tolerance) {
+        Some(partitions) => Err(PlanRejection::ZoneLoss { partitions }),
         None => Ok(()),
     }
 }
 
 /// The fault tolerance of one partition's replicas.
 struct Protection {
-    copies: usize,
+    replicas: usize,
     zones: usize,
     survives_zone_loss: bool,
 }
@@ -80,19 +81,19 @@ impl Protection {
         partition: PartitionId,
         counts: impl Fn(NodeId) -> bool,
     ) -> Self {
-        let mut copies_in_zone: BTreeMap<&Zone, usize> = BTreeMap::new();
+        let mut replicas_in_zone: BTreeMap<&Zone, usize> = BTreeMap::new();
         for node in ring.owners(partition).iter().map(|index| ring.node(*index)) {
             if counts(node.id) {
                 let node = newest.snapshot().topology().get(node.id).unwrap_or(node);
-                *copies_in_zone.entry(&node.zone).or_default() += 1;
+                *replicas_in_zone.entry(&node.zone).or_default() += 1;
             }
         }
-        let copies: usize = copies_in_zone.values().sum();
-        let in_fullest_zone = copies_in_zone.values().copied().max().unwrap_or(0);
+        let replicas: usize = replicas_in_zone.values().sum();
+        let in_fullest_zone = replicas_in_zone.values().copied().max().unwrap_or(0);
         Self {
-            copies,
-            zones: copies_in_zone.len(),
-            survives_zone_loss: copies - in_fullest_zone >= majority(ring),
+            replicas,
+            zones: replicas_in_zone.len(),
+            survives_zone_loss: replicas - in_fullest_zone >= majority(ring),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CHANGES_MAX, Change, PlanRefusal};
+use super::{CHANGES_MAX, Change, PlanRejection};
 use crate::ids::NodeId;
 use crate::snapshot::RingSnapshot;
 use crate::topology::{NodeSpec, NodeState, Topology};
@@ -20,13 +20,13 @@ pub(super) struct Staged {
 }
 
 /// Validates the changes individually and against each other, and applies them to the members.
-pub(super) fn stage(base: &RingSnapshot, changes: &[Change]) -> Result<Staged, PlanRefusal> {
+pub(super) fn stage(base: &RingSnapshot, changes: &[Change]) -> Result<Staged, PlanRejection> {
     if changes.len() > CHANGES_MAX {
-        return Err(PlanRefusal::TooManyChanges { count: changes.len() });
+        return Err(PlanRejection::TooManyChanges { count: changes.len() });
     }
     let mut changes = changes.to_vec();
     changes.sort_by_key(|change| change.nodes().next());
-    check_named_once(&changes)?;
+    check_no_duplicates(&changes)?;
 
     let members = base.topology();
     let mut nodes: BTreeMap<NodeId, NodeSpec> =
@@ -54,45 +54,47 @@ pub(super) fn stage(base: &RingSnapshot, changes: &[Change]) -> Result<Staged, P
                 removed.extend(change.lost());
             }
             Change::Reweight { node, weight } => {
-                let member = nodes.get_mut(node).ok_or(PlanRefusal::UnknownNode { node: *node })?;
+                let member =
+                    nodes.get_mut(node).ok_or(PlanRejection::UnknownNode { node: *node })?;
                 member.weight = *weight;
             }
             Change::Rezone { node, zone } => {
-                let member = nodes.get_mut(node).ok_or(PlanRefusal::UnknownNode { node: *node })?;
+                let member =
+                    nodes.get_mut(node).ok_or(PlanRejection::UnknownNode { node: *node })?;
                 member.zone = zone.clone();
             }
         }
     }
     check_names(members, &changes)?;
     if nodes.is_empty() {
-        return Err(PlanRefusal::NoNodesLeft);
+        return Err(PlanRejection::NoNodesLeft);
     }
     let topology = Topology::new(nodes.into_values().collect())?;
     if topology == *members {
-        return Err(PlanRefusal::NothingToDo);
+        return Err(PlanRejection::NothingToDo);
     }
     Ok(Staged { changes, topology, removed, replacements })
 }
 
-fn check_named_once(changes: &[Change]) -> Result<(), PlanRefusal> {
-    let mut named = BTreeSet::new();
+fn check_no_duplicates(changes: &[Change]) -> Result<(), PlanRejection> {
+    let mut seen = BTreeSet::new();
     for node in changes.iter().flat_map(Change::nodes) {
-        if !named.insert(node) {
-            return Err(PlanRefusal::DuplicateChange { node });
+        if !seen.insert(node) {
+            return Err(PlanRejection::DuplicateChange { node });
         }
     }
     Ok(())
 }
 
-fn check_is_new(members: &Topology, new: &NodeSpec) -> Result<(), PlanRefusal> {
+fn check_is_new(members: &Topology, new: &NodeSpec) -> Result<(), PlanRejection> {
     match members.get(new.id) {
-        Some(_) => Err(PlanRefusal::AlreadyMember { node: new.id }),
+        Some(_) => Err(PlanRejection::AlreadyMember { node: new.id }),
         None => Ok(()),
     }
 }
 
-fn take(nodes: &mut BTreeMap<NodeId, NodeSpec>, node: NodeId) -> Result<NodeSpec, PlanRefusal> {
-    nodes.remove(&node).ok_or(PlanRefusal::UnknownNode { node })
+fn take(nodes: &mut BTreeMap<NodeId, NodeSpec>, node: NodeId) -> Result<NodeSpec, PlanRejection> {
+    nodes.remove(&node).ok_or(PlanRejection::UnknownNode { node })
 }
 
 /// Returns the node with the `Active` state that it has in the next ring.
@@ -101,7 +103,7 @@ fn activated(node: &NodeSpec) -> NodeSpec {
 }
 
 /// Checks that names stay unique during the migration, when joining and leaving nodes coexist.
-fn check_names(members: &Topology, changes: &[Change]) -> Result<(), PlanRefusal> {
+fn check_names(members: &Topology, changes: &[Change]) -> Result<(), PlanRejection> {
     let mut holders: BTreeMap<_, NodeId> =
         members.nodes().iter().map(|node| (&node.name, node.id)).collect();
     for change in changes {
@@ -116,7 +118,7 @@ fn check_names(members: &Topology, changes: &[Change]) -> Result<(), PlanRefusal
         let holder = holders.insert(&new.name, new.id);
         if let Some(holder) = holder.filter(|holder| Some(*holder) != replaced) {
             let name = new.name.clone();
-            return Err(PlanRefusal::NameTaken { node: new.id, name, holder });
+            return Err(PlanRejection::NameTaken { node: new.id, name, holder });
         }
     }
     Ok(())

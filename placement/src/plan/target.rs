@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::staging::Staged;
-use super::{PlanRefusal, PlanRules};
+use super::{PlanRejection, PlanRules};
 use crate::ids::NodeId;
 use crate::snapshot::{RingSnapshot, SnapshotParts};
 use crate::tokens::{Token, TokenPolicy, allocate};
@@ -14,20 +14,20 @@ pub(super) fn snapshot(
     base: &RingSnapshot,
     staged: &Staged,
     rules: &PlanRules,
-) -> Result<RingSnapshot, PlanRefusal> {
+) -> Result<RingSnapshot, PlanRejection> {
     let inherited = inherit(base, staged)?;
     let tokens = if staged.topology == *inherited.topology() {
         inherited.tokens().collect()
     } else {
-        hand_out(&inherited, staged, rules)?
+        allocate_tokens(&inherited, staged, rules)?
     };
     let parts = parts(base, staged.topology.clone(), tokens);
     Ok(RingSnapshot::publish(parts, Some(base))?)
 }
 
 /// Returns the current ring with each replaced node swapped for its replacement. At this step, the replacement has the old node's tokens, weight and zone.
-fn inherit(base: &RingSnapshot, staged: &Staged) -> Result<RingSnapshot, PlanRefusal> {
-    let heir = |node: NodeId| staged.replacements.get(&node).copied().unwrap_or(node);
+fn inherit(base: &RingSnapshot, staged: &Staged) -> Result<RingSnapshot, PlanRejection> {
+    let successor = |node: NodeId| staged.replacements.get(&node).copied().unwrap_or(node);
     let spec_of = |node: &NodeSpec| match staged.replacements.get(&node.id) {
         Some(new) => {
             let new = staged.topology.get(*new).expect("replacements are members");
@@ -36,15 +36,16 @@ fn inherit(base: &RingSnapshot, staged: &Staged) -> Result<RingSnapshot, PlanRef
         None => node.clone(),
     };
     let topology = Topology::new(base.nodes().iter().map(spec_of).collect())?;
-    let tokens = base.tokens().map(|token| Token { node: heir(token.node), ..token }).collect();
+    let tokens =
+        base.tokens().map(|token| Token { node: successor(token.node), ..token }).collect();
     Ok(RingSnapshot::publish(parts(base, topology, tokens), Some(base))?)
 }
 
-fn hand_out(
+fn allocate_tokens(
     inherited: &RingSnapshot,
     staged: &Staged,
     rules: &PlanRules,
-) -> Result<Vec<Token>, PlanRefusal> {
+) -> Result<Vec<Token>, PlanRejection> {
     let tokens = allocate(
         &staged.topology,
         inherited.partition_bits(),

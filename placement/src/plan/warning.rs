@@ -25,11 +25,11 @@ pub enum PlanWarning {
         partitions: AffectedPartitions,
     },
     /// There are fewer nodes than the replication factor.
-    FewerNodesThanCopies {
+    FewerNodesThanReplicas {
         /// The number of nodes that own data.
         nodes: u32,
         /// The replication factor.
-        copies: u32,
+        replicas: u32,
     },
     /// Every node holds a replica of every partition, so no node can take over the replicas of a failed node.
     NoSpareNode {
@@ -42,11 +42,11 @@ pub enum PlanWarning {
         zone: Zone,
     },
     /// There are several zones, but fewer than the replication factor, so some zone holds several replicas of a partition.
-    FewerZonesThanCopies {
+    FewerZonesThanReplicas {
         /// The number of zones that hold data.
         zones: u32,
         /// The replication factor.
-        copies: u32,
+        replicas: u32,
     },
     /// There are several zones, but the loss of one leaves some partition without a majority.
     ZoneLossStopsWrites,
@@ -66,7 +66,7 @@ pub enum PlanWarning {
         /// The node's name.
         name: NodeName,
         /// The number of replicas that the node will own.
-        copies: u32,
+        replicas: u32,
         /// The percentage by which the node exceeds its share, rounded down.
         percent_above_share: u32,
     },
@@ -77,10 +77,10 @@ impl PlanWarning {
     pub const fn code(&self) -> &'static str {
         match self {
             Self::NoMajority { .. } => "no-majority",
-            Self::FewerNodesThanCopies { .. } => "fewer-nodes-than-copies",
+            Self::FewerNodesThanReplicas { .. } => "fewer-nodes-than-copies",
             Self::NoSpareNode { .. } => "no-spare-node",
             Self::OneZone { .. } => "one-zone",
-            Self::FewerZonesThanCopies { .. } => "fewer-zones-than-copies",
+            Self::FewerZonesThanReplicas { .. } => "fewer-zones-than-copies",
             Self::ZoneLossStopsWrites => "zone-loss-stops-writes",
             Self::UnevenZones { .. } => "uneven-zones",
             Self::Overloaded { .. } => "overloaded",
@@ -95,8 +95,8 @@ impl fmt::Display for PlanWarning {
                 f,
                 "{partitions} stay unavailable until a majority of their old replicas is back"
             ),
-            Self::FewerNodesThanCopies { nodes, copies } => {
-                write!(f, "{copies} replicas need {copies} nodes, but the ring has {nodes}")
+            Self::FewerNodesThanReplicas { nodes, replicas } => {
+                write!(f, "{replicas} replicas need {replicas} nodes, but the ring has {nodes}")
             }
             Self::NoSpareNode { nodes } => {
                 write!(
@@ -108,10 +108,10 @@ impl fmt::Display for PlanWarning {
             Self::OneZone { zone } => {
                 write!(f, "all nodes are in zone {zone}: if it fails, all data is unavailable")
             }
-            Self::FewerZonesThanCopies { zones, copies } => {
+            Self::FewerZonesThanReplicas { zones, replicas } => {
                 write!(
                     f,
-                    "{copies} replicas in {zones} zones: some zone holds more than one replica of \
+                    "{replicas} replicas in {zones} zones: some zone holds more than one replica of \
                      a partition"
                 )
             }
@@ -125,9 +125,9 @@ impl fmt::Display for PlanWarning {
                      in zone {emptiest}"
                 )
             }
-            Self::Overloaded { name, copies, percent_above_share, .. } => write!(
+            Self::Overloaded { name, replicas, percent_above_share, .. } => write!(
                 f,
-                "node {name} will hold {copies} replicas, {percent_above_share}% more than its share"
+                "node {name} will hold {replicas} replicas, {percent_above_share}% more than its share"
             ),
         }
     }
@@ -139,11 +139,11 @@ pub(super) fn warnings(
     balance: &Balance,
     redundancy: &Redundancy,
 ) -> Vec<PlanWarning> {
-    let copies = u32::from(redundancy.replication_factor);
+    let replicas = u32::from(redundancy.replication_factor);
     let nodes = count(balance.nodes.len());
     let mut warnings = Vec::new();
     if redundancy.under_replicated {
-        warnings.push(PlanWarning::FewerNodesThanCopies { nodes, copies });
+        warnings.push(PlanWarning::FewerNodesThanReplicas { nodes, replicas });
     } else if balance.nodes.len() == ring.owners_per_partition() {
         warnings.push(PlanWarning::NoSpareNode { nodes });
     }
@@ -154,7 +154,7 @@ pub(super) fn warnings(
     }
     if redundancy.fewer_zones_than_replicas {
         let zones = redundancy.zones_total;
-        warnings.push(PlanWarning::FewerZonesThanCopies { zones, copies });
+        warnings.push(PlanWarning::FewerZonesThanReplicas { zones, replicas });
     }
     if !redundancy.survives_zone_loss {
         warnings.push(PlanWarning::ZoneLossStopsWrites);
@@ -175,27 +175,28 @@ fn count(count: usize) -> u32 {
 fn uneven_zones(balance: &Balance) -> Option<PlanWarning> {
     let mut zones: BTreeMap<&Zone, (u128, u128)> = BTreeMap::new();
     for node in &balance.nodes {
-        let (copies, weight) = zones.entry(&node.zone).or_default();
-        *copies += u128::from(node.copies);
+        let (replicas, weight) = zones.entry(&node.zone).or_default();
+        *replicas += u128::from(node.copies);
         *weight += u128::from(node.weight.get());
     }
     // Compare replicas per unit of weight by cross-multiplying.
     let by_fill = |(_, a): &(&&Zone, &(u128, u128)), (_, b): &(&&Zone, &(u128, u128))| {
         (a.0 * b.1).cmp(&(b.0 * a.1))
     };
-    let (emptiest, (copies_least, weight_least)) = zones.iter().min_by(by_fill)?;
+    let (emptiest, (replicas_min, emptiest_weight)) = zones.iter().min_by(by_fill)?;
     let most = zones.iter().max_by(by_fill)?;
-    let (_, (copies_most, weight_most)) = most;
+    let (_, (replicas_max, fullest_weight)) = most;
     let fullest = zones.iter().filter(|zone| by_fill(zone, &most).is_eq());
-    let percent = (copies_most * weight_least * 100).checked_div(copies_least * weight_most)?;
+    let percent =
+        (replicas_max * emptiest_weight * 100).checked_div(replicas_min * fullest_weight)?;
     (percent >= 100 + UNEVEN_PERCENT).then(|| PlanWarning::UnevenZones {
         fullest: fullest.map(|(zone, _)| (*zone).clone()).collect(),
         emptiest: (*emptiest).clone(),
-        percent_more: small(percent - 100),
+        percent_more: saturating_u32(percent - 100),
     })
 }
 
-fn small(percent: u128) -> u32 {
+fn saturating_u32(percent: u128) -> u32 {
     u32::try_from(percent).unwrap_or(u32::MAX)
 }
 
@@ -203,26 +204,26 @@ fn small(percent: u128) -> u32 {
 fn with_overloaded(
     mut warnings: Vec<PlanWarning>,
     balance: &Balance,
-    known: &[Zone],
+    reported_zones: &[Zone],
 ) -> Vec<PlanWarning> {
-    let copies: u64 = balance.nodes.iter().map(|node| u64::from(node.copies)).sum();
+    let replicas: u64 = balance.nodes.iter().map(|node| u64::from(node.copies)).sum();
     let weight: u64 = balance.nodes.iter().map(|node| u64::from(node.weight.get())).sum();
-    let others = balance.nodes.iter().filter(|node| !known.contains(&node.zone));
-    warnings.extend(others.filter_map(|node| overloaded(node, copies, weight)));
+    let others = balance.nodes.iter().filter(|node| !reported_zones.contains(&node.zone));
+    warnings.extend(others.filter_map(|node| overloaded(node, replicas, weight)));
     warnings
 }
 
 /// Returns a warning if the node exceeds its weighted share of all replicas. An excess of one replica is always tolerated, because shares are rounded to integers.
-fn overloaded(node: &NodeLoad, copies: u64, weight: u64) -> Option<PlanWarning> {
+fn overloaded(node: &NodeLoad, replicas: u64, weight: u64) -> Option<PlanWarning> {
     let held = u128::from(node.copies) * u128::from(weight);
-    let share = u128::from(copies) * u128::from(node.weight.get());
+    let share = u128::from(replicas) * u128::from(node.weight.get());
     let percent = held * 100 / share;
     let is_overloaded =
         percent > u128::from(100 + OVERLOAD_PERCENT) && held > share + u128::from(weight);
     is_overloaded.then(|| PlanWarning::Overloaded {
         node: node.id,
         name: node.name.clone(),
-        copies: node.copies,
-        percent_above_share: small(percent - 100),
+        replicas: node.copies,
+        percent_above_share: saturating_u32(percent - 100),
     })
 }

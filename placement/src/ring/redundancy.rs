@@ -47,12 +47,12 @@ impl Redundancy {
             partitions_at_min += u32::from(covered == zones_covered_min);
             survives_zone_loss &= owners - owners_in_fullest_zone(ring, partition) >= majority;
         }
-        let small = |count: usize| u8::try_from(count).expect("bounded by the replication factor");
+        let to_u8 = |count: usize| u8::try_from(count).expect("bounded by the replication factor");
         Self {
             replication_factor: replication_factor.get(),
-            owners_per_partition: small(owners),
+            owners_per_partition: to_u8(owners),
             zones_total: u32::try_from(zones_total).expect("bounded by NODES_MAX"),
-            zones_covered_min: small(zones_covered_min),
+            zones_covered_min: to_u8(zones_covered_min),
             partitions_at_min,
             fewer_zones_than_replicas: zones_total < replication_factor.as_usize(),
             under_replicated: owners < replication_factor.as_usize(),

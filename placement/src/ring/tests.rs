@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{OwnerRole, Ring};
-use crate::tests::support::{Plan, equal_nodes, node};
+use crate::tests::support::{RingSpec, equal_nodes, node};
 use crate::{
     NodeSpec, PartitionBits, PartitionId, ReplicationFactor, RingSnapshot, SnapshotParts, Token,
     Topology,
@@ -38,7 +38,7 @@ fn table(ring: &Ring) -> Vec<String> {
 }
 
 #[test]
-fn a_walk_past_the_last_token_goes_on_at_the_first() {
+fn a_walk_wraps_around_after_the_last_token() {
     let nodes = [node(0, 0, 1), node(1, 1, 1), node(2, 2, 1)];
     let ring = ring(&nodes, 2, &[(0, 0, 0), (1, 0, 1), (2, 0, 2)]);
     assert_eq!(table(&ring), ["n0 n1", "n1 n2", "n2 n0", "n0 n1"]);
@@ -52,7 +52,7 @@ fn one_token_owns_the_whole_ring() {
 }
 
 #[test]
-fn rank_decides_among_tokens_of_one_position() {
+fn rank_orders_tokens_at_the_same_position() {
     let nodes = [node(0, 0, 1), node(1, 1, 1), node(2, 2, 1)];
     for order in [[0, 1, 2], [2, 0, 1], [1, 2, 0]] {
         let tokens: Vec<_> = (0..3).map(|rank| (3, rank as u16, order[rank])).collect();
@@ -71,7 +71,7 @@ fn a_zone_gives_a_second_owner_only_when_no_other_zone_is_left() {
 }
 
 #[test]
-fn nodes_without_tokens_own_nothing_and_hold_nothing_up() {
+fn nodes_without_tokens_own_nothing_and_add_no_redundancy() {
     let nodes = [node(0, 0, 1), node(1, 1, 1), node(2, 2, 1)];
     let ring = ring(&nodes, 3, &[(0, 0, 0), (2, 0, 1)]);
     assert_eq!(table(&ring), ["n0 n1", "n1 n0", "n1 n0", "n0 n1"]);
@@ -81,9 +81,9 @@ fn nodes_without_tokens_own_nothing_and_hold_nothing_up() {
 }
 
 #[test]
-fn locate_says_all_about_a_key() {
+fn locate_returns_the_full_placement_of_a_key() {
     let nodes = equal_nodes(3, 3);
-    let ring = Plan::balanced(4, 3).ring(&nodes, None);
+    let ring = RingSpec::balanced(4, 3).ring(&nodes, None);
     let placement = ring.locate(b"key");
     assert_eq!(placement.key_hash, crate::key_hash(b"key"));
     assert_eq!(placement.partition, ring.partition_of(b"key"));
@@ -104,8 +104,8 @@ fn locate_says_all_about_a_key() {
 }
 
 #[test]
-fn a_partition_of_another_ring_has_no_owners() {
-    let ring = Plan::balanced(4, 3).ring(&equal_nodes(3, 3), None);
+fn an_out_of_range_partition_has_no_owners() {
+    let ring = RingSpec::balanced(4, 3).ring(&equal_nodes(3, 3), None);
     for number in [16, u32::MAX] {
         let partition = PartitionId::new(number);
         assert!(ring.owners(partition).is_empty());

@@ -21,7 +21,7 @@ impl Lru {
     }
 
     /// Looks up a key and caches it. Returns whether the lookup was a hit.
-    pub fn ask(&mut self, key: u64) -> bool {
+    pub fn access(&mut self, key: u64) -> bool {
         if self.capacity == 0 {
             return false;
         }
@@ -71,24 +71,24 @@ impl<'a> CacheFleet<'a> {
     }
 
     /// Switches to another placer, and discards the caches of the nodes that left.
-    pub fn change(&mut self, placer: &'a Placer) {
+    pub fn set_placer(&mut self, placer: &'a Placer) {
         self.placer = placer;
         self.caches.retain(|id, _| placer.members().contains(id));
     }
 
     /// Looks up the key with this hash. Returns whether the lookup was a hit.
-    pub fn ask(&mut self, hash: u64) -> bool {
+    pub fn access(&mut self, hash: u64) -> bool {
         let capacity = self.capacity;
         let cache =
             self.caches.entry(self.placer.owner(hash)).or_insert_with(|| Lru::new(capacity));
-        cache.ask(hash)
+        cache.access(hash)
     }
 
     /// Looks up each key, and counts the requests and hits.
-    pub fn ask_all(&mut self, hashes: impl Iterator<Item = u64>) -> Hits {
+    pub fn access_all(&mut self, hashes: impl Iterator<Item = u64>) -> Hits {
         hashes.fold(Hits::default(), |sum, hash| Hits {
             requests: sum.requests + 1,
-            hits: sum.hits + u64::from(self.ask(hash)),
+            hits: sum.hits + u64::from(self.access(hash)),
         })
     }
 }

@@ -28,8 +28,8 @@ impl Change {
     fn apply(&self, nodes: &[NodeSpec]) -> Result<(Vec<NodeSpec>, Vec<NodeId>), SimulateError> {
         let mut after = nodes.to_vec();
         let find = |name: &NodeName| {
-            let place = nodes.iter().position(|node| node.name == *name);
-            place.ok_or_else(|| SimulateError::NoSuchNode { name: name.clone() })
+            let index = nodes.iter().position(|node| node.name == *name);
+            index.ok_or_else(|| SimulateError::NoSuchNode { name: name.clone() })
         };
         let mut dead = Vec::new();
         match self {
@@ -77,7 +77,7 @@ impl Transition {
     /// Computes how much of a load moves.
     pub fn movement(&self, loads: &PartitionLoads) -> Movement {
         let mut movement = Movement {
-            copies: Load::default(),
+            replicas: Load::default(),
             primaries: Load::default(),
             total: loads.total(),
             sources: BTreeMap::new(),
@@ -89,10 +89,10 @@ impl Transition {
             if change.changes_primary() {
                 movement.primaries += load;
             }
-            for (place, target) in change.gained.iter().enumerate() {
-                movement.copies += load;
+            for (index, target) in change.gained.iter().enumerate() {
+                movement.replicas += load;
                 *movement.targets.entry(*target).or_default() += load;
-                match self.source(change.partition, change.lost.get(place).copied()) {
+                match self.source(change.partition, change.lost.get(index).copied()) {
                     Some(source) => *movement.sources.entry(source).or_default() += load,
                     None => movement.without_source += 1,
                 }
@@ -102,15 +102,15 @@ impl Transition {
     }
 
     /// Picks the source of a transfer: the outgoing owner if it is alive, otherwise the first live owner.
-    fn source(&self, partition: PartitionId, making_way: Option<NodeId>) -> Option<NodeId> {
-        let lives = |id: &NodeId| !self.dead.contains(id);
-        making_way.filter(lives).or_else(|| self.before.owner_ids(partition).find(lives))
+    fn source(&self, partition: PartitionId, outgoing: Option<NodeId>) -> Option<NodeId> {
+        let is_alive = |id: &NodeId| !self.dead.contains(id);
+        outgoing.filter(is_alive).or_else(|| self.before.owner_ids(partition).find(is_alive))
     }
 
     /// Returns the expected replica moves per key when every node goes from its old fair share to its new one.
-    pub fn copies_expected(&self) -> f64 {
-        let copies = self.after.snapshot().replication_factor();
-        theory::fair_movement(self.before.nodes(), self.after.nodes(), copies)
+    pub fn expected_moves_per_key(&self) -> f64 {
+        let replicas = self.after.snapshot().replication_factor();
+        theory::fair_movement(self.before.nodes(), self.after.nodes(), replicas)
     }
 
     /// Returns the state before the change, with every node alive.
@@ -119,7 +119,7 @@ impl Transition {
     }
 
     /// Returns the state right after the change: the failed nodes are down, and no data has moved yet.
-    pub fn stage_at_once(&self, loads: &PartitionLoads) -> Stage {
+    pub fn stage_before_repair(&self, loads: &PartitionLoads) -> Stage {
         Stage::of(&self.before, loads, &self.dead)
     }
 
@@ -133,7 +133,7 @@ impl Transition {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Movement {
     /// The load of the replicas that nodes receive.
-    pub copies: Load,
+    pub replicas: Load,
     /// The load of the partitions whose primary changes.
     pub primaries: Load,
     /// The total load, counting each partition once.
@@ -152,7 +152,7 @@ pub struct Stage {
     /// Each live node's load from the partitions where it is the first live owner, and therefore the leader.
     pub primaries: BTreeMap<NodeId, Load>,
     /// Each live node's load from all its replicas.
-    pub copies: BTreeMap<NodeId, Load>,
+    pub replicas: BTreeMap<NodeId, Load>,
     /// Entry z: the number of partitions with living owners in z zones.
     pub zone_cover: Vec<u32>,
     /// The number of partitions without a live majority of owners.
@@ -162,13 +162,14 @@ pub struct Stage {
 impl Stage {
     /// Computes the stage of a ring in which the nodes in `dead` are down.
     pub fn of(ring: &Ring, loads: &PartitionLoads, dead: &[NodeId]) -> Self {
-        let lives = |index: &NodeIndex| !dead.contains(&ring.node(*index).id);
-        let living = ring.nodes().iter().filter(|node| !dead.contains(&node.id));
-        let none: BTreeMap<NodeId, Load> = living.map(|node| (node.id, Load::default())).collect();
+        let is_alive = |index: &NodeIndex| !dead.contains(&ring.node(*index).id);
+        let live_nodes = ring.nodes().iter().filter(|node| !dead.contains(&node.id));
+        let zero_loads: BTreeMap<NodeId, Load> =
+            live_nodes.map(|node| (node.id, Load::default())).collect();
         let owners_per_partition = ring.owners_per_partition();
         let mut stage = Self {
-            primaries: none.clone(),
-            copies: none,
+            primaries: zero_loads.clone(),
+            replicas: zero_loads,
             zone_cover: vec![0; owners_per_partition + 1],
             without_majority: 0,
         };
@@ -176,9 +177,9 @@ impl Stage {
         for partition in ring.partition_bits().partitions() {
             let load = loads.get(partition);
             zones.clear();
-            let owners = ring.owners(partition).iter().filter(|index| lives(index));
+            let owners = ring.owners(partition).iter().filter(|index| is_alive(index));
             for (rank, owner) in owners.clone().map(|index| ring.node(*index)).enumerate() {
-                *stage.copies.entry(owner.id).or_default() += load;
+                *stage.replicas.entry(owner.id).or_default() += load;
                 if rank == 0 {
                     *stage.primaries.entry(owner.id).or_default() += load;
                 }

@@ -92,13 +92,13 @@ impl FleetSpec {
         if *nodes as usize > crate::topology::NODES_MAX {
             return Err(PlacementError::TooManyNodes { count: *nodes as usize }.into());
         }
-        let made: Result<Vec<NodeSpec>, _> = (0..*nodes)
+        let specs: Result<Vec<NodeSpec>, _> = (0..*nodes)
             .map(|index| {
                 let weight = weights[(index / zones) as usize % weights.len()];
                 self.node(index, index % zones, weight)
             })
             .collect();
-        Ok(Topology::new(made?)?)
+        Ok(Topology::new(specs?)?)
     }
 
     /// Generates the node with this index, zone and weight.

@@ -25,9 +25,9 @@ pub fn busiest(ring: &Ring, loads: &PartitionLoads, hot_hash: u64, hot_share: f6
         has_tokens[token.node.as_usize()] = true;
     }
     for partition in ring.partition_bits().partitions() {
-        let of_others = loads.get(partition).millirequests as f64;
-        let of_others = if total > 0.0 { of_others / total * (1.0 - hot_share) } else { 0.0 };
-        let requests = of_others + if partition == hot_partition { hot_share } else { 0.0 };
+        let background = loads.get(partition).millirequests as f64;
+        let background = if total > 0.0 { background / total * (1.0 - hot_share) } else { 0.0 };
+        let requests = background + if partition == hot_partition { hot_share } else { 0.0 };
         let owners = ring.owners(partition);
         for (rank, owner) in owners.iter().enumerate() {
             at_all_owners[owner.as_usize()] += requests / owners.len() as f64;
@@ -37,10 +37,10 @@ pub fn busiest(ring: &Ring, loads: &PartitionLoads, hot_hash: u64, hot_share: f6
         }
     }
     let nodes = has_tokens.iter().filter(|has| **has).count();
-    let most = |parts: &[f64]| parts.iter().copied().fold(0.0, f64::max);
+    let max_of = |parts: &[f64]| parts.iter().copied().fold(0.0, f64::max);
     Busiest {
-        at_primaries: most(&at_primaries),
-        at_all_owners: most(&at_all_owners),
+        at_primaries: max_of(&at_primaries),
+        at_all_owners: max_of(&at_all_owners),
         even: 1.0 / nodes as f64,
     }
 }

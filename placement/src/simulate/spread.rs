@@ -12,19 +12,19 @@ pub struct NodeLoads {
     /// Each node's load as a primary.
     pub primaries: Vec<Load>,
     /// Each node's load from all its replicas.
-    pub copies: Vec<Load>,
+    pub replicas: Vec<Load>,
 }
 
 /// Sums the partition loads for each node of a ring.
 pub fn loads_of(ring: &Ring, loads: &PartitionLoads) -> NodeLoads {
     let mut sums = NodeLoads {
         primaries: vec![Load::default(); ring.nodes().len()],
-        copies: vec![Load::default(); ring.nodes().len()],
+        replicas: vec![Load::default(); ring.nodes().len()],
     };
     for partition in ring.partition_bits().partitions() {
         let load = loads.get(partition);
         for (rank, owner) in ring.owners(partition).iter().enumerate() {
-            sums.copies[owner.as_usize()] += load;
+            sums.replicas[owner.as_usize()] += load;
             if rank == 0 {
                 sums.primaries[owner.as_usize()] += load;
             }
@@ -50,11 +50,11 @@ impl Spread {
 
     /// Computes the spread over the nodes that may own data. `loads` is indexed like `nodes`.
     pub fn of(nodes: &[NodeSpec], loads: &[Load], measure: Measure) -> Self {
-        let takes_part = |(node, load): (&NodeSpec, &Load)| {
+        let load_and_weight = |(node, load): (&NodeSpec, &Load)| {
             let weight = f64::from(node.weight.get());
             node.state.receives_tokens().then_some((load.get(measure) as f64, weight))
         };
-        Self::of_weighted(nodes.iter().zip(loads).filter_map(takes_part))
+        Self::of_weighted(nodes.iter().zip(loads).filter_map(load_and_weight))
     }
 
     /// Computes the spread of (load, weight) pairs. The mean is the total load divided by the total weight, so each node counts in proportion to its weight.

@@ -54,7 +54,7 @@ impl Strategy {
     }
 
     /// Returns the reason why the strategy does not support weights, or `None` if it does.
-    pub const fn refuses_weights(self) -> Option<&'static str> {
+    pub const fn weights_unsupported(self) -> Option<&'static str> {
         match self {
             Self::Modulo => Some("modulo hashing does not support weights"),
             Self::Rendezvous => Some("plain rendezvous hashing does not support weights"),
@@ -66,7 +66,7 @@ impl Strategy {
     }
 
     /// Returns the reason why the strategy can remove only the last node of the list, or `None` if it can remove any node.
-    pub const fn refuses_removal(self) -> Option<&'static str> {
+    pub const fn removal_unsupported(self) -> Option<&'static str> {
         match self {
             Self::Jump => Some("jump hashing can remove only the last bucket"),
             Self::Modulo
@@ -89,7 +89,7 @@ pub struct Placer {
 #[derive(Debug, Clone)]
 enum Scheme {
     Modulo(NonZeroU32),
-    Ring(Box<Sole>),
+    Ring(Box<SingleReplicaRing>),
     Rendezvous,
     WeightedRendezvous(Vec<(NodeId, Weight)>),
     Jump(NonZeroU32),
@@ -98,11 +98,11 @@ enum Scheme {
 
 /// A ring with one replica per partition.
 #[derive(Debug, Clone)]
-struct Sole {
+struct SingleReplicaRing {
     ring: Ring,
     policy: TokenPolicy,
     /// For each of the ring's nodes, its index in the placer's members.
-    place_of: Vec<u16>,
+    member_index: Vec<u16>,
 }
 
 impl Placer {
@@ -118,9 +118,11 @@ impl Placer {
             Strategy::Jump => Scheme::Jump(count(&members)?),
             Strategy::Rendezvous => Scheme::Rendezvous,
             Strategy::WeightedRendezvous => Scheme::WeightedRendezvous(weighted(nodes)),
-            Strategy::RingRandom => sole_ring(nodes, &members, rules, TokenPolicy::Random, None)?,
+            Strategy::RingRandom => {
+                single_replica_ring(nodes, &members, rules, TokenPolicy::Random, None)?
+            }
             Strategy::RingBalanced => {
-                sole_ring(nodes, &members, rules, TokenPolicy::Balanced, None)?
+                single_replica_ring(nodes, &members, rules, TokenPolicy::Balanced, None)?
             }
             Strategy::FixedTable => {
                 count(&members)?;
@@ -132,20 +134,20 @@ impl Placer {
 
     /// Returns the placer after a node was appended to the list.
     pub fn grown(&self, nodes: &[NodeSpec], rules: &RingRules) -> Result<Self, SimulateError> {
-        self.followed(nodes, rules, |table| table.dealt_anew(&weights(nodes)))
+        self.with_nodes(nodes, rules, |table| table.rebalanced(&weights(nodes)))
     }
 
     /// Returns the placer after the node at `index` was removed. `nodes` are the remaining nodes, in order.
     pub fn shrunk(
         &self,
         nodes: &[NodeSpec],
-        place: u32,
+        index: u32,
         rules: &RingRules,
     ) -> Result<Self, SimulateError> {
-        self.followed(nodes, rules, |table| table.without(place, &weights(nodes)))
+        self.with_nodes(nodes, rules, |table| table.without(index, &weights(nodes)))
     }
 
-    fn followed(
+    fn with_nodes(
         &self,
         nodes: &[NodeSpec],
         rules: &RingRules,
@@ -159,14 +161,16 @@ impl Placer {
             Scheme::Rendezvous => Scheme::Rendezvous,
             Scheme::WeightedRendezvous(_) => Scheme::WeightedRendezvous(weighted(nodes)),
             Scheme::FixedTable(before) => Scheme::FixedTable(table_after(before)),
-            Scheme::Ring(sole) => sole_ring(nodes, &members, rules, sole.policy, Some(&sole.ring))?,
+            Scheme::Ring(single) => {
+                single_replica_ring(nodes, &members, rules, single.policy, Some(&single.ring))?
+            }
         };
         Ok(Self { members, scheme })
     }
 
     /// Returns the index in [`Placer::members`] of the node that owns a hash.
     #[inline]
-    pub fn place(&self, hash: u64) -> usize {
+    pub fn owner_index(&self, hash: u64) -> usize {
         const NODES: &str = "a placer has at least one node";
         match &self.scheme {
             Scheme::Modulo(buckets) => modulo(hash, *buckets) as usize,
@@ -174,16 +178,16 @@ impl Placer {
             Scheme::Rendezvous => rendezvous(hash, &self.members).expect(NODES),
             Scheme::WeightedRendezvous(nodes) => weighted_rendezvous(hash, nodes).expect(NODES),
             Scheme::FixedTable(table) => table.bucket(hash) as usize,
-            Scheme::Ring(sole) => {
-                let partition = sole.ring.partition_bits().partition_of(hash);
-                usize::from(sole.place_of[sole.ring.owners(partition)[0].as_usize()])
+            Scheme::Ring(single) => {
+                let partition = single.ring.partition_bits().partition_of(hash);
+                usize::from(single.member_index[single.ring.owners(partition)[0].as_usize()])
             }
         }
     }
 
     /// Returns the node that owns a hash.
     pub fn owner(&self, hash: u64) -> NodeId {
-        self.members[self.place(hash)]
+        self.members[self.owner_index(hash)]
     }
 
     /// Returns the nodes in list order.
@@ -198,7 +202,7 @@ impl Placer {
             Scheme::Rendezvous => size_of_val(&*self.members),
             Scheme::WeightedRendezvous(nodes) => size_of_val(&**nodes),
             Scheme::FixedTable(table) => size_of_val(table.buckets()),
-            Scheme::Ring(sole) => sole.ring.memory_bytes(),
+            Scheme::Ring(single) => single.ring.memory_bytes(),
         }
     }
 }
@@ -216,7 +220,7 @@ fn weighted(nodes: &[NodeSpec]) -> Vec<(NodeId, Weight)> {
     nodes.iter().map(|node| (node.id, node.weight)).collect()
 }
 
-fn sole_ring(
+fn single_replica_ring(
     nodes: &[NodeSpec],
     members: &[NodeId],
     rules: &RingRules,
@@ -226,13 +230,13 @@ fn sole_ring(
     let one = ReplicationFactor::new(1)?;
     let rules = RingRules { replication_factor: one, policy, ..*rules };
     let ring = rules.ring(Topology::new(nodes.to_vec())?, previous)?;
-    let place = |node: &NodeSpec| {
-        let place = members.iter().position(|member| *member == node.id);
-        u16::try_from(place.expect("the ring has the members and no others"))
+    let index = |node: &NodeSpec| {
+        let index = members.iter().position(|member| *member == node.id);
+        u16::try_from(index.expect("the ring has the members and no others"))
             .expect("a topology holds at most NODES_MAX nodes")
     };
-    let place_of = ring.nodes().iter().map(place).collect();
-    Ok(Scheme::Ring(Box::new(Sole { ring, policy, place_of })))
+    let member_index = ring.nodes().iter().map(index).collect();
+    Ok(Scheme::Ring(Box::new(SingleReplicaRing { ring, policy, member_index })))
 }
 
 /// A tally of one strategy's key placement before and after a change.
@@ -266,9 +270,9 @@ impl<'a> Comparison<'a> {
 
 impl Tally for Comparison<'_> {
     fn add(&mut self, sample: &Sample) {
-        let place = self.before.place(sample.hash);
-        self.loads[place] += sample.load;
-        let (from, to) = (self.before.members[place], self.after.owner(sample.hash));
+        let index = self.before.owner_index(sample.hash);
+        self.loads[index] += sample.load;
+        let (from, to) = (self.before.members[index], self.after.owner(sample.hash));
         if from != to {
             self.moved += sample.load;
             if from != self.changed && to != self.changed {
@@ -303,7 +307,7 @@ impl<'a> Shares<'a> {
 
 impl Tally for Shares<'_> {
     fn add(&mut self, sample: &Sample) {
-        self.loads[self.placer.place(sample.hash)] += sample.load;
+        self.loads[self.placer.owner_index(sample.hash)] += sample.load;
     }
 
     fn merge(&mut self, other: Self) {

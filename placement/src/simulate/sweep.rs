@@ -15,7 +15,7 @@ pub struct SweepPoint {
     /// The spread of the nodes' loads as primaries, by keys, bytes and requests.
     pub primaries: [Spread; 3],
     /// The spread of the nodes' loads from all replicas, in the same order.
-    pub copies: [Spread; 3],
+    pub replicas: [Spread; 3],
     /// The worst `max_over_mean` of primary keys in any draw. A single ring can be much worse than the average.
     pub primaries_worst: f64,
     /// Size of the published document, in bytes.
@@ -31,15 +31,15 @@ pub fn measure(
     loads: &PartitionLoads,
 ) -> Result<SweepPoint, SimulateError> {
     let mut primaries: [Vec<Spread>; 3] = Default::default();
-    let mut copies: [Vec<Spread>; 3] = Default::default();
+    let mut replicas: [Vec<Spread>; 3] = Default::default();
     let mut bytes = (0, 0);
     for nodes in draws {
         let ring = rules.ring(nodes.clone(), None)?;
         let sums = loads_of(&ring, loads);
-        for (place, measure) in Measure::ALL.into_iter().enumerate() {
+        for (index, measure) in Measure::ALL.into_iter().enumerate() {
             let spread = |ring: &Ring, sums: &[Load]| Spread::of(ring.nodes(), sums, measure);
-            primaries[place].push(spread(&ring, &sums.primaries));
-            copies[place].push(spread(&ring, &sums.copies));
+            primaries[index].push(spread(&ring, &sums.primaries));
+            replicas[index].push(spread(&ring, &sums.replicas));
         }
         bytes = (ring.snapshot().canonical_bytes().len(), ring.memory_bytes());
     }
@@ -51,7 +51,7 @@ pub fn measure(
             TokenPolicy::Balanced => 0,
         },
         primaries: primaries.map(|spreads| Spread::mean(&spreads)),
-        copies: copies.map(|spreads| Spread::mean(&spreads)),
+        replicas: replicas.map(|spreads| Spread::mean(&spreads)),
         primaries_worst: worst,
         snapshot_bytes: bytes.0,
         memory_bytes: bytes.1,
@@ -60,12 +60,12 @@ pub fn measure(
 
 /// Returns the number of vnodes after which no step of the sweep lowers the overload (max over mean, minus one) by at least the fraction `gain`. Returns `None` if the last step still does, because the point is then beyond the sweep. `points` are (vnodes, max over mean) pairs, ordered by vnodes.
 pub fn diminishing_from(points: &[(u32, f64)], gain: f64) -> Option<u32> {
-    let pays = |pair: &[(u32, f64)]| {
+    let improves = |pair: &[(u32, f64)]| {
         let (before, after) = (pair[0].1 - 1.0, pair[1].1 - 1.0);
         before > 0.0 && (before - after) / before >= gain
     };
-    let last_that_pays = points.windows(2).rposition(pays);
-    let first_beyond = last_that_pays.map_or(0, |step| step + 1);
+    let last_improvement = points.windows(2).rposition(improves);
+    let first_beyond = last_improvement.map_or(0, |step| step + 1);
     let (vnodes, _) = points.get(first_beyond)?;
     (first_beyond + 1 < points.len()).then_some(*vnodes)
 }

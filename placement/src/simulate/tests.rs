@@ -11,10 +11,10 @@ use super::{
 };
 use crate::{PartitionBits, PartitionId, PlacementError, ReplicationFactor, TokenPolicy, key_hash};
 
-pub(super) fn rules(bits: u8, copies: u8, policy: TokenPolicy, vnodes: u32) -> RingRules {
+pub(super) fn rules(bits: u8, replicas: u8, policy: TokenPolicy, vnodes: u32) -> RingRules {
     RingRules {
         partition_bits: PartitionBits::new(bits).unwrap(),
-        replication_factor: ReplicationFactor::new(copies).unwrap(),
+        replication_factor: ReplicationFactor::new(replicas).unwrap(),
         policy,
         vnodes_per_node: vnodes,
     }
@@ -32,7 +32,7 @@ pub(super) fn tally<T: Tally>(mut empty: T, samples: impl Iterator<Item = Sample
 }
 
 #[test]
-fn parts_merged_in_any_order_are_the_whole() {
+fn partial_tallies_merge_to_the_same_total_in_any_order() {
     let empty = PartitionLoads::new(PartitionBits::new(5).unwrap());
     let whole = tally(empty.clone(), keys(3000));
     let mut merged = tally(empty.clone(), keys(3000).skip(1000));
@@ -42,7 +42,7 @@ fn parts_merged_in_any_order_are_the_whole() {
 }
 
 #[test]
-fn a_partition_that_is_not_there_takes_no_load() {
+fn an_out_of_range_partition_takes_no_load() {
     let mut loads = PartitionLoads::new(PartitionBits::new(2).unwrap());
     let load = Load { keys: 7, bytes: 1, millirequests: 0 };
     assert!(loads.add_to(PartitionId::new(3), load));
@@ -52,19 +52,20 @@ fn a_partition_that_is_not_there_takes_no_load() {
 }
 
 #[test]
-fn copies_add_up_to_all_keys_as_often_as_there_are_owners() {
-    for (nodes, zones, copies, owners) in [(1, 1, 3, 1), (2, 1, 3, 2), (5, 1, 3, 3), (9, 3, 3, 3)] {
+fn replica_loads_sum_to_all_keys_times_the_number_of_owners() {
+    for (nodes, zones, replicas, owners) in [(1, 1, 3, 1), (2, 1, 3, 2), (5, 1, 3, 3), (9, 3, 3, 3)]
+    {
         let nodes = FleetSpec::equal(nodes, zones, 1).topology().unwrap();
-        let rules = rules(6, copies, TokenPolicy::Balanced, 0);
+        let rules = rules(6, replicas, TokenPolicy::Balanced, 0);
         let loads = tally(PartitionLoads::new(rules.partition_bits), keys(5000));
         let sums = loads_of(&rules.ring(nodes, None).unwrap(), &loads);
         assert_eq!(sums.primaries.iter().map(|load| load.keys).sum::<u64>(), 5000);
-        assert_eq!(sums.copies.iter().map(|load| load.keys).sum::<u64>(), 5000 * owners);
+        assert_eq!(sums.replicas.iter().map(|load| load.keys).sum::<u64>(), 5000 * owners);
     }
 }
 
 #[test]
-fn a_spread_is_per_weight_and_that_of_nothing_is_even() {
+fn a_spread_is_per_weight_and_a_zero_load_is_even() {
     let even = Spread::of_weighted([(10.0, 1.0), (20.0, 2.0), (40.0, 4.0)].into_iter());
     assert_eq!((even.max_over_mean, even.min_over_mean, even.variation), (1.0, 1.0, 0.0));
     let uneven = Spread::of_weighted([(1.0, 1.0), (3.0, 1.0)].into_iter());
@@ -74,7 +75,7 @@ fn a_spread_is_per_weight_and_that_of_nothing_is_even() {
 }
 
 #[test]
-fn more_vnodes_stop_paying_after_the_last_step_that_paid() {
+fn diminishing_returns_start_after_the_last_improving_step() {
     let point = |points: &[(u32, f64)]| diminishing_from(points, 0.1);
     assert_eq!(point(&[(1, 3.0), (2, 2.0), (4, 1.95), (8, 1.94)]), Some(2));
     assert_eq!(
@@ -109,17 +110,17 @@ fn the_sweep_ends_where_partitions_are_the_limit() {
 }
 
 #[test]
-fn fleets_that_cannot_be_are_refused() {
-    let refused = |nodes, zones, weights: &[u32]| {
+fn invalid_fleets_are_rejected() {
+    let rejected = |nodes, zones, weights: &[u32]| {
         FleetSpec { nodes, zones, weights: weights.to_vec(), seed: 1 }.topology().unwrap_err()
     };
-    assert_eq!(refused(0, 1, &[1]), PlacementError::NoNodes.into());
-    assert_eq!(refused(3, 0, &[1]), SimulateError::NoZones);
-    assert_eq!(refused(2, 3, &[1]), SimulateError::EmptyZone { nodes: 2, zones: 3 });
-    assert_eq!(refused(3, 1, &[]), SimulateError::NoWeights);
-    assert_eq!(refused(3, 1, &[1, 0]), PlacementError::ZeroWeight.into());
+    assert_eq!(rejected(0, 1, &[1]), PlacementError::NoNodes.into());
+    assert_eq!(rejected(3, 0, &[1]), SimulateError::NoZones);
+    assert_eq!(rejected(2, 3, &[1]), SimulateError::EmptyZone { nodes: 2, zones: 3 });
+    assert_eq!(rejected(3, 1, &[]), SimulateError::NoWeights);
+    assert_eq!(rejected(3, 1, &[1, 0]), PlacementError::ZeroWeight.into());
     let too_many = PlacementError::TooManyNodes { count: u32::MAX as usize };
-    assert_eq!(refused(u32::MAX, 1, &[1]), too_many.into());
+    assert_eq!(rejected(u32::MAX, 1, &[1]), too_many.into());
 }
 
 #[test]
@@ -138,7 +139,7 @@ fn every_zone_gets_the_same_mix_of_weights() {
 }
 
 #[test]
-fn a_measure_looks_at_its_part() {
+fn a_measure_selects_its_field() {
     let load = Load { keys: 1, bytes: 2, millirequests: 3 };
     assert_eq!(Measure::ALL.map(|measure| load.get(measure)), [1, 2, 3]);
     assert_eq!(Measure::ALL.map(Measure::name), ["keys", "bytes", "requests"]);

@@ -15,7 +15,7 @@ pub fn share_variation(nodes: u32, tokens: u32) -> f64 {
 /// Two partitions at distance d have the same owning token if none of the N = S T tokens falls between them, which has probability (1 - d/Q)^N. Summing over all pairs gives the expected sum of squared arcs, A = (1 + 2 sum of (j/Q)^N for 0 < j < Q) / Q. All tokens are identically distributed, so A alone determines the variance of a share divided by its squared mean: S A + S (T - 1) (1 - A) / (N - 1) - 1.
 ///
 /// As Q tends to infinity, A tends to 2 / (N + 1), which gives [`share_variation`]. As N tends to infinity, each partition has an independent owner, which leaves sqrt((S - 1) / Q). No number of tokens gets below that.
-pub fn share_variation_cut(nodes: u32, tokens: u32, partitions: u32) -> f64 {
+pub fn share_variation_partitioned(nodes: u32, tokens: u32, partitions: u32) -> f64 {
     let (s, t, q) = (f64::from(nodes), f64::from(tokens), f64::from(partitions));
     let n = s * t;
     if n <= 1.0 {
@@ -32,7 +32,7 @@ pub fn share_variation_floor(nodes: u32, partitions: u32) -> f64 {
 }
 
 /// Returns the mean and standard deviation of the share that a node takes when it joins `nodes` others, all with `tokens` random tokens: 1/(S + 1), and sqrt(S / ((S + 1) T + 1)) / (S + 1).
-pub fn newcomer_share(nodes: u32, tokens: u32) -> (f64, f64) {
+pub fn new_node_share(nodes: u32, tokens: u32) -> (f64, f64) {
     let (s, t) = (f64::from(nodes), f64::from(tokens));
     (1.0 / (s + 1.0), (s / ((s + 1.0) * t + 1.0)).sqrt() / (s + 1.0))
 }
@@ -46,7 +46,7 @@ pub fn modulo_moved(old: u32, new: u32) -> f64 {
 /// Returns the fraction of all keys that `node` should replicate, among the nodes that may own data.
 ///
 /// With as many zones as replicas, each zone holds every key once, and the share is the node's fraction of its zone's weight. Otherwise, it is the node's fraction of the total weight, times the number of replicas. The share is capped at 1, where the node holds every key.
-pub fn fair_share(nodes: &[NodeSpec], copies: ReplicationFactor, node: &NodeSpec) -> f64 {
+pub fn fair_share(nodes: &[NodeSpec], replicas: ReplicationFactor, node: &NodeSpec) -> f64 {
     if !node.state.receives_tokens() {
         return 0.0;
     }
@@ -54,20 +54,20 @@ pub fn fair_share(nodes: &[NodeSpec], copies: ReplicationFactor, node: &NodeSpec
     let mut zones: Vec<_> = members().map(|other| &other.zone).collect();
     zones.sort_unstable();
     zones.dedup();
-    let one_copy_per_zone = zones.len() == copies.as_usize();
+    let one_replica_per_zone = zones.len() == replicas.as_usize();
     let weight: f64 = members()
-        .filter(|other| !one_copy_per_zone || other.zone == node.zone)
+        .filter(|other| !one_replica_per_zone || other.zone == node.zone)
         .map(|other| f64::from(other.weight.get()))
         .sum();
-    let copies = if one_copy_per_zone { 1.0 } else { f64::from(copies.get()) };
-    (copies * f64::from(node.weight.get()) / weight).min(1.0)
+    let replicas = if one_replica_per_zone { 1.0 } else { f64::from(replicas.get()) };
+    (replicas * f64::from(node.weight.get()) / weight).min(1.0)
 }
 
 /// Returns the replica moves per key when every node goes from its old fair share to its new one: the sum of all share increases.
-pub fn fair_movement(before: &[NodeSpec], after: &[NodeSpec], copies: ReplicationFactor) -> f64 {
+pub fn fair_movement(before: &[NodeSpec], after: &[NodeSpec], replicas: ReplicationFactor) -> f64 {
     let share_before = |node: &NodeSpec| {
         let old = before.iter().find(|old| old.id == node.id);
-        old.map_or(0.0, |old| fair_share(before, copies, old))
+        old.map_or(0.0, |old| fair_share(before, replicas, old))
     };
-    after.iter().map(|node| (fair_share(after, copies, node) - share_before(node)).max(0.0)).sum()
+    after.iter().map(|node| (fair_share(after, replicas, node) - share_before(node)).max(0.0)).sum()
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::{Checksum, RingSnapshot, SnapshotParts};
-use crate::tests::support::{Plan, equal_nodes};
+use crate::tests::support::{RingSpec, equal_nodes};
 use crate::{
     Epoch, NodeId, NodeName, NodeSpec, NodeState, PartitionBits, PartitionId, ReplicationFactor,
     Ring, SnapshotError, Token, Topology, Weight, Zone,
@@ -16,7 +16,7 @@ use crate::{
 const DOCUMENT: &str = include_str!("../../../docs/ring-format.md");
 
 /// The ring of the first golden document under hash version 1, which has no key tags.
-const OF_HASH_VERSION_1: &[u8] = include_bytes!("../../testdata/hash-version-1.ring");
+const HASH_VERSION_1_RING: &[u8] = include_bytes!("../../testdata/hash-version-1.ring");
 
 /// The two documents in `docs/ring-format.md`, produced by an independent implementation of that page.
 const GOLDEN: [(&str, &str); 2] = [
@@ -150,43 +150,43 @@ fn json_shows_named_fields_and_is_verified() {
     assert_eq!(json["previous_checksum"], GOLDEN[0].0);
     assert_eq!(serde_json::from_value::<RingSnapshot>(json.clone()).unwrap(), *snapshot);
 
-    let refused = |path: &str, value: serde_json::Value| {
+    let rejected = |path: &str, value: serde_json::Value| {
         let mut json = json.clone();
         *json.pointer_mut(path).unwrap() = value;
         serde_json::from_value::<RingSnapshot>(json).unwrap_err().to_string()
     };
-    assert!(refused("/epoch", 3.into()).contains("checksum"));
-    assert!(refused("/epoch", 0.into()).contains("epoch above 0"));
-    assert!(refused("/epoch", 1.into()).contains("predecessor"));
-    assert!(refused("/previous_checksum", ().into()).contains("predecessor"));
-    assert!(refused("/previous_checksum", "12".into()).contains("hexadecimal"));
-    assert!(refused("/hash/algorithm", "md5".into()).contains("md5"));
-    assert!(refused("/partition_bits", 17.into()).contains("17"));
-    assert!(refused("/replication_factor", 0.into()).contains("replication factor 0"));
-    assert!(refused("/nodes/0/weight", 0.into()).contains("zero"));
-    assert!(refused("/nodes/0/zone", "a b".into()).contains("zone"));
-    assert!(refused("/nodes/0/name", "n2".into()).contains("twice"));
-    assert!(refused("/nodes/0/state", "gone".into()).contains("gone"));
-    assert!(refused("/tokens/0/position", 5.into()).contains("position"));
-    assert!(refused("/tokens/0/index", 9.into()).contains("checksum"));
+    assert!(rejected("/epoch", 3.into()).contains("checksum"));
+    assert!(rejected("/epoch", 0.into()).contains("epoch above 0"));
+    assert!(rejected("/epoch", 1.into()).contains("predecessor"));
+    assert!(rejected("/previous_checksum", ().into()).contains("predecessor"));
+    assert!(rejected("/previous_checksum", "12".into()).contains("hexadecimal"));
+    assert!(rejected("/hash/algorithm", "md5".into()).contains("md5"));
+    assert!(rejected("/partition_bits", 17.into()).contains("17"));
+    assert!(rejected("/replication_factor", 0.into()).contains("replication factor 0"));
+    assert!(rejected("/nodes/0/weight", 0.into()).contains("zero"));
+    assert!(rejected("/nodes/0/zone", "a b".into()).contains("zone"));
+    assert!(rejected("/nodes/0/name", "n2".into()).contains("twice"));
+    assert!(rejected("/nodes/0/state", "gone".into()).contains("gone"));
+    assert!(rejected("/tokens/0/position", 5.into()).contains("position"));
+    assert!(rejected("/tokens/0/index", 9.into()).contains("checksum"));
 }
 
 #[test]
-fn a_ring_of_the_hash_before_tags_is_refused_by_name() {
-    let refusal = SnapshotError::UnsupportedHash {
+fn a_ring_of_hash_version_1_is_rejected_as_unsupported() {
+    let rejection = SnapshotError::UnsupportedHash {
         found: "xxh3-64 (seed 0, raw-bytes, version 1)".to_owned(),
         supported: "xxh3-64 (seed 0, tag-or-key, version 2)".to_owned(),
     };
-    assert_eq!(RingSnapshot::from_canonical_bytes(OF_HASH_VERSION_1), Err(refusal.clone()));
+    assert_eq!(RingSnapshot::from_canonical_bytes(HASH_VERSION_1_RING), Err(rejection.clone()));
     let mut json = serde_json::to_value(&golden()[0]).unwrap();
     json["hash"]["key_encoding"] = "raw-bytes".into();
     json["hash"]["version"] = 1.into();
     let error = serde_json::from_value::<RingSnapshot>(json).unwrap_err();
-    assert_eq!(error.to_string(), refusal.to_string());
+    assert_eq!(error.to_string(), rejection.to_string());
 }
 
 #[test]
-fn each_kind_of_bad_document_is_named() {
+fn each_kind_of_bad_document_has_its_own_error() {
     let [first, second] = golden();
     let read = RingSnapshot::from_canonical_bytes;
     let reason = |bytes: &[u8]| match read(bytes).unwrap_err() {
@@ -198,9 +198,9 @@ fn each_kind_of_bad_document_is_named() {
     assert_eq!(read(&[0; 300]), Err(SnapshotError::NotASnapshot));
     let newer = forged(&first, |bytes| bytes[7] = 2);
     assert_eq!(read(&newer), Err(SnapshotError::UnsupportedLayout { found: 2, supported: 1 }));
-    let mut damaged = first.canonical_bytes();
-    damaged[40] ^= 1;
-    assert!(matches!(read(&damaged), Err(SnapshotError::ChecksumMismatch { .. })));
+    let mut corrupt = first.canonical_bytes();
+    corrupt[40] ^= 1;
+    assert!(matches!(read(&corrupt), Err(SnapshotError::ChecksumMismatch { .. })));
     let other_hash = forged(&first, |bytes| bytes[41..48].copy_from_slice(b"crc--64"));
     let error = read(&other_hash).unwrap_err().to_string();
     assert!(error.contains("crc--64"), "{error}");
@@ -245,7 +245,7 @@ fn each_kind_of_bad_document_is_named() {
 }
 
 #[test]
-fn publishing_refuses_tokens_that_fit_no_ring() {
+fn publishing_rejects_invalid_tokens() {
     let publish = |change: &dyn Fn(&mut SnapshotParts)| {
         let mut parts = golden_parts(0);
         change(&mut parts);
@@ -255,10 +255,10 @@ fn publishing_refuses_tokens_that_fit_no_ring() {
         publish(&|parts| parts.tokens[0].position = 7),
         Err(SnapshotError::TokenInsidePartition { position: 7 })
     );
-    let stranger = NodeId::from_u128(99);
+    let unknown_node = NodeId::from_u128(99);
     assert_eq!(
-        publish(&|parts| parts.tokens[0].node = stranger),
-        Err(SnapshotError::UnknownTokenNode { node: stranger })
+        publish(&|parts| parts.tokens[0].node = unknown_node),
+        Err(SnapshotError::UnknownTokenNode { node: unknown_node })
     );
     assert_eq!(publish(&|parts| parts.tokens.clear()), Err(SnapshotError::NoTokens));
     let twice = publish(&|parts| parts.tokens.push(parts.tokens[0]));
@@ -291,14 +291,14 @@ fn only_the_same_ring_or_its_direct_successor_follows() {
     let broken = rival.check_successor(&second).unwrap_err();
     assert!(matches!(broken, SnapshotError::BrokenChain { epoch, .. } if epoch.get() == 2));
 
-    let finer = Plan::balanced(3, 3).ring(&equal_nodes(3, 3), None);
-    let finer = Plan::balanced(3, 3).ring(&equal_nodes(3, 3), Some(&finer));
-    let finer = Plan::balanced(3, 3).ring(&equal_nodes(3, 3), Some(&finer));
+    let finer = RingSpec::balanced(3, 3).ring(&equal_nodes(3, 3), None);
+    let finer = RingSpec::balanced(3, 3).ring(&equal_nodes(3, 3), Some(&finer));
+    let finer = RingSpec::balanced(3, 3).ring(&equal_nodes(3, 3), Some(&finer));
     assert_eq!(first.check_newer(finer.snapshot()), Err(SnapshotError::KeySpaceChanged));
 }
 
 #[test]
-fn tokens_come_out_in_ring_order() {
+fn tokens_are_returned_in_ring_order() {
     let [first, _] = golden();
     let tokens: Vec<Token> = first.tokens().collect();
     assert!(tokens.is_sorted());
@@ -319,13 +319,13 @@ proptest! {
 
     /// Models an attacker who can compute checksums: any accepted document must be canonical and usable.
     #[test]
-    fn a_forged_document_is_refused_or_is_a_sound_ring(
+    fn a_forged_document_is_rejected_or_is_a_valid_ring(
         edits in proptest::collection::vec((8..268_usize, any::<u8>()), 1..4),
         cut in 8..400_usize,
     ) {
         let bytes = forged(&golden()[0], |bytes| {
-            for (place, value) in edits {
-                bytes[place] = value;
+            for (offset, value) in edits {
+                bytes[offset] = value;
             }
             bytes.truncate(cut);
         });
@@ -337,9 +337,9 @@ proptest! {
     }
 
     #[test]
-    fn any_damage_is_found(place in 0..284_usize, flip in 1..=255_u8) {
+    fn any_corruption_is_detected(offset in 0..284_usize, flip in 1..=255_u8) {
         let mut bytes = golden()[0].canonical_bytes();
-        bytes[place] ^= flip;
+        bytes[offset] ^= flip;
         prop_assert!(RingSnapshot::from_canonical_bytes(&bytes).is_err());
     }
 }

@@ -68,10 +68,10 @@ fn weighted_rendezvous_follows_the_weights_and_moves_keys_only_to_the_heavier_no
     let (before, after) = (weights(4), weights(6));
     let mut shares = [0.0_f64; 4];
     for hash in hashes(40_000) {
-        let place = weighted_rendezvous(hash, &before).unwrap();
-        shares[place] += 1.0 / 40_000.0;
-        let place_after = weighted_rendezvous(hash, &after).unwrap();
-        assert!(place_after == place || place_after == 3);
+        let index = weighted_rendezvous(hash, &before).unwrap();
+        shares[index] += 1.0 / 40_000.0;
+        let index_after = weighted_rendezvous(hash, &after).unwrap();
+        assert!(index_after == index || index_after == 3);
     }
     for (share, expected) in shares.into_iter().zip([0.1, 0.2, 0.3, 0.4]) {
         // Three standard deviations of 40,000 draws are below 0.0074.
@@ -85,12 +85,12 @@ fn a_fixed_table_moves_the_fewest_partitions() {
     let bits = PartitionBits::new(10).unwrap();
     let mut table = FixedTable::new(bits, buckets(1));
     for count in 2..60 {
-        let grown = table.dealt_anew(&vec![Weight::ONE; count as usize]);
+        let grown = table.rebalanced(&vec![Weight::ONE; count as usize]);
         let moved = table.buckets().iter().zip(grown.buckets()).filter(|(a, b)| a != b);
         assert_eq!(moved.count(), 1024 / count as usize, "to {count} buckets");
         table = grown;
     }
-    let shrunk = table.dealt_anew(&[Weight::ONE; 40]);
+    let shrunk = table.rebalanced(&[Weight::ONE; 40]);
     for (before, after) in table.buckets().iter().zip(shrunk.buckets()) {
         assert!(before == after || *before >= 40, "only removed buckets lose partitions");
     }

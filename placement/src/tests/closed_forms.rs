@@ -1,6 +1,6 @@
 //! Tests random rings against the closed forms for S nodes with T tokens each.
 
-use super::support::{Plan, equal_nodes, node};
+use super::support::{RingSpec, equal_nodes, node};
 use crate::{Balance, NodeSpec, Ring, RingDiff};
 
 /// Enough partitions that rounding tokens to partition ends has no visible effect.
@@ -30,7 +30,7 @@ fn the_deviation_of_a_share_follows_the_number_of_tokens() {
         for ring in 0..rings {
             let members: Vec<NodeSpec> =
                 (0..nodes).map(|n| node(ring * 10_000 + n, 0, 1)).collect();
-            let ring = Plan::random(BITS, 1, vnodes).ring(&members, None);
+            let ring = RingSpec::random(BITS, 1, vnodes).ring(&members, None);
             let loads = Balance::of(&ring).nodes;
             shares.extend(loads.iter().map(|load| f64::from(load.copies) / 65536.0));
         }
@@ -45,11 +45,11 @@ fn the_deviation_of_a_share_follows_the_number_of_tokens() {
 
 #[test]
 fn an_added_node_takes_its_share_and_moves_nothing_else() {
-    let plan = Plan::random(BITS, 1, 256);
+    let spec = RingSpec::random(BITS, 1, 256);
     let taken: Vec<f64> = (0..24)
         .map(|run| {
             let members: Vec<NodeSpec> = (0..31).map(|n| node(run * 100 + n, 0, 1)).collect();
-            let ring = plan.ring(&members, None);
+            let ring = spec.ring(&members, None);
             share(&ring, &members[30])
         })
         .collect();
@@ -60,28 +60,28 @@ fn an_added_node_takes_its_share_and_moves_nothing_else() {
 }
 
 #[test]
-fn of_four_nodes_the_keys_of_one_that_leaves_spread_over_the_three_others() {
-    let plan = Plan::random(BITS, 1, 100);
+fn the_keys_of_a_leaving_node_spread_over_the_three_remaining_nodes() {
+    let spec = RingSpec::random(BITS, 1, 100);
     let nodes = equal_nodes(4, 1);
-    let before = plan.ring(&nodes, None);
-    let after = plan.ring(&nodes[..3], Some(&before));
+    let before = spec.ring(&nodes, None);
+    let after = spec.ring(&nodes[..3], Some(&before));
     let diff = RingDiff::between(&before, &after).unwrap();
     let moved = diff.copies_moved as f64 / 65536.0;
     assert!((moved - 0.25).abs() < 0.06, "{moved}");
     for change in &diff.partitions {
         assert_eq!(change.lost, [nodes[3].id], "only the keys of the node that left");
     }
-    for heir in &nodes[..3] {
-        let gained = diff.partitions.iter().filter(|change| change.gained == [heir.id]).count();
+    for survivor in &nodes[..3] {
+        let gained = diff.partitions.iter().filter(|change| change.gained == [survivor.id]).count();
         let part = gained as f64 / diff.copies_moved as f64;
-        assert!((0.2..0.5).contains(&part), "{}: {part}", heir.name);
+        assert!((0.2..0.5).contains(&part), "{}: {part}", survivor.name);
     }
 }
 
 #[test]
 fn weights_of_one_two_and_four_give_sevenths() {
     let nodes = [node(0, 0, 1), node(1, 0, 2), node(2, 0, 4)];
-    let ring = Plan::random(BITS, 1, 1000).ring(&nodes, None);
+    let ring = RingSpec::random(BITS, 1, 1000).ring(&nodes, None);
     for node in &nodes {
         let expected = f64::from(node.weight.get()) / 7.0;
         assert!((share(&ring, node) - expected).abs() < 0.03);
@@ -91,9 +91,9 @@ fn weights_of_one_two_and_four_give_sevenths() {
 #[test]
 fn equal_slices_beat_random_tokens_at_equal_metadata() {
     let nodes = equal_nodes(30, 3);
-    let balanced = Plan::balanced(10, 3).ring(&nodes, None);
+    let balanced = RingSpec::balanced(10, 3).ring(&nodes, None);
     let tokens_per_node = u32::try_from(balanced.snapshot().tokens().len() / 30).unwrap();
-    let random = Plan::random(10, 3, tokens_per_node).ring(&nodes, None);
+    let random = RingSpec::random(10, 3, tokens_per_node).ring(&nodes, None);
     let efficiency = |ring: &Ring| 1.0 / Balance::of(ring).copies_max_over_mean;
     assert!(efficiency(&balanced) > 0.99, "{}", efficiency(&balanced));
     assert!(efficiency(&random) < 0.9, "{}", efficiency(&random));

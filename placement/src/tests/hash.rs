@@ -37,7 +37,7 @@ fn the_hash_function_is_xxh3_64() {
 }
 
 #[test]
-fn the_documented_keys_are_hashed_by_what_the_document_says() {
+fn the_documented_keys_have_the_documented_hashes() {
     for (key, hashed, hash) in [
         (&b"user7"[..], &b"user7"[..], 0x9868_e629_98f8_7bbc),
         (b"{user7}/cart", b"user7", 0x9868_e629_98f8_7bbc),
@@ -63,8 +63,8 @@ fn the_documented_keys_are_hashed_by_what_the_document_says() {
 
 #[test]
 fn the_checksum_is_xxh3_128() {
-    let of_nothing = crate::Checksum::of(b"");
-    assert_eq!(of_nothing.to_string(), "99aa06d3014798d86001c324468d497f");
+    let empty = crate::Checksum::of(b"");
+    assert_eq!(empty.to_string(), "99aa06d3014798d86001c324468d497f");
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn one_partition_holds_every_hash() {
 }
 
 #[test]
-fn partitions_cut_the_hash_space_without_gap_or_overlap() {
+fn partitions_cover_the_hash_space_without_gap_or_overlap() {
     for bits in 0..=PartitionBits::MAX {
         let bits = PartitionBits::new(bits).unwrap();
         let mut first = 0_u64;
@@ -99,7 +99,7 @@ fn partitions_cut_the_hash_space_without_gap_or_overlap() {
 }
 
 #[test]
-fn another_hash_is_refused_by_name() {
+fn an_unsupported_hash_is_rejected_and_named_in_the_error() {
     let other = HashSpec { algorithm: "murmur3".into(), ..HashSpec::CURRENT };
     let error = other.ensure_supported().unwrap_err().to_string();
     assert!(error.contains("murmur3") && error.contains("xxh3-64"), "{error}");

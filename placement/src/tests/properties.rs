@@ -5,20 +5,20 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::support::{Plan, node};
+use super::support::{RingSpec, node};
 use crate::{Balance, NodeId, NodeSpec, Ring, RingDiff, RingSnapshot, TokenPolicy, Zone, key_hash};
 
 /// Generates one to twelve nodes with weights of 1 to 4 in up to six zones.
 fn nodes() -> impl Strategy<Value = Vec<NodeSpec>> {
-    let traits = proptest::collection::vec((0..6_usize, 1..=4_u32), 1..=12);
-    (traits, any::<u16>()).prop_map(|(traits, offset)| {
-        let numbered = traits.into_iter().zip(u32::from(offset)..);
+    let attributes = proptest::collection::vec((0..6_usize, 1..=4_u32), 1..=12);
+    (attributes, any::<u16>()).prop_map(|(attributes, offset)| {
+        let numbered = attributes.into_iter().zip(u32::from(offset)..);
         numbered.map(|((zone, weight), number)| node(number, zone, weight)).collect()
     })
 }
 
-fn plan(policy: TokenPolicy) -> impl Strategy<Value = Plan> {
-    (0..=7_u8, 1..=5_u8, 1..=6_u32).prop_map(move |(bits, replicas, vnodes)| Plan {
+fn spec(policy: TokenPolicy) -> impl Strategy<Value = RingSpec> {
+    (0..=7_u8, 1..=5_u8, 1..=6_u32).prop_map(move |(bits, replicas, vnodes)| RingSpec {
         bits,
         replicas,
         vnodes,
@@ -26,8 +26,8 @@ fn plan(policy: TokenPolicy) -> impl Strategy<Value = Plan> {
     })
 }
 
-fn any_plan() -> impl Strategy<Value = Plan> {
-    prop_oneof![plan(TokenPolicy::Random), plan(TokenPolicy::Balanced)]
+fn any_spec() -> impl Strategy<Value = RingSpec> {
+    prop_oneof![spec(TokenPolicy::Random), spec(TokenPolicy::Balanced)]
 }
 
 fn count_zones(nodes: &[NodeSpec]) -> usize {
@@ -50,9 +50,9 @@ fn is_spread_evenly(ring: &Ring, owners: &[NodeId]) -> bool {
 }
 
 /// Returns whether two (load, weight) pairs are balanced: moving one unit from `source` to `target` would not help by more than rounding explains.
-fn is_even(giver: (u32, u32), taker: (u32, u32)) -> bool {
-    let ((held, weight), (held_by_taker, weight_of_taker)) = (giver, taker);
-    (held - 1) * weight_of_taker <= (held_by_taker + 1) * weight
+fn is_even(source: (u32, u32), target: (u32, u32)) -> bool {
+    let ((held, weight), (target_held, target_weight)) = (source, target);
+    (held - 1) * target_weight <= (target_held + 1) * weight
 }
 
 /// Disables the regression file: add failing cases to the tests instead.
@@ -66,10 +66,10 @@ proptest! {
     #[test]
     fn the_table_and_the_walk_agree_on_every_key(
         nodes in nodes(),
-        plan in any_plan(),
+        spec in any_spec(),
         keys in proptest::collection::vec(any::<Vec<u8>>(), 8),
     ) {
-        let ring = plan.ring(&nodes, None);
+        let ring = spec.ring(&nodes, None);
         let edges = [0, 1, u64::MAX - 1, u64::MAX];
         for hash in keys.iter().map(|key| key_hash(key)).chain(edges) {
             let placement = ring.locate_hash(hash);
@@ -84,99 +84,99 @@ proptest! {
     }
 
     #[test]
-    fn owners_are_distinct_enough_and_spread_over_the_zones(
+    fn owners_are_distinct_and_spread_over_the_zones(
         nodes in nodes(),
-        plan in any_plan(),
+        spec in any_spec(),
     ) {
-        let ring = plan.ring(&nodes, None);
+        let ring = spec.ring(&nodes, None);
         for partition in ring.partition_bits().partitions() {
             let owners: Vec<NodeId> = ring.owner_ids(partition).collect();
             let distinct: BTreeSet<_> = owners.iter().collect();
             prop_assert_eq!(distinct.len(), owners.len());
-            prop_assert_eq!(owners.len(), nodes.len().min(usize::from(plan.replicas)));
+            prop_assert_eq!(owners.len(), nodes.len().min(usize::from(spec.replicas)));
             prop_assert!(is_spread_evenly(&ring, &owners));
         }
         let redundancy = ring.redundancy();
         let zones = count_zones(&nodes);
-        prop_assert_eq!(redundancy.under_replicated, nodes.len() < usize::from(plan.replicas));
+        prop_assert_eq!(redundancy.under_replicated, nodes.len() < usize::from(spec.replicas));
         prop_assert_eq!(
             redundancy.fewer_zones_than_replicas,
-            zones < usize::from(plan.replicas)
+            zones < usize::from(spec.replicas)
         );
         prop_assert_eq!(
             usize::from(redundancy.zones_covered_min),
-            zones.min(usize::from(plan.replicas))
+            zones.min(usize::from(spec.replicas))
         );
     }
 
     #[test]
-    fn no_single_hand_over_makes_a_balanced_ring_more_even(
+    fn no_single_reassignment_makes_a_balanced_ring_more_even(
         nodes in nodes(),
-        plan in plan(TokenPolicy::Balanced),
+        spec in spec(TokenPolicy::Balanced),
     ) {
-        let ring = plan.ring(&nodes, None);
+        let ring = spec.ring(&nodes, None);
         let loads: BTreeMap<NodeId, _> =
             Balance::of(&ring).nodes.into_iter().map(|load| (load.id, load)).collect();
-        let copies = |id: NodeId| {
+        let replicas = |id: NodeId| {
             loads.get(&id).map_or((0, 1), |load| (load.copies, load.weight.get()))
         };
         let primaries = |id: NodeId| (loads[&id].primaries, loads[&id].weight.get());
         for partition in ring.partition_bits().partitions() {
             let owners: Vec<NodeId> = ring.owner_ids(partition).collect();
-            for taker in &owners[1..] {
-                prop_assert!(is_even(primaries(owners[0]), primaries(*taker)), "primaries");
+            for target in &owners[1..] {
+                prop_assert!(is_even(primaries(owners[0]), primaries(*target)), "primaries");
             }
-            for (place, giver) in owners.iter().enumerate() {
-                for taker in nodes.iter().filter(|node| !owners.contains(&node.id)) {
+            for (index, source) in owners.iter().enumerate() {
+                for target in nodes.iter().filter(|node| !owners.contains(&node.id)) {
                     let mut swapped = owners.clone();
-                    swapped[place] = taker.id;
+                    swapped[index] = target.id;
                     let allowed = is_spread_evenly(&ring, &swapped);
-                    prop_assert!(!allowed || is_even(copies(*giver), copies(taker.id)), "replicas");
+                    prop_assert!(!allowed || is_even(replicas(*source), replicas(target.id)), "replicas");
                 }
             }
         }
     }
 
     #[test]
-    fn an_unchanged_cluster_moves_nothing(nodes in nodes(), plan in plan(TokenPolicy::Balanced)) {
-        let ring = plan.ring(&nodes, None);
-        let again = plan.ring(&nodes, Some(&ring));
+    fn an_unchanged_cluster_moves_nothing(nodes in nodes(), spec in spec(TokenPolicy::Balanced)) {
+        let ring = spec.ring(&nodes, None);
+        let again = spec.ring(&nodes, Some(&ring));
         prop_assert!(ring.snapshot().tokens().eq(again.snapshot().tokens()));
     }
 
     #[test]
-    fn a_node_that_comes_or_goes_moves_the_minimum_where_zones_and_copies_are_alike(
+    fn a_join_or_leave_moves_the_minimum_with_one_replica_per_zone(
         nodes in nodes(),
         replaced in 0..12_usize,
-        plan in plan(TokenPolicy::Balanced),
+        spec in spec(TokenPolicy::Balanced),
         zone in 0..6_usize,
         weight in 1..=4_u32,
     ) {
-        let ring = plan.ring(&nodes, None);
+        let ring = spec.ring(&nodes, None);
         let mut after = nodes.clone();
         if replaced < nodes.len() && nodes.len() > 1 {
             after.remove(replaced);
         } else {
             after.push(node(900_000, zone, weight));
         }
-        let next = plan.ring(&after, Some(&ring));
+        let next = spec.ring(&after, Some(&ring));
         let diff = RingDiff::between(&ring, &next).unwrap();
         prop_assert!(diff.copies_moved >= diff.copies_moved_min);
         let zones_before = count_zones(&nodes);
-        let one_copy_per_zone = zones_before == usize::from(plan.replicas);
-        if one_copy_per_zone && count_zones(&after) == zones_before {
+        let one_replica_per_zone = zones_before == usize::from(spec.replicas);
+        if one_replica_per_zone && count_zones(&after) == zones_before {
             prop_assert_eq!(diff.copies_moved, diff.copies_moved_min);
         } else {
             // If replicas can change zones, some must move to make space for others, so the minimum is not always reachable.
-            let (moved, least) = (diff.copies_moved, diff.copies_moved_min);
-            prop_assert!(moved <= 2 * least + 2, "{} replicas move, minimum {}", moved, least);
+            let (moved, minimum) = (diff.copies_moved, diff.copies_moved_min);
+            prop_assert!(moved <= 2 * minimum + 2, "{} replicas move, minimum {}", moved, minimum);
         }
     }
 
     #[test]
-    fn a_snapshot_survives_both_of_its_forms(nodes in nodes(), plan in any_plan()) {
-        let first = plan.ring(&nodes, None);
-        let ring = plan.ring(&nodes[..1], Some(&first));
+    fn a_snapshot_round_trips_through_bytes_and_json(nodes in nodes(), spec in any_spec()) {
+        let first = spec.ring(&nodes, None);
+        let ring = spec.ring(&nodes[..1], Some(&first));
         for snapshot in [first.snapshot(), ring.snapshot()] {
             let bytes = snapshot.canonical_bytes();
             let from_bytes = RingSnapshot::from_canonical_bytes(&bytes).unwrap();

@@ -26,14 +26,14 @@ pub(crate) fn equal_nodes(count: u32, zones: usize) -> Vec<NodeSpec> {
 
 /// The parameters for building a test ring.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Plan {
+pub(crate) struct RingSpec {
     pub(crate) bits: u8,
     pub(crate) replicas: u8,
     pub(crate) vnodes: u32,
     pub(crate) policy: TokenPolicy,
 }
 
-impl Plan {
+impl RingSpec {
     pub(crate) fn balanced(bits: u8, replicas: u8) -> Self {
         Self { bits, replicas, vnodes: 0, policy: TokenPolicy::Balanced }
     }

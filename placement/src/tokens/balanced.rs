@@ -8,11 +8,11 @@
 //!
 //! Reassignment searches for the shortest chain of nodes from a node above its quota to a node below it ([`rebalance`]), and then for cycles of nodes that save moves ([`min_cost`]). Ties are broken by a hash of partition and node, so each node shares partitions with many others, which split its load when it fails.
 
-mod copies;
-mod economy;
 mod layout;
-mod level;
+mod min_cost;
 mod primaries;
+mod rebalance;
+mod replicas;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
@@ -45,7 +45,7 @@ pub(super) fn allocate(
         None => vec![Vec::new(); partitions],
     };
     let layout = Layout::new(nodes, partitions, replication_factor, &before);
-    let mut rows = copies::assign(&layout, &before);
+    let mut rows = replicas::assign(&layout, &before);
     primaries::assign(&layout, &mut rows, &before);
 
     let mut tokens = Vec::with_capacity(partitions * layout.owners_per_partition);
@@ -65,7 +65,7 @@ pub(super) fn allocate(
 
 /// Returns each partition's previous owners that still receive tokens, primary first.
 fn owners_before(nodes: &[&NodeSpec], previous: &RingSnapshot) -> Rows {
-    let place: Vec<Option<Node>> = previous
+    let new_index: Vec<Option<Node>> = previous
         .nodes()
         .iter()
         .map(|old| nodes.binary_search_by_key(&old.id, |node| node.id).ok())
@@ -73,7 +73,7 @@ fn owners_before(nodes: &[&NodeSpec], previous: &RingSnapshot) -> Rows {
     let (table, row) = partition_table(previous);
     table
         .chunks_exact(row)
-        .map(|owners| owners.iter().filter_map(|index| place[index.as_usize()]).collect())
+        .map(|owners| owners.iter().filter_map(|index| new_index[index.as_usize()]).collect())
         .collect()
 }
 

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_cap_cuts_off_goes_to_the_others_by_weight() {
+    fn the_excess_over_a_cap_goes_to_the_others_by_weight() {
         assert_eq!(divide(256, &claims(&[1, 1, 100], 128)), [64, 64, 128]);
         assert_eq!(divide(1000, &claims(&[1, 2], 100)), [100, 100]);
         assert_eq!(divide(0, &claims(&[1, 2], 100)), [0, 0]);

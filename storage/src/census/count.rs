@@ -38,7 +38,7 @@ pub(super) struct Tally {
 
 /// Why a count has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stop {
+pub(super) enum StopReason {
     Finished,
     OutOfTime,
     Failed,
@@ -83,7 +83,7 @@ impl Count {
     }
 
     /// Counts until the end of the range or the deadline `until`.
-    pub fn run(&mut self, database: &Database, until: Instant) -> Stop {
+    pub fn run(&mut self, database: &Database, until: Instant) -> StopReason {
         let range = KeyRange { from: self.rest.from.clone(), to: self.rest.to.clone() };
         let mut rows = Rows::new(database, &range, until + OVERRUN_MAX);
         let mut options = ReadOptions::default();
@@ -93,7 +93,7 @@ impl Count {
         while let Some((stored_key, record)) = rows.current() {
             if Instant::now() >= until {
                 self.rest.from = stored_key.to_vec();
-                return Stop::OutOfTime;
+                return StopReason::OutOfTime;
             }
             let (key, before) = (&stored_key[DATA_PREFIX_BYTES..], self.tally.stored);
             match record {
@@ -101,7 +101,7 @@ impl Count {
                 None if self.large.is_due() => {
                     match db.get_pinned_cf_opt(family, stored_key, &options) {
                         Ok(blob) => self.add_large(key, blob.as_deref()),
-                        Err(_) => return Stop::Failed,
+                        Err(_) => return StopReason::Failed,
                     }
                 }
                 Some(_) | None => self.add_large(key, record),
@@ -113,12 +113,12 @@ impl Count {
             rows.advance();
         }
         if rows.has_failed() {
-            return Stop::Failed;
+            return StopReason::Failed;
         }
         self.end_block();
         // Filters use ten bits per key.
         self.tally.stored += self.tally.keys * 10 / 8;
-        Stop::Finished
+        StopReason::Finished
     }
 
     fn add_small(&mut self, key: &[u8], record: &[u8]) {
@@ -149,7 +149,7 @@ impl Count {
             self.block.clear();
             self.last_key.clear();
         }
-        self.tally.stored += self.blocks.pass(bytes) + BLOCK_OVERHEAD_BYTES;
+        self.tally.stored += self.blocks.advance(bytes) + BLOCK_OVERHEAD_BYTES;
     }
 
     /// Adds a large record. A record that was not read is assumed to match the last sample.
@@ -159,7 +159,7 @@ impl Count {
         }
         let bytes = record.map_or(self.large.bytes, |record| record.len() as u64);
         self.tally.bytes += key.len() as u64 + bytes;
-        self.tally.stored += key.len() as u64 + self.large.pass(bytes) + BLOCK_OVERHEAD_BYTES;
+        self.tally.stored += key.len() as u64 + self.large.advance(bytes) + BLOCK_OVERHEAD_BYTES;
     }
 }
 
@@ -174,7 +174,7 @@ impl Sampler {
     }
 
     /// Advances past an item of size `bytes`, and returns its estimated compressed size.
-    fn pass(&mut self, bytes: u64) -> u64 {
+    fn advance(&mut self, bytes: u64) -> u64 {
         self.seen += 1;
         scale(bytes, self.stored, self.bytes)
     }

@@ -27,7 +27,7 @@ pub(super) fn is_due(
     blobs: BlobBytes,
     table_bytes: u64,
     tolerance: Tolerance,
-    has_begun: bool,
+    has_started: bool,
 ) -> bool {
     let stored = blobs.total + table_bytes;
     let tolerated = match tolerance {
@@ -35,7 +35,7 @@ pub(super) fn is_due(
         Tolerance::Tight => stored / 10,
     };
     let tolerated = tolerated.max(GARBAGE_BYTES_MIN);
-    blobs.garbage >= if has_begun { tolerated / 2 } else { tolerated }
+    blobs.garbage >= if has_started { tolerated / 2 } else { tolerated }
 }
 
 /// Returns how many of the oldest files fit into `bytes_max`; at least one.
@@ -74,23 +74,23 @@ pub(super) fn round(
     };
     let files = &wanted[..files_within(wanted, bytes_max, |file| file.bytes)];
     let files = &files[..files_within(files, moved_max, live_bytes)];
-    let go_on = || !database.is_stopping();
-    if !files.iter().take_while(|_| go_on()).all(|file| blobs::is_intact(&file.path)) {
+    let should_continue = || !database.is_stopping();
+    if !files.iter().take_while(|_| should_continue()).all(|file| blobs::is_intact(&file.path)) {
         // Corrupt garbage is harmless, unless a reader of an older state still keeps that value alive.
-        if let Some(replicas) = database.unreadable_replicas(&go_on) {
+        if let Some(replicas) = database.unreadable_replicas(&should_continue) {
             return Err(Obstacle::DamagedBlob(replicas));
         }
-        if database.is_read() {
+        if database.has_readers() {
             return Err(Obstacle::InUse);
         }
     }
     let share = ((files.len() as f64 + 0.5) / all.len() as f64).min(1.0);
     // The optimized mode skips the files that level 0 was just merged into. It also stops at the first step that has only such files, so under steady writes it misses the same later files every time.
-    let lowest = match is_retry {
+    let bottommost = match is_retry {
         true => BottommostLevelCompaction::Force,
         false => BottommostLevelCompaction::ForceOptimized,
     };
-    database.compact_with(Family::Data, &keys::everything(), Some(share), lowest);
+    database.compact_with(Family::Data, &keys::everything(), Some(share), bottommost);
     database.measure_blobs();
     Ok(files.iter().map(|file| file.bytes).sum())
 }
@@ -109,7 +109,7 @@ mod tests {
         let mut fixture = Fixture::with_replica(1);
         fixture.write(vec![WriteOp::View { state: view(1) }]);
         let database = fixture.database.clone();
-        database.follow_level();
+        database.enable_blobs_if_supported();
         // Each generation gets its own table file, and each step of a compaction takes one file.
         let one_file = [("max_compaction_bytes", "1")];
         database.inner.db.set_options_cf(database.family(Family::Data), &one_file).unwrap();
@@ -133,10 +133,10 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_node_tolerates_more_garbage_and_rounds_continue_below_where_they_began() {
-        let due = |garbage, tolerance, has_begun| {
+    fn a_busy_node_tolerates_more_garbage_and_rounds_continue_below_the_start_threshold() {
+        let due = |garbage, tolerance, has_started| {
             let blobs = BlobBytes { total: 900 * MIB, garbage: garbage * MIB };
-            is_due(blobs, 0, tolerance, has_begun)
+            is_due(blobs, 0, tolerance, has_started)
         };
         let busy = |headroom: u64| Tolerance::Busy { headroom: headroom * MIB };
         assert!(!due(299, busy(9000), false) && due(300, busy(9000), false));

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kvcore::flow::Pressure;
-use kvcore::message::DiskRoom;
+use kvcore::message::FreeSpace;
 use placement::PartitionId;
 
 use super::blob_gc::{self, Tolerance};
@@ -42,14 +42,14 @@ pub struct Compactor {
     meter: LoadMeter,
     survey: Survey,
     /// RocksDB's super version number when the blobs were last measured.
-    measured: u64,
+    measured_super_version: u64,
     have_files_changed: bool,
     /// Whether files have changed since the node was last quiet.
     may_have_obsolete_files: bool,
     /// Blob files up to this number are rewritten regardless of their known garbage.
     rewrite_through: Option<u64>,
     blobs_not_before: Instant,
-    retry: Duration,
+    retry_backoff: Duration,
 }
 
 impl Compactor {
@@ -63,18 +63,18 @@ impl Compactor {
             deletions_not_before: now,
             meter: LoadMeter::new(now),
             survey: Survey::new(now),
-            measured: 0,
+            measured_super_version: 0,
             have_files_changed: true,
             may_have_obsolete_files: false,
             rewrite_through: None,
             blobs_not_before: now,
-            retry: RETRY_MIN,
+            retry_backoff: RETRY_MIN,
         }
     }
 
     /// Runs the work that is due at `now`, which may take a long time. Call it a few times a second. Returns the partitions whose replicas were found to be corrupt, with the errors.
     pub fn step(&mut self, now: Instant) -> Vec<(PartitionId, String)> {
-        self.database.follow_level();
+        self.database.enable_blobs_if_supported();
         self.measure(now);
         let is_requested = self.database.compaction_work().requested.running;
         let outcome = if is_requested { self.run_requested() } else { self.run_due(now) };
@@ -88,8 +88,9 @@ impl Compactor {
     }
 
     fn measure(&mut self, now: Instant) {
-        let files = self.database.property(Family::Data, "rocksdb.current-super-version-number");
-        if std::mem::replace(&mut self.measured, files) != files {
+        let super_version =
+            self.database.property(Family::Data, "rocksdb.current-super-version-number");
+        if std::mem::replace(&mut self.measured_super_version, super_version) != super_version {
             self.database.measure_blobs();
             (self.have_files_changed, self.may_have_obsolete_files) = (true, true);
         }
@@ -99,7 +100,7 @@ impl Compactor {
                 self.database.delete_obsolete_files();
             }
             if (std::mem::take(&mut self.have_files_changed)
-                || self.disk.room() != DiskRoom::Enough)
+                || self.disk.free_space() != FreeSpace::Enough)
                 && let Err(error) = self.database.discard_incomplete_blob_files()
             {
                 tracing::debug!(%error, "cannot delete incomplete blob files");
@@ -108,27 +109,27 @@ impl Compactor {
     }
 
     fn run_due(&mut self, now: Instant) -> Result<(), Obstacle> {
-        self.follow_deletions(now)?;
-        self.follow_survey(now)?;
+        self.compact_deletions(now)?;
+        self.compact_surveyed_garbage(now)?;
         if now < self.blobs_not_before {
             return Ok(());
         }
         let collected = self.collect_garbage();
         if let Err(obstacle) = &collected {
             tracing::warn!("cannot reclaim the space in blob files: {obstacle}");
-            self.blobs_not_before = now + self.retry;
+            self.blobs_not_before = now + self.retry_backoff;
         }
         let cannot_wait =
             self.database.is_short_of_space() && matches!(collected, Err(Obstacle::InUse));
-        self.retry = if collected.is_ok() || cannot_wait {
+        self.retry_backoff = if collected.is_ok() || cannot_wait {
             RETRY_MIN
         } else {
-            (self.retry * 2).min(RETRY_MAX)
+            (self.retry_backoff * 2).min(RETRY_MAX)
         };
         collected
     }
 
-    fn follow_survey(&mut self, now: Instant) -> Result<(), Obstacle> {
+    fn compact_surveyed_garbage(&mut self, now: Instant) -> Result<(), Obstacle> {
         if self.check_obstacles().is_err() {
             return Ok(());
         }
@@ -151,8 +152,8 @@ impl Compactor {
         Ok(())
     }
 
-    fn follow_deletions(&mut self, now: Instant) -> Result<(), Obstacle> {
-        let is_short = self.disk.room() != DiskRoom::Enough;
+    fn compact_deletions(&mut self, now: Instant) -> Result<(), Obstacle> {
+        let is_short = self.disk.free_space() != FreeSpace::Enough;
         let (want_flush, due) = {
             let work = self.database.compaction_work();
             let is_due = work.uncompacted.want_compaction(now, is_short)
@@ -166,7 +167,7 @@ impl Compactor {
                 let outcome = self.compact_partitions(&deletions.partitions, |_| {});
                 if outcome.is_err() {
                     let mut work = self.database.compaction_work();
-                    work.uncompacted.note(deletions.count, now);
+                    work.uncompacted.record(deletions.count, now);
                     work.uncompacted.partitions.extend(deletions.partitions);
                 }
                 return outcome;
@@ -183,7 +184,7 @@ impl Compactor {
 
     fn is_worth_compacting(&mut self, deletions: &Deletions, now: Instant) -> bool {
         let database = &self.database;
-        if database.pressure().if_felt() != Pressure::default() {
+        if database.pressure().if_significant() != Pressure::default() {
             return false;
         }
         let tables = database.all_table_bytes(Family::Data);
@@ -223,10 +224,10 @@ impl Compactor {
 
     /// Returns ranges that cover the partitions, with their table file bytes. A range may span other partitions if they are small.
     fn slices(&self, partitions: &BTreeSet<PartitionId>) -> Vec<(KeyRange, u64)> {
-        let bytes_max = match self.disk.room() {
-            DiskRoom::Enough => slice_bytes(&self.database),
+        let bytes_max = match self.disk.free_space() {
+            FreeSpace::Enough => slice_bytes(&self.database),
             // A slice's output must fit on disk alongside its input.
-            DiskRoom::Low | DiskRoom::Full => self.disk.reserve() / 4,
+            FreeSpace::Low | FreeSpace::Full => self.disk.reserve() / 4,
         };
         let mut slices: Vec<(KeyRange, u64)> = Vec::new();
         for &partition in partitions {
@@ -274,7 +275,7 @@ impl Compactor {
         is_collecting.store(is_due, Ordering::Relaxed);
         if is_due {
             self.blob_round(u64::MAX, bytes_max)?;
-            self.survey.note_compacted(&self.database);
+            self.survey.reset_after_compaction(&self.database);
         }
         Ok(())
     }
@@ -291,7 +292,7 @@ impl Compactor {
             let bytes = blob_gc::round(&self.database, through, bytes_max, space, attempt > 0)?;
             // If table files still reference the oldest blob file, waiting for readers would not help.
             let is_obsolete = !inspect::blob_garbage(&self.database).contains_key(&oldest.number);
-            if bytes == 0 || (is_obsolete && self.wait_until_gone(&oldest.path)?) {
+            if bytes == 0 || (is_obsolete && self.wait_until_deleted(&oldest.path)?) {
                 return Ok(bytes);
             }
         }
@@ -299,22 +300,22 @@ impl Compactor {
     }
 
     /// Waits for a blob file to be deleted. Returns `false` if it remains although no reader of an older state is left.
-    fn wait_until_gone(&self, file: &Path) -> Result<bool, Obstacle> {
+    fn wait_until_deleted(&self, file: &Path) -> Result<bool, Obstacle> {
         /// An iterator pins the files that it may read. Most iterators end far sooner than this.
-        const READERS_END: Duration = Duration::from_secs(60);
+        const READERS_TIMEOUT: Duration = Duration::from_secs(60);
         /// Time for RocksDB's background thread to delete a file.
-        const DELETION: Duration = Duration::from_secs(1);
+        const DELETION_DELAY: Duration = Duration::from_secs(1);
         const POLL: Duration = Duration::from_millis(100);
         let readers = &self.database.inner.readers;
-        let (began, mark) = (Instant::now(), readers.mark());
+        let (started, mark) = (Instant::now(), readers.mark());
         while file.exists() {
             self.check_obstacles()?;
             self.database.discard_incomplete_blob_files()?;
-            if began.elapsed() > DELETION && !readers.any_before(mark) {
+            if started.elapsed() > DELETION_DELAY && !readers.any_before(mark) {
                 self.database.delete_obsolete_files();
                 return Ok(!file.exists());
             }
-            if began.elapsed() > READERS_END {
+            if started.elapsed() > READERS_TIMEOUT {
                 return Err(Obstacle::InUse);
             }
             std::thread::sleep(POLL);
@@ -393,6 +394,6 @@ impl Compactor {
     fn disk_bytes(&self) -> u64 {
         let entries = fs::read_dir(self.database.inner.directory.store()).into_iter().flatten();
         let kept = entries.flatten().filter(|entry| !crate::trash::is_trash(&entry.path()));
-        kept.filter_map(|entry| entry.metadata().ok()).map(|found| found.len()).sum()
+        kept.filter_map(|entry| entry.metadata().ok()).map(|metadata| metadata.len()).sum()
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kvcore::message::DiskRoom;
+use kvcore::message::FreeSpace;
 
 use super::Written;
 use crate::database::Database;
@@ -70,7 +70,8 @@ impl Database {
             available.saturating_sub(disk.reserve().saturating_add(self.unflushed_bytes()));
         let data = self.data_bytes_on_disk();
         // A disk of the recommended size has a headroom of half the data.
-        let is_short = disk.room() != DiskRoom::Enough || headroom < data / 3 + disk.reserve() / 2;
+        let is_short =
+            disk.free_space() != FreeSpace::Enough || headroom < data / 3 + disk.reserve() / 2;
         self.inner.compactions.is_short.store(is_short, Ordering::Relaxed);
         self.inner.compactions.headroom.store(headroom, Ordering::Relaxed);
         self.inner.trash.adjust(is_short);

@@ -29,7 +29,7 @@ pub(super) struct Deletions {
 }
 
 impl Deletions {
-    pub fn note(&mut self, count: u64, now: Instant) {
+    pub fn record(&mut self, count: u64, now: Instant) {
         self.count += count;
         self.times = Some((self.times.map_or(now, |(first, _)| first), now));
     }
@@ -79,21 +79,21 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn deletions_are_followed_up_after_a_pause_and_also_if_they_never_pause() {
+    fn deletions_are_compacted_after_a_pause_and_also_if_they_never_pause() {
         let (start, mut deletions) = (Instant::now(), Deletions::default());
         assert!(!deletions.want_compaction(start + 3600 * SECOND, true));
-        deletions.note(1, start);
+        deletions.record(1, start);
         assert!(!deletions.want_compaction(start + SECOND, false));
         assert!(deletions.want_compaction(start + 2 * SECOND, false));
         assert!(!deletions.want_flush(start + 2 * SECOND), "one tombstone slows no listing");
         let now = start + 10 * SECOND;
-        deletions.note(TOMBSTONES_MIN, now);
+        deletions.record(TOMBSTONES_MIN, now);
         assert!(deletions.want_flush(now) && deletions.want_compaction(now, true));
         assert!(!deletions.want_compaction(now, false));
     }
 
     #[test]
-    fn few_deletions_cause_a_bounded_rate_of_writes_and_many_are_always_followed_up() {
+    fn few_deletions_cause_a_bounded_rate_of_writes_and_many_are_always_compacted() {
         let start = Instant::now();
         let mut allowance = Allowance::new(start);
         assert!(!allowance.take(600 * GIB, 1000, start));

@@ -71,10 +71,10 @@ impl LogCompactor {
         {
             return;
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let mut usage = measure(database);
         let factor = if space.is_short { SHORT_PAUSE_FACTOR } else { PAUSE_FACTOR };
-        self.not_before = now + (began.elapsed() * factor).clamp(PAUSE_MIN, PAUSE_MAX);
+        self.not_before = now + (started.elapsed() * factor).clamp(PAUSE_MIN, PAUSE_MAX);
         usage.garbage = usage.garbage.saturating_sub(self.pinned.map_or(0, |(_, bytes)| bytes));
         if usage.garbage < tolerated(usage.live, Load::Idle, space) {
             self.settled_at = Some(sequence);
@@ -82,9 +82,9 @@ impl LogCompactor {
             && space.available >= usage.live.min(COMPACTION_BYTES_MAX) + FLUSH_BYTES_MIN
         {
             let (readers, mark) = (&database.inner.readers, database.inner.readers.mark());
-            let is_read = readers.any_before(mark);
+            let has_readers = readers.any_before(mark);
             database.compact(Family::Log, &keys::everything(), None);
-            self.pinned = is_read.then(|| (mark, measure(database).garbage));
+            self.pinned = has_readers.then(|| (mark, measure(database).garbage));
             self.settled_at = Some(sequence);
         }
     }

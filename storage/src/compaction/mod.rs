@@ -120,13 +120,13 @@ impl Database {
     #[expect(unsafe_code, reason = "the wrapper has no call for this")]
     pub fn stop_compactions(&self) {
         self.inner.compactions.is_stopping.store(true, Ordering::Relaxed);
-        self.inner.write_rate.lift();
+        self.inner.write_rate.remove_limits();
         // SAFETY: the store is open while `self` lives, and the call may come from any thread.
         unsafe { ffi::rocksdb_disable_manual_compaction(self.inner.db.as_raw_ptr()) }
     }
 
     /// Counts the rows of a written batch, and records deletions of user keys.
-    pub(super) fn note_written(&self, batch: &WriteBatch) {
+    pub(super) fn record_written(&self, batch: &WriteBatch) {
         let (mut work, mut deleted) = (self.compaction_work(), 0);
         for op in &batch.ops {
             match op {
@@ -138,7 +138,7 @@ impl Database {
                 }
                 WriteOp::DeleteRecord { partition, generation, .. } => {
                     work.written.rows += 1;
-                    if *generation == generation.installation() {
+                    if *generation == generation.without_system() {
                         work.uncompacted.partitions.insert(*partition);
                         deleted += 1;
                     }
@@ -148,13 +148,13 @@ impl Database {
         }
         if deleted > 0 {
             let now = Instant::now();
-            work.uncompacted.note(deleted, now);
-            work.unflushed.note(deleted, now);
+            work.uncompacted.record(deleted, now);
+            work.unflushed.record(deleted, now);
         }
     }
 
     /// Counts a range deletion in `data`.
-    pub(super) fn note_range_deleted(&self) {
+    pub(super) fn record_range_deleted(&self) {
         self.compaction_work().written.rows += 1;
     }
 
@@ -175,7 +175,7 @@ impl Database {
         family: Family,
         range: &KeyRange,
         blob_share: Option<f64>,
-        lowest: BottommostLevelCompaction,
+        bottommost: BottommostLevelCompaction,
     ) {
         /// `BlobGarbageCollectionPolicy::kForce`.
         const FORCE: i32 = 0;
@@ -188,7 +188,7 @@ impl Database {
             // Does not block automatic compactions.
             ffi::rocksdb_compactoptions_set_exclusive_manual_compaction(options, 0);
             // Without this, deleted records would stay in the bottommost level.
-            ffi::rocksdb_compactoptions_set_bottommost_level_compaction(options, lowest as u8);
+            ffi::rocksdb_compactoptions_set_bottommost_level_compaction(options, bottommost as u8);
             if let Some(share) = blob_share {
                 ffi::rocksdb_compactoptions_set_blob_garbage_collection_policy(options, FORCE);
                 ffi::rocksdb_compactoptions_set_blob_garbage_collection_age_cutoff(options, share);

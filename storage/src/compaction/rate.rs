@@ -74,7 +74,7 @@ impl WriteRate {
     }
 
     /// Installs the rate limiter in `options`.
-    pub fn govern(&self, options: &mut Options) {
+    pub fn install(&self, options: &mut Options) {
         // SAFETY: both pointers are valid, and the options hold their own reference to the limiter.
         unsafe { ffi::rocksdb_options_set_ratelimiter(options.as_raw_ptr(), self.state().limiter) }
     }
@@ -87,7 +87,7 @@ impl WriteRate {
     }
 
     /// Removes all limits, so that the store can close without waiting for a slow flush.
-    pub(super) fn lift(&self) {
+    pub(super) fn remove_limits(&self) {
         self.state().change(|state| (state.ceiling, state.pace) = (UNLIMITED, None));
     }
 

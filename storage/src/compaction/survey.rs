@@ -25,7 +25,7 @@ const CALL_MAX: Duration = Duration::from_secs(1);
 const BUSY_TIME_SHARE: u32 = 400;
 const IDLE_TIME_SHARE: u32 = 100;
 /// The maximum time budget that an idle node can accumulate.
-const SAVED_MAX: Duration = Duration::from_secs(30);
+const BUDGET_MAX: Duration = Duration::from_secs(30);
 /// The minimum interval between the starts of two passes, unless the second is urgent.
 const PASS_INTERVAL: Duration = Duration::from_secs(5);
 /// A pass is urgent once large values have taken a quarter of the headroom, and at least this much.
@@ -45,7 +45,7 @@ pub(super) struct Survey {
     busy_paid_at: Instant,
     idle_paid_at: Instant,
     /// The smallest amount of free space that a postponed finding needs.
-    space_wanted: Option<u64>,
+    space_needed: Option<u64>,
 }
 
 /// The state of the store that a pass has covered.
@@ -81,7 +81,7 @@ struct Pass {
 /// Byte counts of one slice.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
-    walked: u64,
+    scanned: u64,
     live_tables: u64,
     live_blobs: u64,
     garbage: u64,
@@ -106,7 +106,7 @@ impl Survey {
             large_bytes: 0,
             busy_paid_at: now,
             idle_paid_at: now,
-            space_wanted: None,
+            space_needed: None,
         }
     }
 
@@ -122,24 +122,24 @@ impl Survey {
         let has_grown = grown >= (space.headroom / 4).max(URGENT_BYTES_MIN);
         let is_urgent = has_grown || space.headroom == 0;
         let is_strict = is_urgent || space.is_short || load != Load::Busy;
-        if self.pass.is_none() && self.space_wanted.take_if(|it| space.available >= *it).is_some() {
+        if self.pass.is_none() && self.space_needed.take_if(|it| space.available >= *it).is_some() {
             self.last = None;
         }
         if self.pass.is_none() && (has_grown || now >= self.next_pass) {
-            self.begin(database, is_strict, now);
+            self.start_pass(database, is_strict, now);
         }
-        let began = Instant::now();
-        while began.elapsed() < CALL_MAX && !database.is_stopping() {
+        let started = Instant::now();
+        while started.elapsed() < CALL_MAX && !database.is_stopping() {
             let pass = self.pass.as_mut()?;
             pass.is_urgent |= is_urgent;
-            let batch_began = Instant::now();
-            let (paid_at, share, saved) = match load {
-                Load::Idle => (&mut self.idle_paid_at, IDLE_TIME_SHARE, SAVED_MAX),
+            let batch_started = Instant::now();
+            let (paid_at, share, budget) = match load {
+                Load::Idle => (&mut self.idle_paid_at, IDLE_TIME_SHARE, BUDGET_MAX),
                 Load::Quiet | Load::Busy => {
                     (&mut self.busy_paid_at, BUSY_TIME_SHARE, Duration::ZERO)
                 }
             };
-            if !pass.is_urgent && *paid_at > now + saved * share {
+            if !pass.is_urgent && *paid_at > now + budget * share {
                 return None;
             }
             let is_strict = is_strict || pass.is_urgent;
@@ -148,7 +148,7 @@ impl Survey {
                 // A survey that finds garbage is not charged for its time.
                 *paid_at = now;
             } else if !pass.is_urgent {
-                *paid_at = now.max(*paid_at) + batch_began.elapsed() * share;
+                *paid_at = now.max(*paid_at) + batch_started.elapsed() * share;
             }
             if has_ended {
                 self.last = self.pass.take().map(|pass| pass.coverage);
@@ -163,11 +163,11 @@ impl Survey {
     /// Repeats the pass once there is enough free space for a finding. The current pass continues, because a later
     /// range may need less.
     pub fn postpone(&mut self, needed: u64) {
-        self.space_wanted = Some(self.space_wanted.map_or(needed, |it| it.min(needed)));
+        self.space_needed = Some(self.space_needed.map_or(needed, |it| it.min(needed)));
     }
 
     /// Discards the current counts, because all data has just been compacted.
-    pub fn note_compacted(&mut self, database: &Database) {
+    pub fn reset_after_compaction(&mut self, database: &Database) {
         self.large_bytes = database.written().large_bytes;
         if self.pass.is_some() {
             (self.pass, self.last) = (None, None);
@@ -175,7 +175,7 @@ impl Survey {
     }
 
     /// Starts a pass if it could find something that the last pass did not.
-    fn begin(&mut self, database: &Database, is_strict: bool, now: Instant) {
+    fn start_pass(&mut self, database: &Database, is_strict: bool, now: Instant) {
         let written = database.written();
         let is_covered = |last: Coverage| {
             last.rows == written.rows
@@ -209,11 +209,11 @@ impl Pass {
     fn advance(&mut self, database: &Database, is_strict: bool) -> (Option<Finding>, bool) {
         let pins = Pins::of(database);
         let (tally, current) = (&mut self.tally, &self.current);
-        let stop_at = tally.walked + BATCH_BYTES;
+        let stop_at = tally.scanned + BATCH_BYTES;
         let (mut key, mut newer, mut is_swept, mut next) = (Vec::<u8>::new(), None, false, None);
         let is_readable = inspect::visit_versions(database, &self.next, &mut |version| {
             if version.key != key.as_slice() {
-                if tally.walked >= stop_at {
+                if tally.scanned >= stop_at {
                     next = Some(version.key.to_vec());
                     return false;
                 }
@@ -233,7 +233,7 @@ impl Pass {
         }
         let has_ended = next.is_none();
         self.next = next.unwrap_or_else(|| keys::everything().to);
-        if !has_ended && self.tally.walked < slice_bytes(database) {
+        if !has_ended && self.tally.scanned < slice_bytes(database) {
             return (None, false);
         }
         let tally = std::mem::take(&mut self.tally);
@@ -249,13 +249,15 @@ impl Pass {
 impl Tally {
     /// Counts a version. `newer` is the sequence number of the version that replaced it.
     fn add(&mut self, version: KeyVersion<'_>, newer: Option<u64>, is_swept: bool, pins: Pins) {
-        self.walked += version.table_bytes;
-        let died = newer.or(version.is_tombstone.then_some(version.sequence));
+        self.scanned += version.table_bytes;
+        let obsolete_at = newer.or(version.is_tombstone.then_some(version.sequence));
         let is_pinned = match is_swept {
             true => pins.has_pending_sweeps || pins.oldest_reader.is_some(),
-            false => died.zip(pins.oldest_reader).is_some_and(|(died, reader)| reader < died),
+            false => obsolete_at
+                .zip(pins.oldest_reader)
+                .is_some_and(|(obsolete_at, reader)| reader < obsolete_at),
         };
-        if !is_pinned && (is_swept || died.is_some()) {
+        if !is_pinned && (is_swept || obsolete_at.is_some()) {
             self.garbage += version.table_bytes + version.blob_bytes;
             return;
         }
@@ -294,7 +296,7 @@ fn has_been_swept(
     key: &[u8],
 ) -> bool {
     keys::parse_data(key).is_some_and(|(partition, generation, _)| {
-        current.get(&partition) != Some(&generation.installation())
+        current.get(&partition) != Some(&generation.without_system())
             && !database.has_records(&keys::data_range(partition, generation))
     })
 }

@@ -72,11 +72,11 @@ pub(super) fn ingest(database: &Database, ingestion: Ingestion) -> Result<(), In
 }
 
 fn check(database: &Database, ingestion: &Ingestion) -> Result<(), InstallError> {
-    if !partial::is_there(&ingestion.directory) {
+    if !partial::exists(&ingestion.directory) {
         return Err(InstallError::Failed);
     }
     // Also guards against a second installer of the same generation.
-    refuse_used_generation(database, ingestion.partition, ingestion.generation)
+    reject_used_generation(database, ingestion.partition, ingestion.generation)
 }
 
 fn add_files(database: &Database, files: Vec<&PathBuf>) -> Result<(), StorageError> {
@@ -94,13 +94,13 @@ fn add_files(database: &Database, files: Vec<&PathBuf>) -> Result<(), StorageErr
     );
     ingested.map_err(StorageError::engine("ingesting table files")).inspect_err(|error| {
         // Exit before the synced mark passes the record, which the next start must roll back.
-        if error.is_of_a_manifest_sync() {
+        if error.is_manifest_sync_error() {
             store_failed(error);
         }
     })
 }
 
-pub(super) fn refuse_used_generation(
+pub(super) fn reject_used_generation(
     database: &Database,
     partition: PartitionId,
     generation: Generation,
@@ -112,7 +112,7 @@ pub(super) fn refuse_used_generation(
         return Err(in_use);
     }
     for generation in [generation, generation.system()] {
-        let iterator = point.scan_briefly(keys::data_range(partition, generation));
+        let iterator = point.scan_short(keys::data_range(partition, generation));
         if iterator.valid() {
             return Err(in_use);
         }

@@ -15,8 +15,8 @@ use super::super::error::StorageError;
 use super::super::keys;
 use super::super::options;
 use super::chunk::{CHECKSUM_BYTES, ChunkDamage, KeyAndRecord, Section, Total, VerifiedChunk};
-use super::ingest::{Ingestion, ingest, refuse_used_generation};
-use super::partial::{self, FileNote, Header, PartialCopy};
+use super::ingest::{Ingestion, ingest, reject_used_generation};
+use super::partial::{self, FileEntry, Header, PartialSnapshot};
 
 /// Raw chunks are kept uncompressed until their table file is complete, so a file ends after this many bytes of chunks.
 const TAIL_BYTES_MAX: u64 = 32 << 20;
@@ -67,7 +67,7 @@ pub struct SnapshotInstaller {
     manifest: SnapshotManifest,
     partition: PartitionId,
     generation: Generation,
-    partial: PartialCopy,
+    partial: PartialSnapshot,
     writer: Option<SstFileWriter<'static>>,
     /// Checksums of the chunks in the current table file.
     checksums: Vec<[u8; CHECKSUM_BYTES]>,
@@ -95,7 +95,7 @@ impl SnapshotInstaller {
         partition: PartitionId,
         generation: Generation,
     ) -> Result<Self, InstallError> {
-        refuse_used_generation(database, partition, generation)?;
+        reject_used_generation(database, partition, generation)?;
         let directory = partial::directory_of(database.path(), partition, generation);
         for path in partial::of_partition(database.path(), partition)? {
             if path != directory {
@@ -103,9 +103,9 @@ impl SnapshotInstaller {
             }
         }
         let header = Header { partition, generation, manifest };
-        let partial = match PartialCopy::open(&directory, &header)? {
+        let partial = match PartialSnapshot::open(&directory, &header)? {
             Some(partial) => partial,
-            None => PartialCopy::create(&directory, &header)?,
+            None => PartialSnapshot::create(&directory, &header)?,
         };
         let mut installer = Self {
             database: database.clone(),
@@ -144,7 +144,7 @@ impl SnapshotInstaller {
         }
         self.advance(false);
         let mut bad = None;
-        while let Some(bytes) = self.partial.next_of_tail()? {
+        while let Some(bytes) = self.partial.next_tail_chunk()? {
             match self.check(&bytes) {
                 Ok((chunk, records)) => self.write(&records, &chunk.checksum, bytes.len())?,
                 // The process exited after completing this chunk's table file, but before truncating the tail.
@@ -155,7 +155,7 @@ impl SnapshotInstaller {
                 }
             }
         }
-        self.partial.end_tail(bad.as_deref())?;
+        self.partial.truncate_tail(bad.as_deref())?;
         Ok(())
     }
 
@@ -200,7 +200,7 @@ impl SnapshotInstaller {
             self.finish_file()?;
         }
         if self.keeps_tail {
-            self.partial.keep(bytes)?;
+            self.partial.append_to_tail(bytes)?;
         }
         self.write(&records, &chunk.checksum, bytes.len())?;
         self.failed = false;
@@ -213,10 +213,10 @@ impl SnapshotInstaller {
         bytes: &'a [u8],
     ) -> Result<(VerifiedChunk<'a>, Vec<KeyAndRecord<'a>>), InstallError> {
         let number = self.total.chunks;
-        let refused = |source| InstallError::Chunk { number, source };
-        let chunk = VerifiedChunk::parse(bytes).map_err(refused)?;
+        let rejected = |source| InstallError::Chunk { number, source };
+        let chunk = VerifiedChunk::parse(bytes).map_err(rejected)?;
         if chunk.id != self.manifest.id {
-            return Err(refused(ChunkDamage::OtherSnapshot { found: chunk.id }));
+            return Err(rejected(ChunkDamage::OtherSnapshot { found: chunk.id }));
         }
         if chunk.number != number {
             return Err(InstallError::OutOfOrder { expected: number, found: chunk.number });
@@ -225,18 +225,18 @@ impl SnapshotInstaller {
             return Err(InstallError::Mismatch);
         }
         let are_records = self.section == Section::Records;
-        let records = chunk.rows(self.last_key.as_deref(), are_records).map_err(refused)?;
+        let records = chunk.rows(self.last_key.as_deref(), are_records).map_err(rejected)?;
         Ok((chunk, records))
     }
 
     /// Advances to the section of the next chunk. In a streamed snapshot, an empty chunk `ends` a section.
     fn advance(&mut self, ends: bool) {
-        let due = self.total.chunks;
+        let next_chunk = self.total.chunks;
         let section = match self.manifest.is_streamed {
             true if ends => self.section.next(),
             true => self.section,
-            false if due < self.manifest.first_system_chunk() => Section::Records,
-            false if due < self.manifest.chunks => Section::System,
+            false if next_chunk < self.manifest.first_system_chunk() => Section::Records,
+            false if next_chunk < self.manifest.chunks => Section::System,
             false => Section::End,
         };
         if section != self.section {
@@ -278,9 +278,9 @@ impl SnapshotInstaller {
         let is_slow = !self.keeps_tail && self.saved_at.elapsed() >= loss_max;
         let is_large = chunk_bytes >= LARGE_CHUNK_BYTES
             || (self.keeps_tail && self.chunk_bytes >= TAIL_BYTES_MAX);
-        let is_due =
+        let should_finish =
             |writer: &mut SstFileWriter<'_>| is_slow || is_large || writer.file_size() >= bytes_max;
-        if !records.is_empty() && self.writer.as_mut().is_some_and(is_due) {
+        if !records.is_empty() && self.writer.as_mut().is_some_and(should_finish) {
             self.finish_file()?;
             self.keeps_tail |= is_slow;
         }
@@ -292,7 +292,7 @@ impl SnapshotInstaller {
     fn finish_file(&mut self) -> Result<(), InstallError> {
         let Some(path) = self.close_file()? else { return Ok(()) };
         // The journal entry describes the state after the chunks so far, which may have ended the file's section.
-        self.partial.file_complete(FileNote {
+        self.partial.file_complete(FileEntry {
             bytes: std::fs::metadata(path)?.len(),
             checksums: std::mem::take(&mut self.checksums),
             chunk_bytes: std::mem::take(&mut self.chunk_bytes),

@@ -10,7 +10,7 @@ mod source;
 
 pub use chunk::ChunkDamage;
 pub use install::{InstallError, SnapshotInstaller};
-pub use source::{BuildError, ChunkError, PlacedChunk, Snapshots};
+pub use source::{BuildError, ChunkError, ServedChunk, Snapshots};
 
 pub(super) use ingest::Ingestions;
 pub(super) use partial::{Header, directory_of, discard, list};

@@ -1,6 +1,6 @@
 //! The on-disk state of an incoming snapshot, which lets the transfer resume after any interruption.
 //!
-//! `incoming/PARTITION-GENERATION/` holds the complete table files, a journal (`NOTE`) that lists them, and, for a slow transfer, a tail with the chunks received after the last complete file. The journal is durable before the tail is truncated. The tail needs no sync: its chunks have checksums, and after a power failure the transfer resumes at the first corrupt chunk.
+//! `incoming/PARTITION-GENERATION/` holds the complete table files, a journal (`JOURNAL`) that lists them, and, for a slow transfer, a tail with the chunks received after the last complete file. The journal is durable before the tail is truncated. The tail needs no sync: its chunks have checksums, and after a power failure the transfer resumes at the first corrupt chunk.
 //!
 //! The journal is a sequence of records, `length (4) | bytes | xxh3-128 (16)`: first a [`Header`], then one [`FileEntry`] per table file. A truncated record ends the journal.
 
@@ -22,7 +22,7 @@ use super::chunk::{CHECKSUM_BYTES, HEADER_BYTES, chunk_length};
 /// The subdirectory of the data directory that holds incoming snapshots.
 pub(in super::super) const INCOMING: &str = "incoming";
 
-const NOTE: &str = "NOTE";
+const JOURNAL: &str = "NOTE";
 const TAIL: &str = "TAIL";
 
 /// Upper bound on a journal record: 16 bytes per chunk of one table file, and a key.
@@ -38,7 +38,7 @@ pub(in super::super) struct Header {
 
 /// A table file that is complete and durable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FileNote {
+pub(super) struct FileEntry {
     /// The file size.
     pub bytes: u64,
     /// The checksums of the file's chunks, in order.
@@ -52,12 +52,12 @@ pub(super) struct FileNote {
 }
 
 /// The directory of one incoming snapshot, open for appending.
-pub(super) struct PartialCopy {
+pub(super) struct PartialSnapshot {
     path: PathBuf,
-    note: File,
+    journal: File,
     tail: File,
     tail_bytes: u64,
-    pub files: Vec<FileNote>,
+    pub files: Vec<FileEntry>,
 }
 
 /// Returns the directory of the incoming snapshot for a generation.
@@ -70,8 +70,8 @@ pub(in super::super) fn directory_of(
 }
 
 /// Returns whether the incoming snapshot still exists, that is, has not been discarded.
-pub(super) fn is_there(directory: &Path) -> bool {
-    directory.join(NOTE).exists()
+pub(super) fn exists(directory: &Path) -> bool {
+    directory.join(JOURNAL).exists()
 }
 
 /// Deletes the directory of an incoming snapshot. Succeeds if it does not exist.
@@ -105,8 +105,10 @@ fn entries(root: &Path) -> io::Result<Vec<PathBuf>> {
 pub(in super::super) fn list(root: &Path) -> io::Result<Vec<(PathBuf, Option<Header>)>> {
     let mut found = Vec::new();
     for path in entries(root)? {
-        let header = match File::open(path.join(NOTE)) {
-            Ok(mut note) => read_record(&mut note)?.and_then(|bytes| codec::decode(&bytes).ok()),
+        let header = match File::open(path.join(JOURNAL)) {
+            Ok(mut journal) => {
+                read_record(&mut journal)?.and_then(|bytes| codec::decode(&bytes).ok())
+            }
             Err(_) => None,
         };
         found.push((path, header));
@@ -115,13 +117,13 @@ pub(in super::super) fn list(root: &Path) -> io::Result<Vec<(PathBuf, Option<Hea
 }
 
 /// Reads the next journal record. Returns `None` at the end, or at a truncated or corrupt record.
-fn read_record(note: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
+fn read_record(journal: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     let whole = |read: io::Result<()>| match read {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
         read => read.map(|()| true),
     };
     let mut length = [0; 4];
-    if !whole(note.read_exact(&mut length))? {
+    if !whole(journal.read_exact(&mut length))? {
         return Ok(None);
     }
     let length = u32::from_le_bytes(length);
@@ -130,7 +132,7 @@ fn read_record(note: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     }
     let mut bytes = vec![0; length as usize];
     let mut checksum = [0; CHECKSUM_BYTES];
-    if !whole(note.read_exact(&mut bytes))? || !whole(note.read_exact(&mut checksum))? {
+    if !whole(journal.read_exact(&mut bytes))? || !whole(journal.read_exact(&mut checksum))? {
         return Ok(None);
     }
     Ok((xxh3_128(&bytes).to_le_bytes() == checksum).then_some(bytes))
@@ -144,33 +146,33 @@ fn framed(bytes: &[u8]) -> Vec<u8> {
     record
 }
 
-impl PartialCopy {
+impl PartialSnapshot {
     /// Creates an empty directory for the snapshot, replacing any existing one.
     pub fn create(directory: &Path, header: &Header) -> io::Result<Self> {
         discard(directory)?;
         fs::create_dir_all(directory)?;
-        let mut note = File::create(directory.join(NOTE))?;
-        note.write_all(&framed(&codec::encode(header)))?;
+        let mut journal = File::create(directory.join(JOURNAL))?;
+        journal.write_all(&framed(&codec::encode(header)))?;
         // Nothing needs a sync until the first table file is complete.
         let tail = open_tail(directory)?;
-        Ok(Self { path: directory.to_owned(), note, tail, tail_bytes: 0, files: Vec::new() })
+        Ok(Self { path: directory.to_owned(), journal, tail, tail_bytes: 0, files: Vec::new() })
     }
 
     /// Reopens an incoming snapshot with exactly this header. Returns `None` if there is none, or if its files are incomplete.
     pub fn open(directory: &Path, header: &Header) -> io::Result<Option<Self>> {
-        let path = directory.join(NOTE);
-        let mut note = match OpenOptions::new().read(true).write(true).open(&path) {
+        let path = directory.join(JOURNAL);
+        let mut journal = match OpenOptions::new().read(true).write(true).open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            note => note?,
+            journal => journal?,
         };
         let mut whole = 0;
         let mut files = Vec::new();
-        while let Some(bytes) = read_record(&mut note)? {
+        while let Some(bytes) = read_record(&mut journal)? {
             if whole == 0 {
                 if codec::decode::<Header>(&bytes).ok().as_ref() != Some(header) {
                     return Ok(None);
                 }
-            } else if let Ok(file) = codec::decode::<FileNote>(&bytes) {
+            } else if let Ok(file) = codec::decode::<FileEntry>(&bytes) {
                 files.push(file);
             } else {
                 return Ok(None);
@@ -180,18 +182,18 @@ impl PartialCopy {
         if whole == 0 {
             return Ok(None);
         }
-        note.set_len(whole)?;
+        journal.set_len(whole)?;
         let partial = Self {
             path: directory.to_owned(),
-            note,
+            journal,
             tail: open_tail(directory)?,
             tail_bytes: 0,
             files,
         };
-        let is_whole = |(number, file): (usize, &FileNote)| {
+        let is_complete = |(number, file): (usize, &FileEntry)| {
             fs::metadata(partial.file(number)).is_ok_and(|found| found.len() == file.bytes)
         };
-        if !partial.files.iter().enumerate().all(is_whole) {
+        if !partial.files.iter().enumerate().all(is_complete) {
             return Ok(None);
         }
         // A table file after those in the journal was never completed.
@@ -209,7 +211,7 @@ impl PartialCopy {
     }
 
     /// Reads the next chunk from the tail, without verifying it. Returns `None` at the end.
-    pub fn next_of_tail(&mut self) -> io::Result<Option<Vec<u8>>> {
+    pub fn next_tail_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
         let rest = self.tail.metadata()?.len() - self.tail_bytes;
         let mut header = [0; HEADER_BYTES];
         if rest < HEADER_BYTES as u64 {
@@ -227,24 +229,24 @@ impl PartialCopy {
     }
 
     /// Truncates the tail after the last chunk that [`PartialSnapshot::next_tail_chunk`] returned, or before that chunk if it was `bad`.
-    pub fn end_tail(&mut self, bad: Option<&[u8]>) -> io::Result<()> {
+    pub fn truncate_tail(&mut self, bad: Option<&[u8]>) -> io::Result<()> {
         self.tail_bytes -= bad.map_or(0, |chunk| chunk.len() as u64);
         self.tail.set_len(self.tail_bytes)
     }
 
     /// Appends a chunk to the tail.
-    pub fn keep(&mut self, chunk: &[u8]) -> io::Result<()> {
+    pub fn append_to_tail(&mut self, chunk: &[u8]) -> io::Result<()> {
         self.tail.write_all_at(chunk, self.tail_bytes)?;
         self.tail_bytes += chunk.len() as u64;
         Ok(())
     }
 
     /// Records a complete, durable table file in the journal, and clears the tail, whose chunks that file holds.
-    pub fn file_complete(&mut self, file: FileNote) -> io::Result<()> {
+    pub fn file_complete(&mut self, file: FileEntry) -> io::Result<()> {
         sync_directory(&self.path)?;
-        let end = self.note.metadata()?.len();
-        self.note.write_all_at(&framed(&codec::encode(&file)), end)?;
-        self.note.sync_all()?;
+        let end = self.journal.metadata()?.len();
+        self.journal.write_all_at(&framed(&codec::encode(&file)), end)?;
+        self.journal.sync_all()?;
         self.files.push(file);
         self.tail.set_len(0)?;
         self.tail_bytes = 0;

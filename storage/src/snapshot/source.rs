@@ -62,7 +62,7 @@ pub enum ChunkError {
 
 /// An encoded chunk, as served to a receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlacedChunk {
+pub struct ServedChunk {
     pub bytes: Bytes,
     /// Whether this is the last chunk.
     pub last: bool,
@@ -153,7 +153,7 @@ impl Snapshots {
     }
 
     /// Reads a chunk. Repeated reads return the same bytes. May block on disk I/O.
-    pub fn chunk(&self, id: SnapshotId, number: u32) -> Result<PlacedChunk, ChunkError> {
+    pub fn chunk(&self, id: SnapshotId, number: u32) -> Result<ServedChunk, ChunkError> {
         let source = lock(&self.open).get(&id).cloned().ok_or(ChunkError::NoSnapshot(id))?;
         lock(&source).chunk(number, &self.ahead)
     }
@@ -163,7 +163,7 @@ impl Snapshots {
         let source = lock(&self.open).remove(&id);
         // Dropped after releasing the lock, because RocksDB takes its own mutex.
         drop(source);
-        lock(&self.ahead.0).retain(|(of, ..)| *of != id);
+        lock(&self.ahead.0).retain(|(snapshot, ..)| *snapshot != id);
     }
 
     /// Drops the snapshots that no transfer is reading, if the store has written more than `written_max` bytes since they were taken. A snapshot pins every value that those writes have replaced. Returns the number dropped.
@@ -222,7 +222,7 @@ impl Snapshots {
             bytes: 0,
             checksum: 0,
             system_chunks: 0,
-            tenures: record.tenures,
+            term_ranges: record.term_ranges,
             is_streamed,
         };
         Ok((source, BuiltSnapshot { position: progress.applied, manifest }))
@@ -272,7 +272,7 @@ impl ReadAhead {
 }
 
 impl Source {
-    fn chunk(&mut self, number: u32, ahead: &ReadAhead) -> Result<PlacedChunk, ChunkError> {
+    fn chunk(&mut self, number: u32, ahead: &ReadAhead) -> Result<ServedChunk, ChunkError> {
         let (id, index) = (self.id, number as usize);
         (self.is_started, self.used_at) = (true, Instant::now());
         if index >= self.starts.len() + AHEAD_MAX {
@@ -286,14 +286,14 @@ impl Source {
         if self.starts.get(index).is_none_or(|start| start.section == Section::End) {
             // A receiver requests a few chunks before it sees that the stream has ended.
             let beyond =
-                PlacedChunk { bytes: ChunkWriter::new(id, number, 0).finish(), last: true };
+                ServedChunk { bytes: ChunkWriter::new(id, number, 0).finish(), last: true };
             return self.is_streamed.then_some(beyond).ok_or(ChunkError::NoChunk { id, number });
         }
         let bytes = match ahead.take(id, index) {
             Some(bytes) => bytes,
             None => self.read(index)?,
         };
-        Ok(PlacedChunk { bytes, last: self.starts[index + 1].section == Section::End })
+        Ok(ServedChunk { bytes, last: self.starts[index + 1].section == Section::End })
     }
 
     fn is_abandoned(&self, now: Instant) -> bool {
@@ -311,7 +311,7 @@ impl Source {
         let mut chunk = ChunkWriter::new(self.id, number, self.chunk_bytes);
         let range = self.rest_of_section(start);
         let end = range.to.clone();
-        let mut rows = self.point.scan_briefly(range);
+        let mut rows = self.point.scan_short(range);
         while chunk.len() < self.chunk_bytes
             && let Some((key, row)) = rows.item()
         {
@@ -335,7 +335,7 @@ impl Source {
     /// Advances `start` past empty sections, because a measured snapshot has no empty chunks.
     fn skip_empty(&self, mut start: Start) -> Result<Start, StorageError> {
         while start.section != Section::End {
-            let rows = self.point.scan_briefly(self.rest_of_section(&start));
+            let rows = self.point.scan_short(self.rest_of_section(&start));
             if rows.valid() {
                 break;
             }

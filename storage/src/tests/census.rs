@@ -16,7 +16,7 @@ fn size(fixture: &Fixture, generation: u64, version: u64) -> ReplicaSize {
 }
 
 #[test]
-fn only_the_current_keys_of_clients_are_counted() {
+fn only_current_user_keys_are_counted() {
     let mut fixture = Fixture::new();
     let (keys, value) = (|| (0..100_u32).map(u32::to_be_bytes), record(1, &[0; 1000]));
     for generation in [1, 1, 1, 2, Generation(1).system().get()] {
@@ -88,7 +88,7 @@ fn with_blob_files() -> Fixture {
         ]);
     }
     fixture.database.raise_level(Level::NEWEST).unwrap();
-    fixture.database.follow_level();
+    fixture.database.enable_blobs_if_supported();
     fixture
 }
 

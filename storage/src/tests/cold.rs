@@ -43,12 +43,12 @@ fn a_get_reads_a_few_small_blocks_although_the_filters_do_not_fit_into_the_cache
 }
 
 #[test]
-fn the_core_reads_no_file_and_is_never_told_that_a_cold_key_is_absent() {
+fn the_core_reads_no_file_and_never_sees_a_cold_key_as_absent() {
     // More table and blob files than may be open.
     const GENERATIONS: u64 = 30;
     let mut fixture = with_small_cache();
     fixture.write(vec![WriteOp::View { state: view(1) }]);
-    fixture.database.follow_level();
+    fixture.database.enable_blobs_if_supported();
     let value = |number: u32| {
         record(1, &varied_bytes(1, if number.is_multiple_of(50) { 5000 } else { 300 }))
     };
@@ -80,7 +80,7 @@ fn the_core_reads_no_file_and_is_never_told_that_a_cold_key_is_absent() {
 }
 
 #[test]
-fn a_warmed_row_needs_no_lookup_and_is_void_once_it_is_written() {
+fn a_warmed_row_needs_no_lookup_and_is_invalidated_by_a_write() {
     let mut fixture = with_small_cache();
     let (old, new) = (record(1, &[1; 500]), record(2, b"new"));
     fixture.write((0..4).map(|number| put(1, &key(number), old.clone())).collect());
@@ -113,7 +113,7 @@ fn a_warmed_row_needs_no_lookup_and_is_void_once_it_is_written() {
 }
 
 #[test]
-fn iterators_walk_over_no_tombstones_beyond_their_range() {
+fn iterators_scan_no_tombstones_beyond_their_range() {
     let mut fixture = Fixture::new();
     let system = Generation(1).system().get();
     fixture.put(1, b"a", record(1, b"v"));
@@ -165,7 +165,7 @@ fn a_page_in_either_direction_steps_only_over_the_tombstones_within_its_bounds()
 }
 
 #[test]
-fn a_reverse_page_skips_thousands_of_expired_records_and_says_where_to_continue() {
+fn a_reverse_page_skips_thousands_of_expired_records_and_returns_a_resume_key() {
     let mut fixture = Fixture::new();
     let expiring = |at_ms| {
         let record = Record::decode(record(1, b"v")).unwrap();
@@ -187,7 +187,7 @@ fn a_reverse_page_skips_thousands_of_expired_records_and_says_where_to_continue(
 }
 
 #[test]
-fn a_page_skips_thousands_of_expired_records_and_says_where_to_continue() {
+fn a_page_skips_thousands_of_expired_records_and_returns_a_resume_key() {
     let mut fixture = Fixture::new();
     let expiring = |at_ms| {
         let record = Record::decode(record(1, b"v")).unwrap();
@@ -209,7 +209,7 @@ fn a_page_skips_thousands_of_expired_records_and_says_where_to_continue() {
 }
 
 #[test]
-fn a_page_that_needs_the_disk_after_its_deadline_times_out_and_that_is_no_damage() {
+fn a_page_that_needs_the_disk_after_its_deadline_times_out_without_recording_damage() {
     let mut fixture = with_small_cache();
     fixture.write((0..5000).map(|it| put(1, &key(it), record(1, &varied_bytes(1, 100)))).collect());
     fixture.flush();
@@ -225,7 +225,7 @@ fn pressure_rises_with_the_files_in_level_0_and_reaches_the_limit_before_a_stall
     let database = fixture.database.clone();
     let paused = [("disable_auto_compactions", "true")];
     database.inner.db.set_options_cf(database.family(Family::Data), &paused).unwrap();
-    assert_eq!(database.pressure().if_felt().per_mille, 0);
+    assert_eq!(database.pressure().if_significant().per_mille, 0);
     for files in 1..=40 {
         fixture.put(1, b"k", record(1, b"v"));
         database.flush(&[Family::Data]);

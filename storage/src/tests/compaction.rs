@@ -19,24 +19,24 @@ const MIB: u64 = 1 << 20;
 const LARGE: u32 = 640;
 
 /// A store whose compactor is stepped manually, on a fake clock.
-struct Tended {
+struct CompactedStore {
     fixture: Fixture,
     compactor: Compactor,
-    ahead: Duration,
+    clock_offset: Duration,
 }
 
-impl Tended {
+impl CompactedStore {
     fn at(level: Level) -> Self {
         let fixture = Fixture::with_replica(1);
-        let mut tended = Self::of(fixture);
-        tended.raise(level);
-        tended
+        let mut store = Self::of(fixture);
+        store.raise(level);
+        store
     }
 
     fn of(fixture: Fixture) -> Self {
         let disk = Arc::new(DiskGuard::new(fixture.directory.path(), 0));
         let compactor = Compactor::new(fixture.database.clone(), disk);
-        Self { fixture, compactor, ahead: Duration::ZERO }
+        Self { fixture, compactor, clock_offset: Duration::ZERO }
     }
 
     fn raise(&mut self, level: Level) {
@@ -49,8 +49,8 @@ impl Tended {
     /// Runs the compactor through half a minute without writes. Returns the corruption that it reports.
     fn idle(&mut self) -> Vec<(PartitionId, String)> {
         let step = |_| {
-            self.ahead += Duration::from_secs(6);
-            self.compactor.step(Instant::now() + self.ahead)
+            self.clock_offset += Duration::from_secs(6);
+            self.compactor.step(Instant::now() + self.clock_offset)
         };
         (0..5).flat_map(step).collect()
     }
@@ -88,7 +88,7 @@ fn large(number: u32) -> bytes::Bytes {
 
 #[test]
 fn large_values_go_to_blob_files_from_level_7_on_and_count_as_data() {
-    let mut store = Tended::at(Level::OVERLAPPING_PLAN_RECOVERY);
+    let mut store = CompactedStore::at(Level::OVERLAPPING_PLAN_RECOVERY);
     store.fill(&[1]);
     assert!(store.blob_files().is_empty());
     store.raise(Level::FLOW_CONTROL);
@@ -96,9 +96,9 @@ fn large_values_go_to_blob_files_from_level_7_on_and_count_as_data() {
     let written = store.blob_files().len();
     assert!(written > 0);
 
-    let Tended { fixture, compactor, .. } = store;
+    let CompactedStore { fixture, compactor, .. } = store;
     drop(compactor);
-    let mut store = Tended::of(fixture.reopen().0);
+    let mut store = CompactedStore::of(fixture.reopen().0);
     store.fixture.put(1, b"after a restart", large(0));
     store.fixture.flush();
     assert!(store.blob_files().len() > written);
@@ -109,9 +109,9 @@ fn large_values_go_to_blob_files_from_level_7_on_and_count_as_data() {
 }
 
 #[test]
-fn an_idle_node_gives_back_the_space_of_a_few_large_values_among_many_small_ones() {
+fn an_idle_node_reclaims_the_space_of_a_few_large_values_among_many_small_ones() {
     for level in [Level::OVERLAPPING_PLAN_RECOVERY, Level::FLOW_CONTROL] {
-        let mut store = Tended::at(level);
+        let mut store = CompactedStore::at(level);
         let small =
             (0..20_000_u32).map(|it| put(1, &(u64::from(it) << 27).to_be_bytes(), record(1, b"v")));
         store.fixture.write(small.collect());
@@ -126,8 +126,8 @@ fn an_idle_node_gives_back_the_space_of_a_few_large_values_among_many_small_ones
 }
 
 #[test]
-fn a_listing_walks_over_no_tombstones_once_the_deletions_have_ended() {
-    let mut store = Tended::at(Level::NEWEST);
+fn a_listing_scans_no_tombstones_once_the_deletions_have_ended() {
+    let mut store = CompactedStore::at(Level::NEWEST);
     let keys = (0..5000_u32).map(|it| put(1, &it.to_be_bytes(), record(1, b"v")));
     store.fixture.write(keys.collect());
     store.delete(0..5000);
@@ -146,13 +146,13 @@ fn a_listing_walks_over_no_tombstones_once_the_deletions_have_ended() {
 #[test]
 fn a_replica_that_has_moved_away_leaves_nothing_in_the_blob_files_that_it_shared() {
     for has_damage in [false, true] {
-        let mut store = Tended::at(Level::NEWEST);
+        let mut store = CompactedStore::at(Level::NEWEST);
         store.fill(&[1, 2]);
         let database = store.fixture.database.clone();
         database.compact(crate::keys::Family::Data, &crate::keys::everything(), None);
         if has_damage {
             // The table files are then dropped unread, so RocksDB never records which blobs they referenced.
-            database.note_damage("block checksum mismatch in /db/999999.sst offset 1");
+            database.record_damage("block checksum mismatch in /db/999999.sst offset 1");
         }
         sweep(&database, PARTITION, Generation(2)).unwrap();
         assert_eq!(database.damaged_files(), [""; 0]);
@@ -164,7 +164,7 @@ fn a_replica_that_has_moved_away_leaves_nothing_in_the_blob_files_that_it_shared
 
 #[test]
 fn garbage_collection_reports_a_damaged_blob_and_continues_when_the_replica_is_replaced() {
-    let mut store = Tended::at(Level::NEWEST);
+    let mut store = CompactedStore::at(Level::NEWEST);
     store.fill(&[1]);
     let file = File::options().write(true).open(&store.blob_files()[0]).unwrap();
     // Within the first value.
@@ -184,8 +184,8 @@ fn garbage_collection_reports_a_damaged_blob_and_continues_when_the_replica_is_r
 }
 
 #[test]
-fn damage_to_a_deleted_value_does_not_hold_up_garbage_collection() {
-    let mut store = Tended::at(Level::NEWEST);
+fn damage_to_a_deleted_value_does_not_block_garbage_collection() {
+    let mut store = CompactedStore::at(Level::NEWEST);
     store.fill(&[1]);
     File::options()
         .write(true)
@@ -200,7 +200,7 @@ fn damage_to_a_deleted_value_does_not_hold_up_garbage_collection() {
 
 #[test]
 fn reclaiming_follows_its_pace_unless_an_operator_requested_it() {
-    let mut store = Tended::at(Level::NEWEST);
+    let mut store = CompactedStore::at(Level::NEWEST);
     let database = store.fixture.database.clone();
     store.fill(&[1]);
     store.delete((0..LARGE).step_by(2));
@@ -209,12 +209,12 @@ fn reclaiming_follows_its_pace_unless_an_operator_requested_it() {
     database.pace_reclaiming(Some(64 << 10));
     std::thread::scope(|scope| {
         let reclaiming = scope.spawn(|| store.idle());
-        let (mut paced, mut slow_looks) = (0, 0);
-        while slow_looks < 10 {
+        let (mut paced, mut slow_polls) = (0, 0);
+        while slow_polls < 10 {
             assert!(!reclaiming.is_finished(), "it ended after {paced} paced bytes");
             std::thread::sleep(Duration::from_millis(20));
             let bytes = database.pace_reclaiming(Some(64 << 10));
-            slow_looks += u32::from((1..64 << 10).contains(&bytes));
+            slow_polls += u32::from((1..64 << 10).contains(&bytes));
             paced += bytes;
         }
         database.start_compaction();
@@ -225,7 +225,7 @@ fn reclaiming_follows_its_pace_unless_an_operator_requested_it() {
 
 #[test]
 fn a_requested_compaction_reports_its_progress_and_the_space_that_it_freed() {
-    let mut store = Tended::at(Level::NEWEST);
+    let mut store = CompactedStore::at(Level::NEWEST);
     let database = store.fixture.database.clone();
     store.fill(&[1]);
     store.fill(&[1]);
@@ -237,15 +237,15 @@ fn a_requested_compaction_reports_its_progress_and_the_space_that_it_freed() {
     assert!(done.bytes_total > 40 * MIB && done.disk_bytes_before > 40 * MIB, "{done:?}");
     assert_eq!(done.disk_bytes_after / MIB, 40);
 
-    database.note_damage("block checksum mismatch in /db/999999.sst offset 1");
+    database.record_damage("block checksum mismatch in /db/999999.sst offset 1");
     database.start_compaction();
     store.idle();
     assert!(database.compaction_progress().error.is_some_and(|it| it.contains("damaged")));
 }
 
 #[test]
-fn a_truncated_blob_file_goes_once_nothing_refers_to_it_and_not_before() {
-    let mut store = Tended::at(Level::NEWEST);
+fn a_truncated_blob_file_is_deleted_only_once_it_is_unreferenced() {
+    let mut store = CompactedStore::at(Level::NEWEST);
     store.fill(&[1]);
     let truncated = store.blob_files()[0].clone();
     File::options().write(true).open(&truncated).unwrap().set_len(4 * MIB).unwrap();

@@ -48,7 +48,7 @@ fn records_in(path: &Path) -> u32 {
 }
 
 #[test]
-fn a_torn_last_record_costs_the_last_batch_alone() {
+fn a_torn_last_record_loses_only_the_last_batch() {
     let fixture = store_with_a_log();
     for cut in [1, 60, 140] {
         let copy = fixture.crash();
@@ -85,7 +85,7 @@ fn a_store_opens_crash_after_crash() {
 }
 
 #[test]
-fn a_flipped_bit_before_the_last_record_refuses_to_open() {
+fn a_flipped_bit_before_the_last_record_fails_the_open() {
     let fixture = store_with_a_log();
     let (_, bytes) = newest_log(&fixture.crash());
     let offsets = offsets(&bytes);
@@ -113,7 +113,7 @@ fn a_flipped_bit_before_the_last_record_refuses_to_open() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_last_record_refuses_unless_it_looks_torn() {
+fn a_flipped_bit_in_the_last_record_fails_the_open_unless_it_looks_torn() {
     let fixture = store_with_a_log();
     let (_, bytes) = newest_log(&fixture.crash());
     let last = *offsets(&bytes).last().unwrap();
@@ -140,7 +140,7 @@ fn a_flipped_bit_in_the_last_record_refuses_unless_it_looks_torn() {
 }
 
 #[test]
-fn zeros_among_synced_records_refuse_to_open() {
+fn zeros_among_synced_records_fail_the_open() {
     let mut fixture = Fixture::with_replica(1);
     // Enough data for several blocks, so that the hole can span whole blocks, as a file system may leave it.
     for number in 0..RECORDS {
@@ -166,7 +166,7 @@ fn zeros_among_synced_records_refuse_to_open() {
 }
 
 #[test]
-fn a_log_that_ends_before_its_mark_refuses_to_open() {
+fn a_wal_that_ends_before_its_mark_fails_the_open() {
     let fixture = store_with_a_log();
     fixture.database.sync_and_mark();
     let (_, whole) = newest_log(&fixture.directory);
@@ -190,7 +190,7 @@ fn a_log_that_ends_before_its_mark_refuses_to_open() {
 }
 
 #[test]
-fn the_marked_log_file_may_be_gone_only_once_it_is_flushed() {
+fn the_marked_wal_file_may_be_missing_only_once_it_is_flushed() {
     let fixture = store_with_a_log();
     fixture.database.sync_and_mark();
     let lost = fixture.crash();
@@ -212,7 +212,7 @@ fn the_marked_log_file_may_be_gone_only_once_it_is_flushed() {
 }
 
 #[test]
-fn a_write_that_was_under_way_when_the_log_was_marked_may_be_lost() {
+fn a_write_that_was_in_progress_when_the_wal_was_marked_may_be_lost() {
     let mut fixture = store_with_a_log();
     let before = newest_log(&fixture.directory).1.len();
     fixture.put(1, b"long", record(1, &varied_bytes(1, 100_000)));
@@ -234,7 +234,7 @@ fn a_write_that_was_under_way_when_the_log_was_marked_may_be_lost() {
 }
 
 #[test]
-fn a_sector_that_did_not_arrive_costs_nothing_that_was_synced() {
+fn an_unwritten_sector_loses_no_synced_data() {
     let (mut fixture, _) = Fixture::with_replica(1).reopen();
     let mut synced = 0;
     for number in 0..RECORDS {
@@ -252,11 +252,12 @@ fn a_sector_that_did_not_arrive_costs_nothing_that_was_synced() {
         fs::write(path, bytes).unwrap();
         copy
     };
-    let refuses = |copy: TempDir| matches!(try_open(copy.path()), Err(OpenError::Damaged { .. }));
+    let is_rejected =
+        |copy: TempDir| matches!(try_open(copy.path()), Err(OpenError::Damaged { .. }));
     let length = newest_log(&fixture.directory).1.len();
     for sector in (0..length).step_by(512) {
         match sector < synced {
-            true => assert!(refuses(without(sector)), "sector at {sector}"),
+            true => assert!(is_rejected(without(sector)), "sector at {sector}"),
             false => {
                 assert!(records_in(without(sector).path()) >= RECORDS / 2, "sector at {sector}")
             }
@@ -265,11 +266,11 @@ fn a_sector_that_did_not_arrive_costs_nothing_that_was_synced() {
     assert_eq!(records_in(without(synced).path()), RECORDS / 2);
     let unmarked = without(synced);
     fs::remove_file(unmarked.path().join("SYNCED")).unwrap();
-    assert!(refuses(unmarked));
+    assert!(is_rejected(unmarked));
 }
 
 #[test]
-fn a_lost_or_shortened_log_file_refuses_to_open() {
+fn a_lost_or_truncated_wal_file_fails_the_open() {
     let mut fixture = Fixture::with_replica(1);
     let data = crate::keys::Family::Data;
     for number in 0..RECORDS {
@@ -321,7 +322,7 @@ fn an_empty_log_file_that_a_full_disk_left_behind_changes_nothing() {
 }
 
 #[test]
-fn a_log_file_that_only_speaks_of_a_write_without_room_is_dropped() {
+fn a_wal_file_that_only_refers_to_a_write_that_hit_a_full_disk_is_dropped() {
     let mut fixture = Fixture::with_replica(1);
     fixture.put(1, b"k", record(1, &[b'v'; 100]));
     let data = fixture.database.family(crate::keys::Family::Data);
@@ -338,17 +339,17 @@ fn a_log_file_that_only_speaks_of_a_write_without_room_is_dropped() {
 }
 
 #[test]
-fn a_damaged_file_is_remembered_at_the_next_start() {
-    let (_, target) = source_and_copy(400);
-    let (_, copy) = rotten_copies(&target).pop().unwrap();
+fn a_damaged_file_stays_recorded_across_a_restart() {
+    let (_, target) = source_and_target(400);
+    let (_, copy) = corrupted_copies(&target).pop().unwrap();
     let (database, _) = open(copy.path());
-    let words = (0..400_u32)
+    let message = (0..400_u32)
         .find_map(|number| database.get(PARTITION, Generation(2), &number.to_be_bytes()).err())
         .map(|error| crate::error::chain(&error))
         .unwrap();
-    database.note_damage(&words);
+    database.record_damage(&message);
     let damaged = database.damaged_files();
-    assert_eq!(damaged.len(), 1, "{words}");
+    assert_eq!(damaged.len(), 1, "{message}");
     drop(database);
     let (database, _) = open(copy.path());
     assert_eq!(database.damaged_files(), damaged);
@@ -358,9 +359,9 @@ fn a_damaged_file_is_remembered_at_the_next_start() {
 }
 
 #[test]
-fn a_get_at_a_read_point_notes_damage_while_the_point_is_held() {
-    let (_, target) = source_and_copy(400);
-    let (_, copy) = rotten_copies(&target).pop().unwrap();
+fn a_get_at_a_read_point_records_damage_while_the_point_is_held() {
+    let (_, target) = source_and_target(400);
+    let (_, copy) = corrupted_copies(&target).pop().unwrap();
     let (database, _) = open(copy.path());
     let point = database.read_point();
     let get = |number: u32| {
@@ -371,7 +372,7 @@ fn a_get_at_a_read_point_notes_damage_while_the_point_is_held() {
 }
 
 #[test]
-fn a_hole_between_two_log_files_refuses_to_open_once_they_were_synced() {
+fn a_gap_between_two_synced_wal_files_fails_the_open() {
     let mut fixture = Fixture::with_replica(1);
     let elsewhere = kvcore::GroupId::from_raw(999);
     // When the memtable of `log` fills, a new WAL file starts, and nothing syncs the old one.
@@ -405,7 +406,7 @@ fn a_hole_between_two_log_files_refuses_to_open_once_they_were_synced() {
 }
 
 #[test]
-fn a_lost_table_file_refuses_to_open() {
+fn a_lost_table_file_fails_the_open() {
     let mut fixture = store_with_a_log();
     fixture.put(1, b"k", record(1, b"v"));
     fixture.flush();
@@ -418,7 +419,7 @@ fn a_lost_table_file_refuses_to_open() {
 }
 
 #[test]
-fn a_store_that_may_not_be_opened_now_is_not_called_damaged() {
+fn an_os_error_during_the_open_is_not_reported_as_damage() {
     let fixture = store_with_a_log();
     let copy = fixture.crash();
     // A directory in place of a file that RocksDB writes causes an OS error.
@@ -452,7 +453,7 @@ fn a_store_opens_though_the_first_record_of_a_partition_is_damaged_and_keeps_no_
 }
 
 /// Returns a source store, and a target store that has installed its snapshot.
-fn source_and_copy(records: u32) -> (Fixture, Fixture) {
+fn source_and_target(records: u32) -> (Fixture, Fixture) {
     let source = super::snapshots::source(records);
     let built = super::snapshots::build(&source);
     let chunks = built.chunks();
@@ -472,13 +473,13 @@ fn source_and_copy(records: u32) -> (Fixture, Fixture) {
 }
 
 /// Returns each large table file of a store, with a copy of the store in which that file has a corrupt record.
-fn rotten_copies(store: &Fixture) -> Vec<(PathBuf, TempDir)> {
+fn corrupted_copies(store: &Fixture) -> Vec<(PathBuf, TempDir)> {
     let mut copies = Vec::new();
     // Copy from a static image, because the live store may compact its files between two copies.
-    let resting = store.crash();
-    for table in files(resting.path(), "sst") {
+    let image = store.crash();
+    for table in files(image.path(), "sst") {
         let copy = tempfile::tempdir().unwrap();
-        copy_directory(resting.path(), copy.path());
+        copy_directory(image.path(), copy.path());
         let path = copy.path().join("db").join(table.file_name().unwrap());
         let mut bytes = fs::read(&path).unwrap();
         // At least two blocks of records.
@@ -492,8 +493,8 @@ fn rotten_copies(store: &Fixture) -> Vec<(PathBuf, TempDir)> {
 }
 
 #[test]
-fn a_damaged_file_of_a_copy_is_noticed_by_the_scan_and_by_the_cores_own_reads() {
-    let (source, target) = source_and_copy(400);
+fn a_damaged_snapshot_file_is_detected_by_scans_and_point_reads() {
+    let (source, target) = source_and_target(400);
     let state = progress(10).state;
     let digest_in = |database: &Database, generation| {
         partition_digest(&database.read_point(), Generation(generation), &state)
@@ -501,8 +502,8 @@ fn a_damaged_file_of_a_copy_is_noticed_by_the_scan_and_by_the_cores_own_reads() 
     let expected = digest_in(&source.database, 1).unwrap();
     assert_eq!(digest_in(&target.database, 2).unwrap(), expected);
 
-    let mut noticed = 0;
-    for (table, copy) in rotten_copies(&target) {
+    let mut detected = 0;
+    for (table, copy) in corrupted_copies(&target) {
         // Opening reads only the ends of files and the first record of each generation.
         let (database, _) = open(copy.path());
         let versions = (0..400_u32)
@@ -510,17 +511,17 @@ fn a_damaged_file_of_a_copy_is_noticed_by_the_scan_and_by_the_cores_own_reads() 
         let failed = versions.filter(Result::is_err).count();
         let digest = digest_in(&database, 2);
         assert_eq!(digest.is_err(), failed > 0, "{table:?}");
-        noticed += usize::from(failed > 0);
+        detected += usize::from(failed > 0);
     }
-    assert!(noticed >= 3, "{noticed} files with records");
+    assert!(detected >= 3, "{detected} files with records");
 }
 
 #[test]
-fn a_copy_takes_the_place_of_damaged_data() {
-    let (source, target) = source_and_copy(400);
+fn a_snapshot_replaces_damaged_data() {
+    let (source, target) = source_and_target(400);
     let built = super::snapshots::build(&source);
     let chunks = built.chunks();
-    for (table, copy) in rotten_copies(&target) {
+    for (table, copy) in corrupted_copies(&target) {
         println!("{table:?}");
         let (database, _) = open(copy.path());
         let manifest = built.manifest.clone();
@@ -534,10 +535,10 @@ fn a_copy_takes_the_place_of_damaged_data() {
 }
 
 #[test]
-fn a_damaged_file_of_a_copy_that_ended_is_not_read_again_and_the_store_goes_on() {
+fn a_damaged_file_of_a_destroyed_replica_is_dropped_unread_and_writes_continue() {
     // Enough data that it is not left to the next ordinary compaction.
-    let (_, target) = source_and_copy(8000);
-    let copies = rotten_copies(&target);
+    let (_, target) = source_and_target(8000);
+    let copies = corrupted_copies(&target);
     assert!(copies.len() >= 3, "{} files with records", copies.len());
     for (table, copy) in copies {
         let (database, _) = open(copy.path());
@@ -549,8 +550,8 @@ fn a_damaged_file_of_a_copy_that_ended_is_not_read_again_and_the_store_goes_on()
         drop(point);
         database.reclaim_deleted(|| true);
         assert!(!database.has_deleted());
-        let rotten = copy.path().join("db").join(table.file_name().unwrap());
-        assert!(!rotten.exists(), "{table:?} is still there");
+        let corrupted = copy.path().join("db").join(table.file_name().unwrap());
+        assert!(!corrupted.exists(), "{table:?} is still there");
         // Any write works as a check: all writes fail after a failed compaction.
         let written = sweep(&database, PARTITION, Generation(7));
         assert!(written.is_ok(), "{table:?}: {written:?}");
@@ -599,10 +600,11 @@ fn a_flipped_bit_in_a_table_file_is_an_error_and_never_a_wrong_value() {
 }
 
 #[test]
-fn an_error_of_the_system_after_the_store_has_opened_is_not_called_damage() {
+fn an_os_error_after_the_store_has_opened_is_not_reported_as_damage() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let options = rocksdb::Options::default();
     let source = rocksdb::SstFileWriter::create(&options).open(file.path().join("x")).unwrap_err();
-    let error = OpenError::of_value(file.path(), crate::StorageError::engine("reading")(source));
+    let error =
+        OpenError::from_storage_error(file.path(), crate::StorageError::engine("reading")(source));
     assert!(matches!(error, OpenError::Unavailable { .. }), "{error}");
 }

@@ -21,7 +21,7 @@ const LARGE: u32 = 384;
 struct Compactors {
     data: Compactor,
     logs: LogCompactor,
-    ahead: Duration,
+    clock_offset: Duration,
 }
 
 impl Compactors {
@@ -29,14 +29,14 @@ impl Compactors {
         let disk = Arc::new(DiskGuard::new(fixture.directory.path(), 0));
         let data = Compactor::new(fixture.database.clone(), Arc::clone(&disk));
         let logs = LogCompactor::new(fixture.database.clone(), disk);
-        Self { data, logs, ahead: Duration::ZERO }
+        Self { data, logs, clock_offset: Duration::ZERO }
     }
 
     /// Runs the compactors through a minute without writes.
     fn idle(&mut self) {
         for _ in 0..10 {
-            self.ahead += Duration::from_secs(6);
-            let now = Instant::now() + self.ahead;
+            self.clock_offset += Duration::from_secs(6);
+            let now = Instant::now() + self.clock_offset;
             assert_eq!(self.data.step(now), []);
             self.logs.step(now);
         }
@@ -47,7 +47,7 @@ impl Compactors {
 fn store() -> Fixture {
     let mut fixture = Fixture::with_replica(1);
     fixture.write(vec![WriteOp::View { state: view(1) }]);
-    fixture.database.follow_level();
+    fixture.database.enable_blobs_if_supported();
     fixture
 }
 

@@ -12,7 +12,7 @@ use crate::keys::{self, Family};
 use crate::{AcceptError, Damage, OpenError, StorageError};
 
 #[test]
-fn an_identity_is_made_once_and_kept() {
+fn an_identity_is_created_once_and_persisted() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("deep/er");
     let (database, _, first) = try_open(&path).unwrap();
@@ -30,7 +30,7 @@ fn an_identity_is_made_once_and_kept() {
 }
 
 #[test]
-fn a_cluster_is_accepted_once_for_ever() {
+fn a_cluster_is_accepted_once_and_permanently() {
     let fixture = Fixture::new();
     assert_eq!(fixture.database.accepted_view().unwrap(), None);
     let accepted = fixture.database.accept_cluster(ClusterId(5), &view(5)).unwrap();
@@ -69,7 +69,7 @@ fn two_stores_cannot_share_a_directory() {
 }
 
 #[test]
-fn a_directory_of_something_else_is_refused() {
+fn a_foreign_directory_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("thesis.txt"), "years of work").unwrap();
     let error = try_open(directory.path()).unwrap_err();
@@ -81,7 +81,7 @@ fn a_directory_of_something_else_is_refused() {
 }
 
 #[test]
-fn a_directory_of_a_newer_feature_level_is_refused_by_number() {
+fn a_directory_of_a_newer_feature_level_is_rejected_and_the_error_names_the_level() {
     let fixture = Fixture::new();
     let copy = fixture.crash();
     fs::write(copy.path().join("FORMAT"), "ringkv data directory, format 99\n").unwrap();
@@ -92,7 +92,7 @@ fn a_directory_of_a_newer_feature_level_is_refused_by_number() {
 }
 
 #[test]
-fn a_directory_is_marked_before_it_holds_a_state_that_older_programs_do_not_know() {
+fn a_directory_is_marked_before_it_holds_a_state_that_older_binaries_cannot_read() {
     let mut fixture = Fixture::new();
     let mark = |fixture: &Fixture| fs::read_to_string(fixture.directory.path().join("FORMAT"));
     let at = |level: Level| Arc::new(ClusterState { level, ..(*view(7)).clone() });
@@ -105,7 +105,7 @@ fn a_directory_is_marked_before_it_holds_a_state_that_older_programs_do_not_know
 }
 
 #[test]
-fn a_newer_value_is_refused_by_name() {
+fn a_newer_value_is_rejected_and_the_error_names_the_level() {
     let fixture = Fixture::with_replica(1);
     let mut newer = codec::encode(&replica_record(1));
     newer[0] = 99;
@@ -117,7 +117,7 @@ fn a_newer_value_is_refused_by_name() {
 }
 
 #[test]
-fn a_cluster_of_another_hash_is_refused_by_name() {
+fn a_cluster_with_another_hash_is_rejected_and_the_error_names_both_hashes() {
     const RING: &[u8] = include_bytes!("../../../placement/testdata/hash-version-1.ring");
     // The leading fields of a cluster state: cluster ID, revision and ring.
     let state = codec::encode(&(ClusterId(5), Revision(1), RING.to_vec()));
@@ -135,7 +135,7 @@ fn a_cluster_of_another_hash_is_refused_by_name() {
 }
 
 #[test]
-fn a_marked_directory_without_a_store_or_an_identity_is_refused() {
+fn a_marked_directory_without_a_store_or_an_identity_is_rejected() {
     let fixture = Fixture::new();
     let without_store = fixture.crash();
     fs::remove_dir_all(without_store.path().join("db")).unwrap();
@@ -160,7 +160,7 @@ fn a_marked_directory_without_a_store_or_an_identity_is_refused() {
 }
 
 #[test]
-fn a_start_that_was_cut_short_before_the_mark_may_be_repeated() {
+fn a_first_start_interrupted_before_the_format_file_can_be_retried() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("LOCK"), "").unwrap();
     fs::write(directory.path().join("FORMAT.tmp"), "ringkv da").unwrap();
@@ -168,7 +168,7 @@ fn a_start_that_was_cut_short_before_the_mark_may_be_repeated() {
 }
 
 #[test]
-fn a_store_is_made_anew_only_where_the_first_start_did_not_finish() {
+fn a_store_is_recreated_only_if_the_first_start_did_not_finish() {
     let used = Fixture::new().crash();
     fs::rename(used.path().join("FORMAT"), used.path().join("FORMAT.tmp")).unwrap();
     assert!(matches!(try_open(used.path()), Err(OpenError::Foreign { .. })));

@@ -36,7 +36,7 @@ fn golden_keys() {
 }
 
 #[test]
-fn keys_read_back_and_other_bytes_do_not() {
+fn keys_round_trip_and_other_bytes_do_not_parse() {
     let (partition, generation) = (PartitionId::new(3), Generation(u64::MAX));
     let key = keys::data(partition, generation, b"");
     assert_eq!(keys::parse_data(&key), Some((partition, generation, &b""[..])));
@@ -100,7 +100,7 @@ fn golden_entries() {
 }
 
 #[test]
-fn bytes_that_are_no_entry_are_refused_by_name() {
+fn a_malformed_entry_is_rejected_and_the_error_names_its_key() {
     let group = GroupId::from_raw(1);
     for (bytes, reason) in [
         (&b""[..], "the value is empty"),

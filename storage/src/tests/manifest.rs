@@ -46,7 +46,7 @@ fn has_its_record(directory: &Path) -> bool {
     open(directory).0.get(PARTITION, Generation(1), KEY).unwrap().is_some()
 }
 
-fn is_refused(directory: &Path) -> bool {
+fn is_rejected(directory: &Path) -> bool {
     matches!(try_open(directory), Err(OpenError::Damaged { .. }))
 }
 
@@ -61,7 +61,7 @@ fn a_record_that_a_power_cut_has_torn_is_dropped() {
 }
 
 #[test]
-fn a_manifest_that_has_lost_the_files_of_a_copy_in_use_refuses_to_open() {
+fn a_manifest_that_has_lost_the_files_of_an_active_snapshot_fails_the_open() {
     let (mut fixture, before) = ingested();
     fixture.write(vec![WriteOp::Replica { group: group(), record: replica_record(FRESH.get()) }]);
     let shortened = fs::read(manifest(before.path())).unwrap();
@@ -72,12 +72,12 @@ fn a_manifest_that_has_lost_the_files_of_a_copy_in_use_refuses_to_open() {
     for bytes in [shortened, zeroed, overlong] {
         let copy = fixture.crash();
         fs::write(manifest(copy.path()), bytes).unwrap();
-        assert!(is_refused(copy.path()));
+        assert!(is_rejected(copy.path()));
     }
 }
 
 #[test]
-fn an_ingestion_whose_sync_failed_is_taken_back() {
+fn an_ingestion_whose_sync_failed_is_rolled_back() {
     // The manifest has the record, and RocksDB has deleted the files.
     let (fixture, before) = ingested();
     fs::copy(manifest(fixture.directory.path()), manifest(before.path())).unwrap();
@@ -85,7 +85,7 @@ fn an_ingestion_whose_sync_failed_is_taken_back() {
 }
 
 #[test]
-fn it_is_taken_back_although_rocksdb_opens_without_a_look_at_its_files() {
+fn a_failed_ingestion_is_rolled_back_even_if_rocksdb_does_not_check_its_files() {
     let mut fixture = Fixture::with_replica(1);
     for version in 1..=3 {
         fixture.put(1, KEY, record(version, b"v"));
@@ -101,7 +101,7 @@ fn it_is_taken_back_although_rocksdb_opens_without_a_look_at_its_files() {
 }
 
 #[test]
-fn a_flush_whose_file_is_lost_during_a_copy_is_not_taken_back() {
+fn a_flush_whose_file_is_lost_during_a_transfer_is_not_rolled_back() {
     let mut fixture = Fixture::with_replica(1);
     fixture.put(1, KEY, record(1, b"v"));
     SnapshotInstaller::begin(&fixture.database, build(&fixture).manifest, PARTITION, FRESH)
@@ -113,7 +113,7 @@ fn a_flush_whose_file_is_lost_during_a_copy_is_not_taken_back() {
     let _ = fs::remove_file(copy.path().join("db").join(log.file_name().unwrap()));
     fs::remove_file(&files(copy.path(), "sst")[0]).unwrap();
     let bytes = fs::read(manifest(copy.path())).unwrap();
-    assert!(is_refused(copy.path()));
+    assert!(is_rejected(copy.path()));
     assert_eq!(fs::read(manifest(copy.path())).unwrap(), bytes);
 }
 

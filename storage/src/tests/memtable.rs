@@ -26,25 +26,25 @@ fn keys() -> Vec<Vec<u8>> {
     (0..30).map(|zeros| vec![0; zeros]).chain(long).collect()
 }
 
-fn listed(snapshot: &Snapshot<'_>) -> Rows {
+fn list_all(snapshot: &Snapshot<'_>) -> Rows {
     let rows = snapshot.iterator(IteratorMode::Start).map(Result::unwrap);
     rows.map(|(key, value)| (key.into(), value.into())).collect()
 }
 
-fn got(snapshot: &Snapshot<'_>) -> Rows {
+fn get_all(snapshot: &Snapshot<'_>) -> Rows {
     keys().into_iter().filter_map(|key| snapshot.get(&key).unwrap().map(|it| (key, it))).collect()
 }
 
 fn check(snapshot: &Snapshot<'_>, expected: &Rows) {
-    assert!(got(snapshot) == *expected, "gets differ");
-    assert!(listed(snapshot) == *expected, "the listing differs");
+    assert!(get_all(snapshot) == *expected, "gets differ");
+    assert!(list_all(snapshot) == *expected, "the listing differs");
     let reversed = snapshot.iterator(IteratorMode::End).map(Result::unwrap);
     let reversed = reversed.map(|(key, value)| (key.into_vec(), value.into_vec()));
     assert!(reversed.eq(expected.clone().into_iter().rev()), "the reverse listing differs");
 }
 
 #[test]
-fn an_iterator_can_turn_at_any_entry() {
+fn an_iterator_can_change_direction_at_any_entry() {
     let directory = TempDir::new().unwrap();
     let db = open(&directory, true);
     let keys: Vec<_> = (0..1000_u32).map(u32::to_be_bytes).collect();
@@ -114,7 +114,7 @@ fn readers_see_whole_batches_while_several_threads_overwrite_the_same_keys() {
             keys.iter().for_each(|key| batch.put(key, [writer, round]));
             db.write(batch).unwrap();
             let snapshot = db.snapshot();
-            let rows = got(&snapshot);
+            let rows = get_all(&snapshot);
             let first = &rows[&keys[0]];
             assert!(first[0] != writer || first[1] == round, "an older write came back");
             assert!(rows.len() == keys.len() && rows.values().all(|value| value == first));

@@ -3,7 +3,6 @@
 mod census;
 mod cold;
 mod compaction;
-mod copies;
 mod damage;
 mod garbage;
 mod identity;
@@ -12,6 +11,7 @@ mod manifest;
 mod memtable;
 mod reads;
 mod restart;
+mod resume;
 mod snapshots;
 mod space;
 pub(crate) mod support;

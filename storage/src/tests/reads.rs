@@ -7,9 +7,9 @@ use kvcore::storage::WriteOp;
 use placement::PartitionBits;
 
 use super::support::*;
-use kvcore::message::DiskRoom;
+use kvcore::message::FreeSpace;
 
-use crate::{CacheAnswer, DiskGuard, PageRequest};
+use crate::{CacheLookup, DiskGuard, PageRequest};
 
 #[test]
 fn a_cached_read_never_touches_the_disk() {
@@ -18,16 +18,16 @@ fn a_cached_read_never_touches_the_disk() {
     let cached = |fixture: &Fixture, key: &[u8]| {
         fixture.database.get_cached(PARTITION, Generation(1), key).unwrap()
     };
-    let hit = CacheAnswer::Hit(Some(record(1, b"value")));
+    let hit = CacheLookup::Hit(Some(record(1, b"value")));
     assert_eq!(cached(&fixture, b"k"), hit, "in a memtable");
-    assert_eq!(cached(&fixture, b"absent"), CacheAnswer::Hit(None), "nothing is on disk yet");
+    assert_eq!(cached(&fixture, b"absent"), CacheLookup::Hit(None), "nothing is on disk yet");
     fixture.flush();
     let (fixture, _) = fixture.reopen();
-    assert_eq!(cached(&fixture, b"k"), CacheAnswer::NotInMemory);
+    assert_eq!(cached(&fixture, b"k"), CacheLookup::NotInMemory);
     let get = fixture.database.get(PARTITION, Generation(1), b"k").unwrap();
     assert_eq!(get, Some(record(1, b"value")));
     assert_eq!(cached(&fixture, b"k"), hit, "the blocking read filled the cache");
-    assert_eq!(cached(&fixture, b"absent"), CacheAnswer::Hit(None), "the filter rules it out");
+    assert_eq!(cached(&fixture, b"absent"), CacheLookup::Hit(None), "the filter rules it out");
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn a_read_point_does_not_see_later_writes() {
 }
 
 #[test]
-fn entries_are_fetched_by_bytes_but_at_least_one() {
+fn a_fetch_respects_its_byte_limit_but_returns_at_least_one_entry() {
     let mut fixture = Fixture::with_replica(1);
     fixture.write(vec![append((11..=30).map(|index| entry(index, 1, &[7; 100])).collect())]);
     let fetch = |low, high, bytes_max| {
@@ -144,7 +144,7 @@ fn entries_are_fetched_by_bytes_but_at_least_one() {
 }
 
 #[test]
-fn a_hole_in_the_log_is_an_error() {
+fn a_gap_in_the_log_is_an_error() {
     let mut fixture = Fixture::with_replica(1);
     fixture.write(vec![append(vec![entry(11, 1, b"a"), entry(13, 1, b"b")])]);
     let fetched = fixture.database.fetch_entries(group(), LogIndex(11), LogIndex(14), 1 << 20);
@@ -153,24 +153,24 @@ fn a_hole_in_the_log_is_an_error() {
 }
 
 #[test]
-fn the_disk_guard_refuses_below_its_reserve() {
+fn the_disk_guard_reports_a_full_disk_below_its_reserve() {
     let directory = tempfile::tempdir().unwrap();
-    let roomy = DiskGuard::new(directory.path(), 2);
-    assert_eq!(roomy.check(0).unwrap(), DiskRoom::Enough);
-    assert_eq!(roomy.check(u64::MAX).unwrap(), DiskRoom::Full, "unflushed bytes count as used");
-    let space = roomy.space().unwrap();
+    let spacious = DiskGuard::new(directory.path(), 2);
+    assert_eq!(spacious.check(0).unwrap(), FreeSpace::Enough);
+    assert_eq!(spacious.check(u64::MAX).unwrap(), FreeSpace::Full, "unflushed bytes count as used");
+    let space = spacious.space().unwrap();
     assert!(space.available > 0 && space.available <= space.total);
     let tight = DiskGuard::new(directory.path(), u64::MAX);
-    assert_eq!(tight.room(), DiskRoom::Enough, "not checked yet");
-    assert_eq!(tight.check(0).unwrap(), DiskRoom::Full);
-    assert_eq!(tight.room(), DiskRoom::Full);
+    assert_eq!(tight.free_space(), FreeSpace::Enough, "not checked yet");
+    assert_eq!(tight.check(0).unwrap(), FreeSpace::Full);
+    assert_eq!(tight.free_space(), FreeSpace::Full);
     let missing = DiskGuard::new(&directory.path().join("missing"), 1);
     assert!(missing.check(0).is_err());
 }
 
 #[test]
-fn every_published_property_is_one_of_rocksdb() {
+fn rocksdb_supports_every_published_property() {
     let fixture = Fixture::new();
-    assert_eq!(fixture.database.unanswered_properties(), Vec::<&str>::new());
+    assert_eq!(fixture.database.unsupported_properties(), Vec::<&str>::new());
     fixture.database.publish_stats();
 }

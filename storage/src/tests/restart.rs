@@ -15,7 +15,7 @@ fn drop_entries(from: u64, to: u64) -> WriteOp {
 }
 
 #[test]
-fn a_reopened_store_tells_what_was_written() {
+fn a_reopened_store_returns_what_was_written() {
     let mut fixture = Fixture::with_replica(3);
     let mut progress = progress(11);
     progress.commit = LogIndex(12);
@@ -62,7 +62,7 @@ fn an_overwritten_suffix_of_the_log_is_gone() {
 }
 
 #[test]
-fn a_log_that_does_not_fit_its_replica_is_refused() {
+fn a_log_that_contradicts_its_replica_is_rejected() {
     let mut committed_beyond = progress(10);
     committed_beyond.commit = LogIndex(12);
     let cases: [(&str, Vec<WriteOp>); 4] = [
@@ -92,7 +92,7 @@ fn a_log_that_does_not_fit_its_replica_is_refused() {
 }
 
 #[test]
-fn a_tombstone_takes_record_progress_and_log() {
+fn a_tombstone_deletes_the_record_the_progress_and_the_log() {
     let mut fixture = Fixture::with_replica(1);
     fixture.write(vec![append(vec![entry(11, 1, b"left over")]), put(1, b"k", record(1, b"v"))]);
     fixture.write(vec![WriteOp::Tombstone { group: group(), replica: ReplicaId(1) }]);
@@ -135,7 +135,7 @@ fn data_that_is_not_current_is_swept_at_the_start_and_its_generation_stays_used(
 }
 
 #[test]
-fn sweeping_a_generation_gives_its_space_back() {
+fn sweeping_a_generation_reclaims_its_space() {
     let mut fixture = Fixture::with_replica(1);
     for number in 0..400_u32 {
         let value = varied_bytes(u64::from(number), 40_000);
@@ -153,7 +153,7 @@ fn sweeping_a_generation_gives_its_space_back() {
 }
 
 #[test]
-fn a_sweep_leaves_an_older_read_point_whole() {
+fn a_sweep_leaves_an_older_read_point_intact() {
     let mut fixture = Fixture::with_replica(1);
     for number in 0..100_u32 {
         fixture.put(1, &number.to_be_bytes(), record(1, &varied_bytes(1, 2000)));
@@ -175,7 +175,7 @@ fn a_sweep_leaves_an_older_read_point_whole() {
 }
 
 #[test]
-fn the_cluster_state_and_the_changes_after_it_are_one_after_a_restart() {
+fn a_restart_applies_the_stored_changes_to_the_cluster_state() {
     let mut fixture = Fixture::with_replica(1);
     let mut state = view(5);
     fixture.write(vec![WriteOp::Cluster { state: Arc::clone(&state) }]);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::partition::Digest;
-use kvcore::partition::system::{Due, Ending};
+use kvcore::partition::system::{Expiration, ExpiryTarget};
 use kvcore::snapshot::SnapshotManifest;
 use kvcore::storage::WriteOp;
 use kvcore::{Generation, GroupId, SnapshotId};
@@ -128,21 +128,21 @@ fn only_idle_snapshots_are_dropped_once_they_pin_too_much() {
 }
 
 /// Creates a source that also has system rows: 100 entries in the expiry index.
-fn source_with_endings(records: u32) -> Fixture {
+fn source_with_expiring_rows(records: u32) -> Fixture {
     let mut source = source(records);
     let system = Generation(1).system().get();
     for number in 0..100_u64 {
-        let what = Ending::Record(Bytes::copy_from_slice(&varied_bytes(number, 200)));
-        let row = Due { at_ms: 1000 + number, what }.row();
+        let target = ExpiryTarget::Record(Bytes::copy_from_slice(&varied_bytes(number, 200)));
+        let row = Expiration { at_ms: 1000 + number, target }.row();
         source.put(system, &row, Bytes::new());
     }
     source
 }
 
 #[test]
-fn rows_that_no_client_sees_travel_with_a_copy_and_go_with_its_generation() {
+fn system_rows_are_transferred_with_a_snapshot_and_swept_with_its_generation() {
     for (records, is_streamed) in [(0, true), (50, true), (0, false), (50, false)] {
-        let source = source_with_endings(records);
+        let source = source_with_expiring_rows(records);
         let built = if is_streamed { build(&source) } else { measure(&source) };
         let target = small();
         let chunks = built.chunks();
@@ -153,7 +153,8 @@ fn rows_that_no_client_sees_travel_with_a_copy_and_go_with_its_generation() {
         begin(&target, &built.manifest).finish().unwrap();
         assert_eq!(digest(&target.database, FRESH), digest(&source.database, Generation(1)));
 
-        let expired = |through, most| target.database.expired(PARTITION, FRESH, (0, through), most);
+        let expired =
+            |through, rows_max| target.database.expired(PARTITION, FRESH, (0, through), rows_max);
         let (due, next_ms) = expired(1009, 100).unwrap();
         assert_eq!((due.len(), next_ms), (10, 1010));
         assert_eq!(expired(1009, 4).unwrap().0, due[..4]);
@@ -167,15 +168,15 @@ fn rows_that_no_client_sees_travel_with_a_copy_and_go_with_its_generation() {
 }
 
 #[test]
-fn a_digest_tells_of_rows_that_no_client_sees() {
-    let mut source = source_with_endings(5);
+fn a_digest_covers_system_rows() {
+    let mut source = source_with_expiring_rows(5);
     let before = digest(&source.database, Generation(1));
     source.put(Generation(1).system().get(), b"\x02more", Bytes::new());
     assert_ne!(digest(&source.database, Generation(1)), before);
 }
 
 #[test]
-fn a_copy_has_the_digest_of_its_source_although_writes_went_on() {
+fn an_installed_snapshot_has_its_sources_digest_despite_concurrent_writes() {
     for offer in [build, measure] {
         let mut source = source(500);
         let before = digest(&source.database, Generation(1));
@@ -203,8 +204,8 @@ fn a_copy_has_the_digest_of_its_source_although_writes_went_on() {
 }
 
 #[test]
-fn a_measured_snapshot_names_the_size_and_checksum_of_its_chunks() {
-    let source = source_with_endings(100);
+fn a_measured_snapshot_has_the_size_and_checksum_of_its_chunks() {
+    let source = source_with_expiring_rows(100);
     let built = measure(&source);
     let (chunks, manifest) = (built.chunks(), &built.manifest);
     assert!(manifest.system_chunks > 1 && !manifest.is_streamed);
@@ -237,7 +238,7 @@ fn chunks_are_the_same_in_any_order_of_requests() {
 
 #[test]
 fn a_fast_transfer_writes_each_byte_once_and_resumes_after_its_last_file() {
-    let source = source_with_endings(400);
+    let source = source_with_expiring_rows(400);
     let built = build(&source);
     let all = built.chunks();
     for taken in (12..all.len()).step_by(3) {
@@ -310,7 +311,7 @@ fn an_installed_generation_is_durable_and_becomes_current_by_one_batch() {
 }
 
 #[test]
-fn a_partition_without_records_can_be_copied() {
+fn an_empty_partition_can_be_transferred() {
     let source = source(0);
     for (built, chunks) in [(build(&source), 2), (measure(&source), 0)] {
         assert_eq!((built.chunks().len(), built.manifest.bytes), (chunks, 0));
@@ -321,7 +322,7 @@ fn a_partition_without_records_can_be_copied() {
 }
 
 #[test]
-fn values_of_a_mebibyte_are_copied() {
+fn values_of_a_mebibyte_are_transferred() {
     let mut source = Fixture::with_replica(1);
     for number in 0..24_u32 {
         let value = varied_bytes(u64::from(number), 1 << 20);
@@ -335,7 +336,7 @@ fn values_of_a_mebibyte_are_copied() {
 }
 
 #[test]
-fn a_bad_chunk_is_refused_and_the_copy_goes_on_after_it() {
+fn a_bad_chunk_is_rejected_and_the_transfer_continues() {
     let source = source(200);
     let built = build(&source);
     let other = build(&source);
@@ -383,7 +384,7 @@ fn a_bad_chunk_is_refused_and_the_copy_goes_on_after_it() {
 }
 
 #[test]
-fn an_incomplete_or_mismatching_copy_installs_nothing() {
+fn an_incomplete_or_mismatching_snapshot_installs_nothing() {
     let source = source(200);
     let built = measure(&source);
     let chunks = built.chunks();
@@ -424,29 +425,29 @@ fn a_generation_in_use_is_not_installed_into() {
     let mut target = Fixture::with_replica(1);
     target.put(3, b"k", record(1, b"v"));
     for generation in [1, 3] {
-        let begun = SnapshotInstaller::begin(
+        let result = SnapshotInstaller::begin(
             &target.database,
             built.manifest.clone(),
             PARTITION,
             Generation(generation),
         );
-        assert!(matches!(begun, Err(InstallError::GenerationInUse { .. })));
+        assert!(matches!(result, Err(InstallError::GenerationInUse { .. })));
     }
     let installers = [begin(&target, &built.manifest), begin(&target, &built.manifest)];
     drop(installers);
 }
 
 #[test]
-fn a_snapshot_ends_with_its_process_and_ids_never_come_again() {
+fn a_snapshot_ends_with_its_process_and_ids_are_never_reused() {
     let source = source(100);
     let Built { manifest: first, snapshots } = build(&source);
     let second = snapshots.open(group(), node_id(1)).unwrap().manifest;
-    assert!(second.id > first.id && source.database.is_read());
+    assert!(second.id > first.id && source.database.has_readers());
     for id in [first.id, second.id, second.id] {
         snapshots.discard(id);
         assert!(matches!(snapshots.chunk(id, 0), Err(ChunkError::NoSnapshot(it)) if it == id));
     }
-    assert!(!source.database.is_read());
+    assert!(!source.database.has_readers());
     drop(snapshots);
 
     let files_of_an_earlier_release = source.directory.path().join("snapshots");
@@ -468,11 +469,11 @@ fn a_build_can_be_stopped_and_leaves_nothing() {
     let snapshots = Snapshots::new(source.database.clone());
     let stopped = snapshots.measure(group(), node_id(1), &mut pace);
     assert!(matches!(stopped, Err(BuildError::Stopped)));
-    assert!(!source.database.is_read());
+    assert!(!source.database.has_readers());
     let cluster = snapshots.measure(GroupId::CLUSTER, node_id(1), &mut pace);
     assert!(matches!(cluster, Err(BuildError::NotAPartition)));
-    let nobody = snapshots.measure(GroupId::from_raw(500), node_id(1), &mut pace);
-    assert!(matches!(nobody, Err(BuildError::NoReplica(group)) if group.get() == 500));
+    let no_replica = snapshots.measure(GroupId::from_raw(500), node_id(1), &mut pace);
+    assert!(matches!(no_replica, Err(BuildError::NoReplica(group)) if group.get() == 500));
 }
 
 #[test]

@@ -10,25 +10,25 @@ use super::support::*;
 use crate::Database;
 use crate::keys::Family;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const MEBIBYTE: u64 = 1 << 20;
 /// The maximum size of an empty store: the WAL and RocksDB's own files.
 const EMPTY_MAX: u64 = 4 * MEBIBYTE;
 
 pub fn wait_until_small(directory: &Path, bytes_max: u64) {
-    let give_up = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let bytes = disk_bytes(directory);
         if bytes <= bytes_max {
             return;
         }
-        assert!(Instant::now() < give_up, "{} MiB are left", bytes / MEBIBYTE);
+        assert!(Instant::now() < deadline, "{} MiB are left", bytes / MEBIBYTE);
         std::thread::yield_now();
     }
 }
 
 /// Writes 24 MiB of incompressible data to a generation.
-fn filled(fixture: &mut Fixture, generation: u64) {
+fn fill(fixture: &mut Fixture, generation: u64) {
     for number in 0..384_u32 {
         let seed = u64::from(number) + (generation << 32);
         let value = varied_bytes(seed, 64 << 10);
@@ -39,13 +39,13 @@ fn filled(fixture: &mut Fixture, generation: u64) {
 #[test]
 fn obsolete_files_are_renamed_and_then_deleted_and_rocksdb_forgets_them() {
     let mut fixture = Fixture::with_replica(1);
-    let give_up = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut was_renamed = false;
     while !was_renamed {
-        filled(&mut fixture, 1);
+        fill(&mut fixture, 1);
         fixture.flush();
         loop {
-            assert!(Instant::now() < give_up, "nothing waited to be deleted");
+            assert!(Instant::now() < deadline, "nothing waited to be deleted");
             let is_obsolete_log_gone = files(fixture.directory.path(), "log").len() == 1;
             was_renamed = !files(fixture.directory.path(), "trash").is_empty();
             if was_renamed || is_obsolete_log_gone {
@@ -56,7 +56,7 @@ fn obsolete_files_are_renamed_and_then_deleted_and_rocksdb_forgets_them() {
     }
     let trash = &fixture.database.inner.trash;
     while trash.backlog() > 0 || !files(fixture.directory.path(), "trash").is_empty() {
-        assert!(Instant::now() < give_up, "{} bytes are left", trash.backlog());
+        assert!(Instant::now() < deadline, "{} bytes are left", trash.backlog());
         std::thread::sleep(Duration::from_millis(20));
     }
     let key = bytes::Bytes::copy_from_slice(&7_u32.to_be_bytes());
@@ -64,9 +64,9 @@ fn obsolete_files_are_renamed_and_then_deleted_and_rocksdb_forgets_them() {
 }
 
 #[test]
-fn a_swept_generation_gives_its_space_back_and_leaves_its_neighbours() {
+fn a_swept_generation_is_reclaimed_and_its_neighbors_are_kept() {
     let mut fixture = Fixture::with_replica(2);
-    filled(&mut fixture, 1);
+    fill(&mut fixture, 1);
     fixture.put(2, b"stays", record(1, b"v"));
     fixture.flush();
     assert!(disk_bytes(fixture.directory.path()) > 20 * MEBIBYTE);
@@ -76,9 +76,9 @@ fn a_swept_generation_gives_its_space_back_and_leaves_its_neighbours() {
 }
 
 #[test]
-fn data_that_is_still_in_memory_or_under_a_read_point_is_given_back_too() {
+fn data_that_is_still_in_memory_or_under_a_read_point_is_reclaimed_too() {
     let mut fixture = Fixture::with_replica(2);
-    filled(&mut fixture, 1);
+    fill(&mut fixture, 1);
     let point = fixture.database.read_point();
     fixture.flush();
     sweep(&fixture.database, PARTITION, Generation(1)).unwrap();
@@ -95,7 +95,7 @@ fn data_that_is_still_in_memory_or_under_a_read_point_is_given_back_too() {
 #[test]
 fn a_read_point_does_not_keep_what_was_deleted_before_it() {
     let mut fixture = Fixture::with_replica(2);
-    filled(&mut fixture, 1);
+    fill(&mut fixture, 1);
     fixture.flush();
     let earlier = fixture.database.read_point();
     sweep(&fixture.database, PARTITION, Generation(1)).unwrap();
@@ -109,8 +109,8 @@ fn a_read_point_does_not_keep_what_was_deleted_before_it() {
 #[test]
 fn a_sweep_that_a_crash_prevented_happens_at_the_next_start() {
     let mut fixture = Fixture::with_replica(2);
-    filled(&mut fixture, 1);
-    filled(&mut fixture, 3);
+    fill(&mut fixture, 1);
+    fill(&mut fixture, 3);
     fixture.flush();
     let directory = fixture.crash();
     let (database, boot): (Database, _) = open(directory.path());
@@ -120,11 +120,11 @@ fn a_sweep_that_a_crash_prevented_happens_at_the_next_start() {
 }
 
 #[test]
-fn what_lies_between_swept_generations_stays_also_when_space_is_given_back_later() {
+fn data_between_swept_generations_survives_a_postponed_reclaim() {
     let mut fixture = Fixture::with_replica(2);
-    filled(&mut fixture, 1);
+    fill(&mut fixture, 1);
     fixture.put(2, b"stays", record(1, b"v"));
-    filled(&mut fixture, 3);
+    fill(&mut fixture, 3);
     fixture.flush();
     let point = fixture.database.read_point();
     for generation in [1, 3] {
@@ -140,7 +140,7 @@ fn what_lies_between_swept_generations_stays_also_when_space_is_given_back_later
 }
 
 #[test]
-fn a_flush_ends_that_is_requested_while_another_is_starting() {
+fn a_flush_requested_while_another_is_starting_completes() {
     let (done, ended) = std::sync::mpsc::channel();
     // Not joined, since it may hang.
     std::thread::spawn(move || {
@@ -158,11 +158,11 @@ fn a_flush_ends_that_is_requested_while_another_is_starting() {
         drop(fixture);
         done.send(()).unwrap();
     });
-    assert_eq!(ended.recv_timeout(PATIENCE), Ok(()));
+    assert_eq!(ended.recv_timeout(TIMEOUT), Ok(()));
 }
 
 #[test]
-fn an_ended_replicas_log_gives_its_space_back() {
+fn the_log_of_a_destroyed_replica_is_reclaimed() {
     let mut fixture = Fixture::with_replica(1);
     for number in 11..400_u64 {
         fixture.write(vec![append(vec![entry(number, 1, &varied_bytes(number, 64 << 10))])]);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvcore::cluster::{ClusterState, Founding, Registration, found};
+use kvcore::cluster::{BootstrapSpec, ClusterState, Registration, bootstrap_state};
 use kvcore::configuration::{Configuration, Member};
 use kvcore::partition::{Digest, PartitionDigest, PartitionState, Record};
 use kvcore::storage::{Boot, Comparison, Progress, ReplicaRecord, Store, WriteBatch, WriteOp};
@@ -162,7 +162,7 @@ pub fn replica_record(generation: u64) -> ReplicaRecord {
         terms: Vec::new(),
         configuration: Configuration::of_voters(&[member(1, 1), member(2, 2), member(3, 3)]),
         compared: Comparison::default(),
-        tenures: Vec::new(),
+        term_ranges: Vec::new(),
         is_set_aside: false,
     }
 }
@@ -200,7 +200,7 @@ pub fn append(entries: Vec<Entry>) -> WriteOp {
 
 /// The bootstrap view of a one-node cluster.
 pub fn view(cluster: u128) -> Arc<ClusterState> {
-    let founder = Registration {
+    let initial_node = Registration {
         id: node_id(1),
         name: NodeName::parse("n1").unwrap(),
         zone: Zone::parse("a").unwrap(),
@@ -208,9 +208,9 @@ pub fn view(cluster: u128) -> Arc<ClusterState> {
         client_address: "127.0.0.1:7400".to_owned(),
         peer_address: "127.0.0.1:7401".to_owned(),
     };
-    let founding = Founding {
+    let bootstrap = BootstrapSpec {
         cluster: ClusterId(cluster),
-        founders: vec![founder],
+        initial_nodes: vec![initial_node],
         partition_bits: PartitionBits::new(2).unwrap(),
         replication_factor: ReplicationFactor::new(3).unwrap(),
         vnodes_per_node: 4,
@@ -218,7 +218,7 @@ pub fn view(cluster: u128) -> Arc<ClusterState> {
         now_ms: 1,
         level: Level::NEWEST,
     };
-    Arc::new(found(&founding).unwrap())
+    Arc::new(bootstrap_state(&bootstrap).unwrap())
 }
 
 /// Lists a store's files with this extension, sorted by name.

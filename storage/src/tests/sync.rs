@@ -41,13 +41,13 @@ fn what_was_written_before_a_reported_sync_survives_a_crash() {
 #[test]
 fn waiting_requests_share_one_sync_and_writes_do_not_wait_for_it() {
     let mut fixture = Fixture::with_replica(1);
-    let (begun, begins) = mpsc::channel();
+    let (started_tx, started_rx) = mpsc::channel();
     let (release, released) = mpsc::channel::<()>();
     let (report, reported) = mpsc::channel();
     let thread = SyncThread::spawn_with(
         Shards::ONE,
         move || {
-            begun.send(()).unwrap();
+            started_tx.send(()).unwrap();
             // The timeout keeps a failing test from waiting for this thread forever.
             released.recv_timeout(DEADLINE).unwrap();
             Ok(())
@@ -56,50 +56,50 @@ fn waiting_requests_share_one_sync_and_writes_do_not_wait_for_it() {
     )
     .unwrap();
     thread.request(SyncId(1));
-    begins.recv_timeout(DEADLINE).unwrap();
+    started_rx.recv_timeout(DEADLINE).unwrap();
     for number in 2..=9 {
         fixture.put(1, b"k", record(number, b"v"));
         thread.request(SyncId(number));
     }
-    let asked = Instant::now();
+    let requested_at = Instant::now();
     release.send(()).unwrap();
     assert_eq!(reported.recv_timeout(DEADLINE).unwrap(), SyncId(1));
-    begins.recv_timeout(DEADLINE).unwrap();
+    started_rx.recv_timeout(DEADLINE).unwrap();
     // Discards the duration of the first sync.
     let _first = thread.watch().take_longest();
-    let waited = asked.elapsed();
+    let waited = requested_at.elapsed();
     assert!(thread.watch().take_longest() >= waited, "a sync is timed from its request");
     release.send(()).unwrap();
     assert_eq!(reported.recv_timeout(DEADLINE).unwrap(), SyncId(9));
-    assert!(begins.try_recv().is_err(), "eight requests made one sync");
+    assert!(started_rx.try_recv().is_err(), "eight requests made one sync");
 }
 
 #[test]
-fn shards_share_a_sync_and_each_hears_of_its_own_requests() {
-    let (begun, begins) = mpsc::channel();
+fn shards_share_a_sync_and_each_is_notified_of_its_own_requests() {
+    let (started_tx, started_rx) = mpsc::channel();
     let (release, released) = mpsc::channel::<()>();
     let (report, reported) = mpsc::channel();
     let sync = move || {
-        begun.send(()).unwrap();
+        started_tx.send(()).unwrap();
         released.recv_timeout(DEADLINE).unwrap();
         Ok(())
     };
     let report = move |sync: SyncId| report.send(sync.get()).unwrap();
     let thread = SyncThread::spawn_with(Shards::try_from(3).unwrap(), sync, report).unwrap();
     thread.request(SyncId(300));
-    begins.recv_timeout(DEADLINE).unwrap();
+    started_rx.recv_timeout(DEADLINE).unwrap();
     // Two requests from the second shard and one from the third, after the sync has started.
     [4, 5, 7].into_iter().for_each(|sync| thread.request(SyncId(sync)));
     release.send(()).unwrap();
-    begins.recv_timeout(DEADLINE).unwrap();
+    started_rx.recv_timeout(DEADLINE).unwrap();
     assert_eq!(reported.try_iter().collect::<Vec<_>>(), [300]);
     release.send(()).unwrap();
     drop(thread);
-    assert_eq!((reported.iter().collect::<Vec<_>>(), begins.iter().count()), (vec![7, 5], 0));
+    assert_eq!((reported.iter().collect::<Vec<_>>(), started_rx.iter().count()), (vec![7, 5], 0));
 }
 
 #[test]
-fn dropping_the_thread_finishes_what_was_asked_for() {
+fn dropping_the_thread_completes_pending_requests() {
     let fixture = Fixture::new();
     let (report, reported) = mpsc::channel();
     let thread = SyncThread::spawn(fixture.database.clone(), Shards::ONE, move |sync| {
@@ -139,9 +139,9 @@ fn a_failed_sync_ends_the_process_with_a_reason() {
         .env(CHILD, "1")
         .output()
         .unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    let said = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(crate::EXIT_STORE_FAILED));
-    assert!(errors.contains("syncing the write-ahead log"), "{errors}");
-    assert!(!said.contains("reported") && !said.contains("went on"), "{said}");
+    assert!(stderr.contains("syncing the write-ahead log"), "{stderr}");
+    assert!(!stdout.contains("reported") && !stdout.contains("went on"), "{stdout}");
 }

@@ -14,7 +14,7 @@ fn a_log_that_is_truncated_under_an_open_store_loses_nothing_and_its_mark_stays(
         fixture.put(1, &[number], record(1, &[number; 100]));
     }
     fixture.database.sync_and_mark();
-    let mark = || synced::mark(fixture.directory.path(), synced::WAL).unwrap();
+    let mark = || synced::read_mark(fixture.directory.path(), synced::WAL).unwrap();
     let (before, log) = (mark(), files(fixture.directory.path(), "log").pop().unwrap());
     File::options().write(true).open(log).unwrap().set_len(before.offset / 2).unwrap();
     fixture.database.sync_and_mark();

@@ -7,19 +7,19 @@ use proptest::prelude::*;
 use super::*;
 
 fn put(version: u64, invoked: u64, returned: u64) -> Operation {
-    Operation { invoked, returned, did: Did::Put(Version(version), Expected::Anything) }
+    Operation { invoked, returned, action: Action::Put(Version(version), Expected::Anything) }
 }
 
 fn delete(version: u64, invoked: u64, returned: u64) -> Operation {
-    Operation { invoked, returned, did: Did::Delete(Version(version), Expected::Anything) }
+    Operation { invoked, returned, action: Action::Delete(Version(version), Expected::Anything) }
 }
 
 fn read(version: Option<u64>, invoked: u64, returned: u64) -> Operation {
-    Operation { invoked, returned, did: Did::Read(version.map(Version)) }
+    Operation { invoked, returned, action: Action::Read(version.map(Version)) }
 }
 
 #[test]
-fn a_read_that_goes_back_in_time_is_found() {
+fn a_stale_read_is_detected() {
     let history = [put(1, 0, 10), put(2, 20, 30), read(Some(2), 40, 50), read(Some(1), 60, 70)];
     assert!(check(&history).is_err());
     assert!(check(&history[..3]).is_ok());
@@ -34,7 +34,7 @@ fn a_read_during_a_write_may_see_it_or_not() {
 }
 
 #[test]
-fn a_lost_write_is_found() {
+fn a_lost_write_is_detected() {
     assert!(check(&[put(1, 0, 10), read(None, 20, 30)]).is_err());
 }
 
@@ -67,9 +67,12 @@ fn absent_reads_keep_their_own_order() {
 }
 
 #[test]
-fn a_condition_that_held_shows_its_predecessor() {
-    let conditional =
-        |expected| Operation { invoked: 20, returned: 30, did: Did::Put(Version(3), expected) };
+fn a_conditional_write_must_match_its_predecessor() {
+    let conditional = |expected| Operation {
+        invoked: 20,
+        returned: 30,
+        action: Action::Put(Version(3), expected),
+    };
     let after = |expected| check(&[put(1, 0, 10), conditional(expected)]);
     assert!(after(Expected::Version(Version(1))).is_ok());
     assert!(after(Expected::Present).is_ok());
@@ -84,14 +87,14 @@ struct Register;
 
 impl Model for Register {
     type State = (u64, bool);
-    type Op = Did;
+    type Op = Action;
     type Metadata = ();
 
     fn init() -> Self::State {
         (0, true)
     }
 
-    fn step(state: &Self::State, op: &Did) -> (bool, Self::State) {
+    fn step(state: &Self::State, op: &Action) -> (bool, Self::State) {
         let (at, absent) = *state;
         let holds = |expected: Expected| match expected {
             Expected::Anything => true,
@@ -100,14 +103,14 @@ impl Model for Register {
             Expected::Version(version) => !absent && version.get() == at,
         };
         match *op {
-            Did::Put(version, expected) => {
+            Action::Put(version, expected) => {
                 (version.get() > at && holds(expected), (version.get(), false))
             }
-            Did::Delete(version, expected) => {
+            Action::Delete(version, expected) => {
                 (version.get() > at && holds(expected), (version.get(), true))
             }
-            Did::Read(Some(version)) => (!absent && version.get() == at, *state),
-            Did::Read(None) => (absent, *state),
+            Action::Read(Some(version)) => (!absent && version.get() == at, *state),
+            Action::Read(None) => (absent, *state),
         }
     }
 }
@@ -121,7 +124,7 @@ fn search(history: &[Operation]) -> bool {
             client_id: None,
             call_time: time(operation.invoked),
             return_time: time(operation.returned),
-            op: operation.did,
+            op: operation.action,
             metadata: None,
         })
         .collect();
@@ -134,23 +137,23 @@ fn histories() -> impl Strategy<Value = Vec<Operation>> {
     proptest::collection::vec(operation, 1..9).prop_map(|drawn| {
         let mut next_version = 1;
         let mut history = Vec::new();
-        for (place, (kind, start, length, seen, condition)) in drawn.into_iter().enumerate() {
+        for (index, (kind, start, length, seen, condition)) in drawn.into_iter().enumerate() {
             // Distinct times, so that both checkers agree on what "before" means.
-            let invoked = start * 100 + place as u64;
-            let returned = (start + length) * 100 + 50 + place as u64;
+            let invoked = start * 100 + index as u64;
+            let returned = (start + length) * 100 + 50 + index as u64;
             let expected = match condition {
                 0 => Expected::Absent,
                 1 => Expected::Present,
                 2 => Expected::Version(Version(seen)),
                 _ => Expected::Anything,
             };
-            let did = match kind {
-                0 | 1 => Did::Put(Version(next_version), expected),
-                2 => Did::Delete(Version(next_version), expected),
-                _ => Did::Read((seen > 0).then_some(Version(seen))),
+            let action = match kind {
+                0 | 1 => Action::Put(Version(next_version), expected),
+                2 => Action::Delete(Version(next_version), expected),
+                _ => Action::Read((seen > 0).then_some(Version(seen))),
             };
             next_version += u64::from(kind < 3);
-            history.push(Operation { invoked, returned, did });
+            history.push(Operation { invoked, returned, action });
         }
         history
     })
@@ -160,7 +163,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4000))]
 
     #[test]
-    fn it_agrees_with_a_checker_that_searches(history in histories()) {
+    fn the_result_matches_a_search_based_checker(history in histories()) {
         prop_assert_eq!(check(&history).is_ok(), search(&history), "{:?}", history);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvcore::cluster::Parting;
+use kvcore::cluster::Divergence;
 use kvcore::group::Role;
 use kvcore::{Generation, GroupId, LogPosition, ReplicaId};
 use placement::PartitionId;
@@ -15,7 +15,7 @@ type Keys = BTreeSet<Bytes>;
 
 /// The last observed contents of a replica.
 #[derive(Debug)]
-struct Holding {
+struct ReplicaContents {
     replica: ReplicaId,
     generation: Generation,
     applied: LogPosition,
@@ -25,39 +25,44 @@ struct Holding {
 /// The observed contents of the replicas in all histories.
 #[derive(Debug, Default)]
 pub struct Histories {
-    held: BTreeMap<(usize, PartitionId), Holding>,
+    held: BTreeMap<(usize, PartitionId), ReplicaContents>,
     /// All keys that a replica has ever held, per machine.
-    ever: BTreeMap<(PartitionId, ReplicaId, usize), Keys>,
+    ever_held: BTreeMap<(PartitionId, ReplicaId, usize), Keys>,
     /// The keys at each log position, per mark of the leader that wrote the entry.
     states: BTreeMap<(PartitionId, LogPosition, u64), Keys>,
     /// The replicas whose data an operator's command has allowed to be discarded.
-    pub given_up: BTreeSet<(usize, ReplicaId, Generation)>,
+    pub discarded: BTreeSet<(usize, ReplicaId, Generation)>,
 }
 
 impl World {
     /// Records the contents of a starting node without checking them, because its disk may have been restored.
-    pub fn note_holdings(&mut self, number: usize) {
-        let partitions: Vec<_> = self.founding.ring.partition_bits().partitions().collect();
+    pub fn record_contents(&mut self, number: usize) {
+        let partitions: Vec<_> = self.initial_state.ring.partition_bits().partitions().collect();
         for partition in partitions {
-            let holding = self.holding(number, partition);
+            let contents = self.contents(number, partition);
             let Some(histories) = &mut self.histories else { return };
             histories.held.remove(&(number, partition));
-            histories.held.extend(holding.map(|it| ((number, partition), it)));
+            histories.held.extend(contents.map(|it| ((number, partition), it)));
         }
     }
 
-    fn holding(&self, number: usize, partition: PartitionId) -> Option<Holding> {
+    fn contents(&self, number: usize, partition: PartitionId) -> Option<ReplicaContents> {
         let tables = self.nodes[number].disk.visible();
         let table = tables.replicas.get(&GroupId::of_partition(partition))?;
         let (generation, rows) = tables.current(partition)?;
         let (replica, applied) = (table.record.replica, table.progress.applied);
-        Some(Holding { replica, generation, applied, keys: rows.records.into_keys().collect() })
+        Some(ReplicaContents {
+            replica,
+            generation,
+            applied,
+            keys: rows.records.into_keys().collect(),
+        })
     }
 
     /// Checks the changes that a turn made to a node's replicas.
     pub fn audit_histories(&mut self, number: usize) -> Result<(), Violation> {
         let Some(mut histories) = self.histories.take() else { return Ok(()) };
-        let mut partitions = self.founding.ring.partition_bits().partitions();
+        let mut partitions = self.initial_state.ring.partition_bits().partitions();
         let audited = partitions
             .try_for_each(|partition| self.audit_replica(&mut histories, number, partition));
         let audited =
@@ -72,23 +77,27 @@ impl World {
         histories: &Histories,
         number: usize,
     ) -> Result<(), Violation> {
-        for ours in self.nodes[number].process.iter().flat_map(|process| process.core.summaries()) {
-            let leader = ours.leader.and_then(|leader| self.address_of(number, leader));
-            let Some((partition, leader)) = ours.group.partition().zip(leader) else { continue };
+        for summary in
+            self.nodes[number].process.iter().flat_map(|process| process.core.summaries())
+        {
+            let leader = summary.leader.and_then(|leader| self.address_of(number, leader));
+            let Some((partition, leader)) = summary.group.partition().zip(leader) else { continue };
             let held = |number| histories.held.get(&(number, partition));
-            let Some((here, there)) = held(number).zip(held(leader)) else { continue };
+            let Some((on_follower, on_leader)) = held(number).zip(held(leader)) else { continue };
             let leads = || {
-                self.summary(leader, ours.group)
-                    .is_some_and(|it| it.role == Role::Leader && it.term == ours.term)
+                self.summary(leader, summary.group)
+                    .is_some_and(|it| it.role == Role::Leader && it.term == summary.term)
             };
-            if there.applied.index >= here.applied.index
-                && !there.keys.is_superset(&here.keys)
-                && self.have_met(number, leader)
+            if on_leader.applied.index >= on_follower.applied.index
+                && !on_leader.keys.is_superset(&on_follower.keys)
+                && self.are_mutually_admitted(number, leader)
                 && leads()
             {
                 return Err(Violation::new(
                     "I2",
-                    format!("n{number} has {here:?} and follows n{leader} with {there:?}"),
+                    format!(
+                        "n{number} has {on_follower:?} and follows n{leader} with {on_leader:?}"
+                    ),
                 ));
             }
         }
@@ -110,35 +119,37 @@ impl World {
         if seen == table.map(|it| (it.record.replica, it.record.generation, it.progress.applied)) {
             return Ok(());
         }
-        let now = self.holding(number, partition);
+        let after = self.contents(number, partition);
         if let Some(before) = histories.held.remove(&(number, partition)) {
             self.i14_only_what_survives_elsewhere_is_destroyed(
                 histories,
                 (number, partition),
                 &before,
-                now.as_ref(),
+                after.as_ref(),
             )?;
         }
-        let Some((table, now)) = table.zip(now) else { return Ok(()) };
+        let Some((table, after)) = table.zip(after) else { return Ok(()) };
         // I5: a position in one leader's log determines the state.
-        if let Some(tenure) = table.record.tenures.last().filter(|it| it.term == now.applied.term) {
+        if let Some(term_range) =
+            table.record.term_ranges.last().filter(|it| it.term == after.applied.term)
+        {
             let known = histories
                 .states
-                .entry((partition, now.applied, tenure.mark))
-                .or_insert_with(|| now.keys.clone());
-            if *known != now.keys {
+                .entry((partition, after.applied, term_range.mark))
+                .or_insert_with(|| after.keys.clone());
+            if *known != after.keys {
                 let seen = format!(
-                    "n{number} mixes histories of {partition:?}: {now:?}, others had {known:?}"
+                    "n{number} mixes histories of {partition:?}: {after:?}, others had {known:?}"
                 );
                 return Err(Violation::new("I5", seen));
             }
         }
         histories
-            .ever
-            .entry((partition, now.replica, number))
+            .ever_held
+            .entry((partition, after.replica, number))
             .or_default()
-            .extend(now.keys.iter().cloned());
-        histories.held.insert((number, partition), now);
+            .extend(after.keys.iter().cloned());
+        histories.held.insert((number, partition), after);
         Ok(())
     }
 
@@ -147,26 +158,28 @@ impl World {
         &self,
         histories: &Histories,
         (number, partition): (usize, PartitionId),
-        before: &Holding,
-        now: Option<&Holding>,
+        before: &ReplicaContents,
+        after: Option<&ReplicaContents>,
     ) -> Result<(), Violation> {
-        let is_replaced = now.is_some_and(|now| now.replica == before.replica);
-        let copies = self.view_of(number).map(|view| view.copies(partition)).unwrap_or_default();
+        let is_replaced = after.is_some_and(|after| after.replica == before.replica);
+        let members =
+            self.view_of(number).map(|view| view.known_replicas(partition)).unwrap_or_default();
         let survives =
             |((of, replica, machine), keys): (&(PartitionId, ReplicaId, usize), &Keys)| {
                 (*of, *machine != number) == (partition, true)
-                    && copies.iter().any(|member| member.replica == *replica)
+                    && members.iter().any(|member| member.replica == *replica)
                     && keys.is_superset(&before.keys)
             };
-        let is_safe = now.map_or(before.keys.is_empty(), |now| now.keys.is_superset(&before.keys))
-            || histories.given_up.contains(&(number, before.replica, before.generation))
-            || (!is_replaced && histories.ever.iter().any(survives));
+        let is_safe = after
+            .map_or(before.keys.is_empty(), |after| after.keys.is_superset(&before.keys))
+            || histories.discarded.contains(&(number, before.replica, before.generation))
+            || (!is_replaced && histories.ever_held.iter().any(survives));
         if is_safe {
             return Ok(());
         }
         let seen = format!(
-            "n{number} lost keys of {partition:?}: {before:?} became {now:?}; {}",
-            self.picture()
+            "n{number} lost keys of {partition:?}: {before:?} became {after:?}; {}",
+            self.dump_state()
         );
         Err(Violation::new("I14", seen))
     }
@@ -176,10 +189,10 @@ impl World {
         let running: Vec<usize> =
             (0..self.nodes.len()).filter(|it| self.nodes[*it].is_running()).collect();
         let recoveries =
-            |number| self.view_of(number).map(|view| view.refoundings()).unwrap_or_default();
-        for (place, &one) in running.iter().enumerate() {
-            for &other in &running[..place] {
-                let are_rivals = Parting::of(&recoveries(one), &recoveries(other))
+            |number| self.view_of(number).map(|view| view.group0_recoveries()).unwrap_or_default();
+        for (index, &one) in running.iter().enumerate() {
+            for &other in &running[..index] {
+                let are_rivals = Divergence::of(&recoveries(one), &recoveries(other))
                     .is_some_and(|it| it.is_rivalry());
                 let id = self.nodes[one].id;
                 let has_peer = running.iter().any(|it| self.nodes[*it].id != id);
@@ -187,7 +200,7 @@ impl World {
                 if (are_twins && has_peer) || (!are_twins && are_rivals) {
                     return Err(Violation::new(
                         "I15",
-                        format!("n{one} and n{other} both run: {}", self.picture()),
+                        format!("n{one} and n{other} both run: {}", self.dump_state()),
                     ));
                 }
             }

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use kvcore::Version;
 use kvcore::partition::{Condition, Lifetime, WriteOutcome};
 
-use super::oracle::Effected;
-use crate::checker::versioned::{self, Did, Expected, NEVER, Operation};
-use crate::simulation::clients::{Answer, Request, Wish};
+use super::oracle::AppliedWrite;
+use crate::checker::versioned::{self, Action, Expected, NEVER, Operation};
+use crate::simulation::clients::{ClientOperation, Request, Response};
 use crate::simulation::node::EPOCH_MS;
 use crate::simulation::profile::MILLIS;
 use crate::simulation::report::Violation;
@@ -22,7 +22,7 @@ impl World {
     /// The first contradiction, or a rejected value that was stored.
     pub fn i2_every_key_is_linearizable(&self) -> Result<(), Violation> {
         for request in &self.requests {
-            not_applied_is_true(self, request)?;
+            rejected_writes_are_not_applied(self, request)?;
         }
         for (number, key) in self.keys.iter().enumerate() {
             if key.is_journal {
@@ -43,50 +43,57 @@ impl World {
     /// # Errors
     /// If a read returned a value other than the one stored under its version, or a value has the wrong expiry time.
     pub fn history_of(&self, key: usize) -> Result<Vec<Operation>, Violation> {
-        let effected = self.oracle.effected(&self.keys[key].bytes);
+        let writes = self.oracle.writes(&self.keys[key].bytes);
         let mut history = Vec::new();
         let mut deletions: Vec<Version> = Vec::new();
         for request in self.requests.iter().filter(|request| request.key == key) {
-            let did = match (request.wish, &request.answer) {
-                (Wish::Put(condition), Some(Answer::Written(WriteOutcome::Put(version)))) => {
-                    it_lives_as_long_as_asked_for(request, effected, *version)?;
-                    Did::Put(slot(*version), expected(condition))
+            let action = match (request.operation, &request.response) {
+                (
+                    ClientOperation::Put(condition),
+                    Some(Response::Written(WriteOutcome::Put(version))),
+                ) => {
+                    expiry_matches_ttl(request, writes, *version)?;
+                    Action::Put(slot(*version), expected(condition))
                 }
                 (
-                    Wish::Delete(condition),
-                    Some(Answer::Written(WriteOutcome::Deleted(version))),
+                    ClientOperation::Delete(condition),
+                    Some(Response::Written(WriteOutcome::Deleted(version))),
                 ) => {
                     deletions.push(*version);
-                    Did::Delete(slot(*version), expected(condition))
+                    Action::Delete(slot(*version), expected(condition))
                 }
-                (_, Some(Answer::Written(WriteOutcome::ConditionFailed(version)))) => {
-                    Did::Read(version.map(slot))
+                (_, Some(Response::Written(WriteOutcome::ConditionFailed(version)))) => {
+                    Action::Read(version.map(slot))
                 }
-                (_, Some(Answer::Touched(version))) => Did::Read(version.map(slot)),
-                (Wish::Put(condition), Some(Answer::Unknown)) => {
+                (_, Some(Response::Touched(version))) => Action::Read(version.map(slot)),
+                (ClientOperation::Put(condition), Some(Response::Unknown)) => {
                     match self.oracle.version_of(&request.value) {
-                        Some(version) => Did::Put(slot(version), expected(condition)),
+                        Some(version) => Action::Put(slot(version), expected(condition)),
                         None => continue,
                     }
                 }
-                (Wish::Read, Some(Answer::Saw(read))) => {
+                (ClientOperation::Read, Some(Response::Read(read))) => {
                     if let Some(found) = read {
-                        a_version_names_one_value(effected, found.version, &found.value)?;
+                        a_version_names_one_value(writes, found.version, &found.value)?;
                     }
-                    Did::Read(read.as_ref().map(|found| slot(found.version)))
+                    Action::Read(read.as_ref().map(|found| slot(found.version)))
                 }
                 _ => continue,
             };
-            history.push(Operation { invoked: request.invoked, returned: request.returned, did });
+            history.push(Operation {
+                invoked: request.invoked,
+                returned: request.returned,
+                action,
+            });
         }
-        for effect in effected.iter().filter(|effect| effect.value.is_none()) {
-            if !deletions.contains(&effect.version) {
+        for write in writes.iter().filter(|write| write.value.is_none()) {
+            if !deletions.contains(&write.version) {
                 // No client saw this deletion acknowledged, so it cannot be attributed to a request.
-                let did = Did::Delete(slot(effect.version), Expected::Anything);
-                history.push(Operation { invoked: 0, returned: NEVER, did });
+                let action = Action::Delete(slot(write.version), Expected::Anything);
+                history.push(Operation { invoked: 0, returned: NEVER, action });
             }
         }
-        history.extend(expiries(effected));
+        history.extend(expiries(writes));
         Ok(history)
     }
 }
@@ -97,37 +104,38 @@ fn slot(version: Version) -> Version {
 }
 
 /// Models expiry as a deletion at the expiry time, for each value that was not overwritten or deleted before the partition's clock reached that time. A write can be applied so late that its value has already expired.
-fn expiries(effected: &[Effected]) -> impl Iterator<Item = Operation> {
-    effected.iter().enumerate().filter_map(|(place, effect)| {
-        let ends_ms = effect.ends_ms?;
-        if effected.get(place + 1).is_some_and(|next| next.clock_ms < ends_ms) {
+fn expiries(writes: &[AppliedWrite]) -> impl Iterator<Item = Operation> {
+    writes.iter().enumerate().filter_map(|(index, write)| {
+        let expires_at_ms = write.expires_at_ms?;
+        if writes.get(index + 1).is_some_and(|next| next.clock_ms < expires_at_ms) {
             return None;
         }
-        let moment = |unix_ms: u64| unix_ms.saturating_sub(EPOCH_MS) * MILLIS;
-        let gone = Version(slot(effect.version).get() + 1);
-        let did = Did::Delete(gone, Expected::Version(slot(effect.version)));
-        let invoked = moment(ends_ms - CLOCK_ERROR_MS);
-        let returned = moment(ends_ms).max(effect.ends_since) + CLOCK_ERROR_MS * MILLIS;
-        Some(Operation { invoked, returned, did })
+        let sim_time = |unix_ms: u64| unix_ms.saturating_sub(EPOCH_MS) * MILLIS;
+        let expiry_version = Version(slot(write.version).get() + 1);
+        let action = Action::Delete(expiry_version, Expected::Version(slot(write.version)));
+        let invoked = sim_time(expires_at_ms - CLOCK_ERROR_MS);
+        let returned =
+            sim_time(expires_at_ms).max(write.expiry_changed_at) + CLOCK_ERROR_MS * MILLIS;
+        Some(Operation { invoked, returned, action })
     })
 }
 
 /// Checks that a value's expiry time is its write time plus the requested TTL.
-fn it_lives_as_long_as_asked_for(
+fn expiry_matches_ttl(
     request: &Request,
-    effected: &[Effected],
+    writes: &[AppliedWrite],
     version: Version,
 ) -> Result<(), Violation> {
     let Lifetime::Millis(millis) = request.lifetime else { return Ok(()) };
-    let effect = effected.iter().find(|effect| effect.version == version);
-    let ends_ms = effect.and_then(|effect| effect.ends_first_ms).unwrap_or(0);
+    let write = writes.iter().find(|write| write.version == version);
+    let expires_at_ms = write.and_then(|write| write.initial_expires_at_ms).unwrap_or(0);
     let from_ms = EPOCH_MS + request.invoked / MILLIS + millis;
     let to_ms = EPOCH_MS + request.returned / MILLIS + millis;
-    if (from_ms - CLOCK_ERROR_MS..=to_ms + CLOCK_ERROR_MS).contains(&ends_ms) {
+    if (from_ms - CLOCK_ERROR_MS..=to_ms + CLOCK_ERROR_MS).contains(&expires_at_ms) {
         return Ok(());
     }
-    let seen = format!("expires at {ends_ms}, not from {from_ms} to {to_ms}: {request:?}");
-    Err(Violation::new("expiry", seen))
+    let details = format!("expires at {expires_at_ms}, not from {from_ms} to {to_ms}: {request:?}");
+    Err(Violation::new("expiry", details))
 }
 
 fn expected(condition: Condition) -> Expected {
@@ -141,23 +149,23 @@ fn expected(condition: Condition) -> Expected {
 }
 
 /// Checks that an attempt that was rejected as not applied never takes effect.
-fn not_applied_is_true(world: &World, request: &Request) -> Result<(), Violation> {
-    for value in &request.refused {
+fn rejected_writes_are_not_applied(world: &World, request: &Request) -> Result<(), Violation> {
+    for value in &request.rejected {
         if let Some(version) = world.oracle.version_of(value) {
-            let seen = format!("rejected as not applied, but stored as {version}: {request:?}");
-            return Err(Violation::new("not_applied", seen));
+            let details = format!("rejected as not applied, but stored as {version}: {request:?}");
+            return Err(Violation::new("not_applied", details));
         }
     }
     Ok(())
 }
 
 fn a_version_names_one_value(
-    effected: &[Effected],
+    writes: &[AppliedWrite],
     version: Version,
     value: &Bytes,
 ) -> Result<(), Violation> {
-    let found = effected.iter().find(|effect| effect.version == version);
-    if found.is_some_and(|effect| effect.value.as_ref() == Some(value)) {
+    let found = writes.iter().find(|write| write.version == version);
+    if found.is_some_and(|write| write.value.as_ref() == Some(value)) {
         return Ok(());
     }
     Err(Violation::new("I2", format!("a read saw {value:?} as {version}, which is {found:?}")))

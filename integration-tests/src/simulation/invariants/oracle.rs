@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvcore::cluster::{self, ClusterCommand, ClusterState, CommandId};
 use kvcore::configuration::Configuration;
 use kvcore::partition::{
-    Command, Digest, EntryPayload, PartitionState, Record, RecordMap, Settled, WriteOutcome,
+    Command, Digest, EntryPayload, PartitionState, Record, RecordMap, StoredResult, WriteOutcome,
     WriteResult,
 };
 use kvcore::{GroupId, LogIndex, ReplicaId, Revision, Version, codec};
@@ -21,7 +21,7 @@ use crate::simulation::report::Violation;
 
 /// A write that took effect.
 #[derive(Clone, Debug)]
-pub struct Effected {
+pub struct AppliedWrite {
     pub version: Version,
     /// The stored value, or `None` for a deletion.
     pub value: Option<Bytes>,
@@ -30,16 +30,16 @@ pub struct Effected {
     /// The partition's clock at the write, in Unix milliseconds.
     pub clock_ms: u64,
     /// The expiry time that the write set, in Unix milliseconds.
-    pub ends_first_ms: Option<u64>,
+    pub initial_expires_at_ms: Option<u64>,
     /// The expiry time after all later touches.
-    pub ends_ms: Option<u64>,
+    pub expires_at_ms: Option<u64>,
     /// The simulated time at which the expiry time last changed.
-    pub ends_since: u64,
+    pub expiry_changed_at: u64,
 }
 
 /// A change that a command made to a key.
 #[derive(Clone, Debug)]
-pub struct Changed {
+pub struct KeyChange {
     pub key: Bytes,
     /// The version of the new value, or `None` if the key was removed.
     pub stored: Option<Version>,
@@ -52,11 +52,11 @@ pub struct Changed {
 #[derive(Default)]
 struct Group {
     /// The index at which the group was bootstrapped or recovered. Entries up to this index are not checked.
-    born: u64,
+    initial_index: u64,
     /// The fingerprints of the entries after `initial_index`.
     entries: Vec<u64>,
     /// The time at which each entry was first applied, and so became visible to clients.
-    known_at: Vec<u64>,
+    first_applied_at: Vec<u64>,
     /// The digest of the state after each entry.
     digests: Vec<Digest>,
     /// The observed configurations, by applied index.
@@ -64,7 +64,7 @@ struct Group {
     state: PartitionState,
     rows: RecordMap,
     /// The key changes, in order.
-    changes: Vec<Changed>,
+    changes: Vec<KeyChange>,
     cluster: Option<Arc<ClusterState>>,
     /// The state before the last entry, followed by the state after each of its commands.
     steps: Vec<Arc<ClusterState>>,
@@ -76,24 +76,24 @@ struct Group {
 #[derive(Default)]
 pub struct Oracle {
     groups: BTreeMap<GroupId, Group>,
-    effected: BTreeMap<Bytes, Vec<Effected>>,
+    writes: BTreeMap<Bytes, Vec<AppliedWrite>>,
     /// The key and version of each stored value.
     values: BTreeMap<Bytes, (Bytes, Version)>,
 }
 
 impl Group {
-    fn born_at(born: u64) -> Self {
-        Self { born, ..Self::default() }
+    fn starting_at(initial_index: u64) -> Self {
+        Self { initial_index, ..Self::default() }
     }
 
     /// Returns the position of a log index in `entries`, or `None` if it is not after `initial_index`.
-    fn place(&self, index: u64) -> Option<usize> {
-        let place = index.checked_sub(self.born + 1)?;
-        Some(usize::try_from(place).expect("logs fit memory"))
+    fn position(&self, index: u64) -> Option<usize> {
+        let position = index.checked_sub(self.initial_index + 1)?;
+        Some(usize::try_from(position).expect("logs fit memory"))
     }
 
     fn last(&self) -> u64 {
-        self.born + self.entries.len() as u64
+        self.initial_index + self.entries.len() as u64
     }
 
     fn apply(&mut self, command: Command) -> WriteOutcome {
@@ -111,7 +111,7 @@ impl Group {
         let stored = stored.map(|(key, record)| (key.clone(), Some(version(record))));
         let removed = before.keys().filter(|key| !now.contains_key(*key));
         let changed = stored.chain(removed.map(|key| (key.clone(), None)));
-        let changed = changed.map(|(key, stored)| Changed { key, stored, after, through });
+        let changed = changed.map(|(key, stored)| KeyChange { key, stored, after, through });
         self.changes.extend(changed);
         outcome
     }
@@ -120,12 +120,12 @@ impl Group {
 impl Oracle {
     /// Creates an oracle for a cluster that bootstraps with this state.
     #[must_use]
-    pub fn new(founding: &Arc<ClusterState>) -> Self {
+    pub fn new(initial_state: &Arc<ClusterState>) -> Self {
         let mut oracle = Self::default();
-        for group in founding.groups() {
-            let mut known = Group::born_at(1);
+        for group in initial_state.groups() {
+            let mut known = Group::starting_at(1);
             if group == GroupId::CLUSTER {
-                known.cluster = Some(Arc::clone(founding));
+                known.cluster = Some(Arc::clone(initial_state));
             }
             oracle.groups.insert(group, known);
         }
@@ -133,16 +133,16 @@ impl Oracle {
     }
 
     /// Resets group 0 to `state` after it was recovered from a single node.
-    pub fn refounded(&mut self, state: &Arc<ClusterState>) {
+    pub fn group0_recovered(&mut self, state: &Arc<ClusterState>) {
         let cluster = Some(Arc::clone(state));
-        let known = Group { cluster, ..Group::born_at(state.revision.get()) };
+        let known = Group { cluster, ..Group::starting_at(state.revision.get()) };
         self.groups.insert(GroupId::CLUSTER, known);
     }
 
     /// Returns the index at which a group was bootstrapped or recovered.
     #[must_use]
-    pub fn born(&self, group: GroupId) -> LogIndex {
-        LogIndex(self.groups.get(&group).map_or(0, |known| known.born))
+    pub fn initial_index(&self, group: GroupId) -> LogIndex {
+        LogIndex(self.groups.get(&group).map_or(0, |known| known.initial_index))
     }
 
     /// Returns the last index of a group that is known to be committed.
@@ -153,13 +153,13 @@ impl Oracle {
 
     /// Returns the writes to a key that took effect, in version order.
     #[must_use]
-    pub fn effected(&self, key: &[u8]) -> &[Effected] {
-        self.effected.get(key).map_or(&[], Vec::as_slice)
+    pub fn writes(&self, key: &[u8]) -> &[AppliedWrite] {
+        self.writes.get(key).map_or(&[], Vec::as_slice)
     }
 
     /// Returns a group's key changes after version `after`, up to and including `through`.
     #[must_use]
-    pub fn changes(&self, group: GroupId, after: Version, through: Version) -> Vec<&Changed> {
+    pub fn changes(&self, group: GroupId, after: Version, through: Version) -> Vec<&KeyChange> {
         let changes = self.groups.get(&group).map_or(&[][..], |known| &known.changes);
         let first = changes.partition_point(|change| change.through <= after);
         changes[first..].iter().take_while(|change| change.through <= through).collect()
@@ -173,11 +173,11 @@ impl Oracle {
 
     /// Returns the last index that was visible to clients before `time`.
     #[must_use]
-    pub fn last_before(&self, group: GroupId, moment: u64) -> u64 {
+    pub fn last_before(&self, group: GroupId, time: u64) -> u64 {
         let Some(known) = self.groups.get(&group) else { return 0 };
-        match known.known_at.partition_point(|at| *at < moment) as u64 {
+        match known.first_applied_at.partition_point(|at| *at < time) as u64 {
             0 => 0,
-            before => known.born + before,
+            before => known.initial_index + before,
         }
     }
 
@@ -185,22 +185,24 @@ impl Oracle {
     #[must_use]
     pub fn recoveries(&self, group: GroupId, replica: ReplicaId) -> usize {
         let Some(state) = self.cluster() else { return 0 };
-        let came_before = |recovery: &&cluster::Recovery| match group.partition() {
+        let is_earlier = |recovery: &&cluster::Recovery| match group.partition() {
             Some(partition) => {
                 let survivor = recovery.survivors.get(&partition);
                 survivor.is_some_and(|survivor| survivor.member.replica <= replica)
             }
             None => recovery.group0.is_some() && recovery.revision.get() <= replica.get(),
         };
-        state.recoveries.iter().filter(came_before).count()
+        state.recoveries.iter().filter(is_earlier).count()
     }
 
     /// Returns whether this entry is the one committed at its index.
     #[must_use]
     pub fn is_committed(&self, group: GroupId, entry: &Entry) -> bool {
         let known = self.groups.get(&group);
-        let place = known.and_then(|known| Some((known, known.place(entry.index)?)));
-        place.is_some_and(|(known, place)| known.entries.get(place) == Some(&fingerprint(entry)))
+        let position = known.and_then(|known| Some((known, known.position(entry.index)?)));
+        position.is_some_and(|(known, position)| {
+            known.entries.get(position) == Some(&fingerprint(entry))
+        })
     }
 
     /// Records an entry that a replica applied.
@@ -212,9 +214,9 @@ impl Oracle {
         let fingerprint = fingerprint(entry);
         let last = known.last();
         if entry.index <= last {
-            let first = known.place(entry.index).map(|place| known.entries[place]);
+            let first = known.position(entry.index).map(|position| known.entries[position]);
             let first = first.unwrap_or(fingerprint);
-            return i4_one_entry_per_place(group, entry, first, fingerprint);
+            return i4_one_entry_per_index(group, entry, first, fingerprint);
         }
         if entry.index != last + 1 {
             return Err(Violation::new(
@@ -223,7 +225,7 @@ impl Oracle {
             ));
         }
         known.entries.push(fingerprint);
-        known.known_at.push(now);
+        known.first_applied_at.push(now);
         self.advance(group, entry)
     }
 
@@ -254,13 +256,13 @@ impl Oracle {
         if normal {
             let payload = EntryPayload::decode(&entry.data).map_err(malformed)?;
             let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
-            known.state.take_stamp(payload.stamp());
-            for command in payload.commands.into_iter().flat_map(one_by_one) {
+            known.state.apply_entry_time(payload.entry_time());
+            for command in payload.commands.into_iter().flat_map(split_series) {
                 let key = command.key().cloned();
                 let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
                 let outcome = known.apply(command);
                 if let Some(key) = key {
-                    self.note(key, group, outcome)?;
+                    self.record_write(key, group, outcome)?;
                 }
             }
         }
@@ -269,22 +271,31 @@ impl Oracle {
         Ok(())
     }
 
-    fn note(&mut self, key: Bytes, group: GroupId, outcome: WriteOutcome) -> Result<(), Violation> {
-        let is_once = matches!(outcome, WriteOutcome::Settled { .. });
-        let at = self.groups[&group].known_at.last().copied().unwrap_or(0);
+    fn record_write(
+        &mut self,
+        key: Bytes,
+        group: GroupId,
+        outcome: WriteOutcome,
+    ) -> Result<(), Violation> {
+        let has_stored_result = matches!(outcome, WriteOutcome::Completed { .. });
+        let at = self.groups[&group].first_applied_at.last().copied().unwrap_or(0);
         let (version, stored) = match outcome {
             WriteOutcome::Put(version)
-            | WriteOutcome::Settled {
-                settled: Settled::One(WriteResult::Put(version)),
+            | WriteOutcome::Completed {
+                stored_result: StoredResult::Single(WriteResult::Put(version)),
                 is_repeat: false,
             } => (version, true),
             WriteOutcome::Deleted(version) => (version, false),
-            WriteOutcome::Settled { settled: Settled::One(WriteResult::Touched(_)), .. } => {
-                let ends_ms = self.current(group, &key).and_then(|record| record.expires_at_ms);
-                let effected = self.effected.get_mut(&key).and_then(|all| all.last_mut());
-                let effected = effected.expect("a touched key was written before");
-                if effected.ends_ms != ends_ms {
-                    (effected.ends_ms, effected.ends_since) = (ends_ms, at);
+            WriteOutcome::Completed {
+                stored_result: StoredResult::Single(WriteResult::Touched(_)),
+                ..
+            } => {
+                let expires_at_ms =
+                    self.current(group, &key).and_then(|record| record.expires_at_ms);
+                let writes = self.writes.get_mut(&key).and_then(|all| all.last_mut());
+                let writes = writes.expect("a touched key was written before");
+                if writes.expires_at_ms != expires_at_ms {
+                    (writes.expires_at_ms, writes.expiry_changed_at) = (expires_at_ms, at);
                 }
                 return Ok(());
             }
@@ -293,42 +304,43 @@ impl Oracle {
             | WriteOutcome::Verify
             | WriteOutcome::Scrub
             | WriteOutcome::Compared { .. }
-            | WriteOutcome::Settled { .. }
-            | WriteOutcome::NotTaken(_)
+            | WriteOutcome::Completed { .. }
+            | WriteOutcome::Rejected(_)
             | WriteOutcome::Expired
             | WriteOutcome::Ticked
             | WriteOutcome::EventsKept { .. }
-            | WriteOutcome::EventsForgotten
+            | WriteOutcome::EventsTrimmed
             | WriteOutcome::Series(_)
             | WriteOutcome::Restored(_)
             | WriteOutcome::ReadOnly { .. }
             | WriteOutcome::ReadOnlySet(_) => return Ok(()),
         };
         let clock_ms = self.groups[&group].state.clock_ms;
-        let (value, ends_ms) = if stored {
+        let (value, expires_at_ms) = if stored {
             let record = self.groups[&group].rows.records[&key].clone();
             let record = Record::decode(record)
                 .map_err(|error| Violation::new("codec", error.to_string()))?;
-            let place = (key.clone(), version);
-            let before = self.values.insert(record.value.clone(), place);
-            if let Some((_, first)) = before.filter(|(other, _)| is_once && *other == key) {
-                let seen = format!("{:?} took effect as {first} and as {version}", record.value);
-                return Err(Violation::new("once", seen));
+            let position = (key.clone(), version);
+            let before = self.values.insert(record.value.clone(), position);
+            if let Some((_, first)) = before.filter(|(other, _)| has_stored_result && *other == key)
+            {
+                let details = format!("{:?} took effect as {first} and as {version}", record.value);
+                return Err(Violation::new("once", details));
             }
             (Some(record.value), record.expires_at_ms)
         } else {
             (None, None)
         };
-        let effected = self.effected.entry(key.clone()).or_default();
-        i3_versions_increase(&key, effected.last().map(|last| last.version), version)?;
-        effected.push(Effected {
+        let writes = self.writes.entry(key.clone()).or_default();
+        i3_versions_increase(&key, writes.last().map(|last| last.version), version)?;
+        writes.push(AppliedWrite {
             version,
             value,
             at,
             clock_ms,
-            ends_first_ms: ends_ms,
-            ends_ms,
-            ends_since: at,
+            initial_expires_at_ms: expires_at_ms,
+            expires_at_ms,
+            expiry_changed_at: at,
         });
         Ok(())
     }
@@ -339,12 +351,12 @@ impl Oracle {
         group: GroupId,
         applied: u64,
         digest: Digest,
-        who: &str,
+        node_name: &str,
     ) -> Result<(), Violation> {
         let known = &self.groups[&group];
-        let Some(place) = known.place(applied) else { return Ok(()) };
-        let expected = known.digests.get(place).copied();
-        i5_one_digest_per_index(group, applied, digest, expected, who)
+        let Some(position) = known.position(applied) else { return Ok(()) };
+        let expected = known.digests.get(position).copied();
+        i5_one_digest_per_index(group, applied, digest, expected, node_name)
     }
 
     /// I5: compares a replica's configuration at an applied index with that of the other replicas. Returns whether it is newer than every configuration observed so far.
@@ -353,11 +365,11 @@ impl Oracle {
         group: GroupId,
         applied: u64,
         configuration: &Configuration,
-        who: &str,
+        node_name: &str,
     ) -> Result<bool, Violation> {
         let known = self.groups.get_mut(&group).expect("the oracle tracks every group");
         let newest = known.configurations.last_key_value();
-        let is_news = newest.is_none_or(|(index, newest)| {
+        let is_new = newest.is_none_or(|(index, newest)| {
             *index < applied && newest.changed_at < configuration.changed_at
         });
         let mut sorted = configuration.clone();
@@ -371,7 +383,7 @@ impl Oracle {
         }
         let first = known.configurations.entry(applied).or_insert_with(|| sorted.clone());
         if *first == sorted {
-            return Ok(is_news);
+            return Ok(is_new);
         }
         if sorted.revision > first.revision && sorted.voters.len() == 1 {
             // A recovery made this replica the sole voter, between two entries.
@@ -380,7 +392,7 @@ impl Oracle {
         Err(Violation::new(
             "I5",
             format!(
-                "{who}: configuration of group {group} at {applied}: {sorted:?}, not {first:?}"
+                "{node_name}: configuration of group {group} at {applied}: {sorted:?}, not {first:?}"
             ),
         ))
     }
@@ -425,7 +437,7 @@ fn i3_versions_increase(
 }
 
 /// I4: at one (group, index) every replica has the same entry.
-fn i4_one_entry_per_place(
+fn i4_one_entry_per_index(
     group: GroupId,
     entry: &Entry,
     first: u64,
@@ -434,11 +446,11 @@ fn i4_one_entry_per_place(
     if first == fingerprint {
         return Ok(());
     }
-    let seen = format!(
+    let details = format!(
         "group {group}, index {}: an entry of term {} that is not the one applied elsewhere",
         entry.index, entry.term
     );
-    Err(Violation::new("I4", seen))
+    Err(Violation::new("I4", details))
 }
 
 /// I5: at one applied index every replica has the same digest.
@@ -447,17 +459,19 @@ fn i5_one_digest_per_index(
     applied: u64,
     digest: Digest,
     expected: Option<Digest>,
-    who: &str,
+    node_name: &str,
 ) -> Result<(), Violation> {
     match expected {
         Some(expected) if expected == digest => Ok(()),
         Some(expected) => Err(Violation::new(
             "I5",
-            format!("{who}: digest of group {group} at {applied} is {digest}, not {expected}"),
+            format!(
+                "{node_name}: digest of group {group} at {applied} is {digest}, not {expected}"
+            ),
         )),
         None => Err(Violation::new(
             "I5",
-            format!("{who}: group {group} is at {applied}, which nobody applied"),
+            format!("{node_name}: group {group} is at {applied}, which nobody applied"),
         )),
     }
 }
@@ -469,7 +483,7 @@ pub fn digest_of_cluster(state: &ClusterState) -> Digest {
 }
 
 /// Splits a series into its writes, which must have the same effect when applied one by one.
-fn one_by_one(command: Command) -> Vec<Command> {
+fn split_series(command: Command) -> Vec<Command> {
     match command {
         Command::Series(writes) => writes.into_iter().map(Command::Write).collect(),
         other => vec![other],

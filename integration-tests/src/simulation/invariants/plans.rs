@@ -11,8 +11,8 @@ use placement::{Change, NodeId, Zone};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType};
 
-use crate::simulation::fixtures::given_out;
-use crate::simulation::operator::Errand;
+use crate::simulation::fixtures::allocated_replicas;
+use crate::simulation::operator::CommandKind;
 use crate::simulation::report::{Counters, Violation};
 use crate::simulation::world::World;
 
@@ -26,34 +26,34 @@ impl World {
         if before == after {
             return Ok(());
         }
-        self.given_out.extend(given_out(after));
+        self.allocated_replicas.extend(allocated_replicas(after));
         self.ever_owned.extend(after.replicas.iter().flatten().map(|member| member.replica));
-        count(before, after, &mut self.counters);
+        update_counters(before, after, &mut self.counters);
         let recovered = after.recoveries.iter().skip(before.recoveries.len());
         let survivors = recovered.map(|recovery| recovery.survivors.len() as u64);
         self.counters.partitions_recovered += survivors.sum::<u64>();
-        i6_epochs_go_up_by_one(before, after)?;
+        i6_epochs_increase_by_one(before, after)?;
         for plan in &after.plans {
             let was = before.plan(plan.id);
             if is_published(plan) && !was.is_some_and(is_published) {
-                self.i8_an_epoch_is_published_on_verified_copies(before, after, plan)?;
-                i10_what_is_outside_the_difference_stays(before, after, plan)?;
+                self.i8_an_epoch_is_published_on_verified_replicas(before, after, plan)?;
+                i10_partitions_outside_the_diff_do_not_move(before, after, plan)?;
                 i11_replicas_are_spread(after)?;
             }
             for (number, moved) in plan.moves.iter().enumerate() {
                 let was = was.and_then(|was| was.moves.get(number));
                 if was.is_none_or(|was| was.stage.step() != moved.stage.step()) {
-                    self.step_seen(moved);
+                    self.on_move_step(moved);
                 }
                 let retires = |moved: &Move| moved.stage.step() == Some(Step::Retiring);
                 if retires(moved) && !was.is_some_and(retires) {
-                    self.i9_owners_are_verified_before_a_copy_retires(after, moved)?;
+                    self.i9_owners_are_verified_before_a_replica_retires(after, moved)?;
                 }
             }
         }
         for group in after.groups() {
-            if let Some(now) = self.oracle.configuration(group).cloned() {
-                i7_voters_are_owners_or_sources(after, &self.ever_owned, group, &now)?;
+            if let Some(current) = self.oracle.configuration(group).cloned() {
+                i7_voters_are_owners_or_sources(after, &self.ever_owned, group, &current)?;
             }
         }
         Ok(())
@@ -66,12 +66,12 @@ impl World {
         before: Option<&Configuration>,
     ) -> Result<(), Violation> {
         let Some(state) = self.oracle.cluster() else { return Ok(()) };
-        let (group, now) = (summary.group, &summary.configuration);
-        i7_voters_are_owners_or_sources(state, &self.ever_owned, group, now)?;
-        i11_voters_are_on_distinct_nodes(group, now)?;
-        for voter in &now.voters {
+        let (group, current) = (summary.group, &summary.configuration);
+        i7_voters_are_owners_or_sources(state, &self.ever_owned, group, current)?;
+        i11_voters_are_on_distinct_nodes(group, current)?;
+        for voter in &current.voters {
             if before.is_some_and(|before| !before.is_voter(*voter)) {
-                self.i8_only_whole_replicas_are_promoted(state, group, now, *voter)?;
+                self.i8_only_complete_replicas_are_promoted(state, group, current, *voter)?;
             }
         }
         Ok(())
@@ -98,7 +98,7 @@ impl World {
     }
 
     /// I8: a partially transferred replica never counts. An epoch is published only if every new replica was compared with the remaining voters and still has the compared data.
-    fn i8_an_epoch_is_published_on_verified_copies(
+    fn i8_an_epoch_is_published_on_verified_replicas(
         &self,
         before: &ClusterState,
         state: &ClusterState,
@@ -124,17 +124,17 @@ impl World {
     }
 
     /// I8: a replica becomes a voter only if it durably has the entries up to its checksum gate.
-    fn i8_only_whole_replicas_are_promoted(
+    fn i8_only_complete_replicas_are_promoted(
         &self,
         state: &ClusterState,
         group: GroupId,
-        now: &Configuration,
+        current: &Configuration,
         voter: ReplicaId,
     ) -> Result<(), Violation> {
         let moves = state.plans.iter().flat_map(|plan| &plan.moves);
         let gates = moves.filter(|moved| moved.gain.is_some_and(|gain| gain.replica == voter));
         let gate = gates.filter_map(|it| it.gate).map(|gate| gate.index).max();
-        let Some(node) = now.node_of(voter) else {
+        let Some(node) = current.node_of(voter) else {
             let seen = format!("group {group}: voter {voter} has no node");
             return Err(Violation::new("I8", seen));
         };
@@ -144,23 +144,23 @@ impl World {
         }
         let seen = format!(
             "group {group}: {member:?} votes without what was compared at {gate:?}: {}",
-            self.picture()
+            self.dump_state()
         );
         Err(Violation::new("I8", seen))
     }
 
     /// I9: an old replica is retired only when all owners are voters and were verified after the swap.
-    fn i9_owners_are_verified_before_a_copy_retires(
+    fn i9_owners_are_verified_before_a_replica_retires(
         &self,
         state: &ClusterState,
         moved: &Move,
     ) -> Result<(), Violation> {
         let group = GroupId::of_partition(moved.partition);
         let owners = state.members(group);
-        let holds = self.oracle.configuration(group).is_some_and(|now| {
-            !now.is_joint()
-                && now.voters.len() == owners.len()
-                && owners.iter().all(|owner| now.voters.contains(&owner.replica))
+        let holds = self.oracle.configuration(group).is_some_and(|current| {
+            !current.is_joint()
+                && current.voters.len() == owners.len()
+                && owners.iter().all(|owner| current.voters.contains(&owner.replica))
         });
         let verified = moved.after_swap.is_some_and(|gate| {
             owners.iter().all(|owner| self.has_durably(group, *owner, gate.index))
@@ -176,7 +176,7 @@ impl World {
     }
 
     /// I9: a replica is destroyed only if it is in no committed configuration, is not an owner, and is not needed by a move.
-    pub fn i9_only_what_has_no_place_is_destroyed(
+    pub fn i9_only_unneeded_replicas_are_destroyed(
         &self,
         number: usize,
         group: GroupId,
@@ -184,7 +184,7 @@ impl World {
     ) -> Result<(), Violation> {
         let Some(state) = self.oracle.cluster() else { return Ok(()) };
         let survivor = group.partition().and_then(|partition| state.survivor(partition));
-        if survivor.is_some_and(|(survivor, _)| survivor.was == replica) {
+        if survivor.is_some_and(|(survivor, _)| survivor.old_id == replica) {
             // The survivor of a recovery continues under a new replica ID.
             return Ok(());
         }
@@ -215,7 +215,7 @@ impl World {
     fn removal_is_committed(&self, group: GroupId, replica: ReplicaId) -> bool {
         self.nodes.iter().any(|node| {
             let tables = node.disk.visible();
-            let process = node.process.as_ref().and_then(|process| process.seen.get(&group));
+            let process = node.process.as_ref().and_then(|process| process.observed.get(&group));
             let commit = process.map(|seen| seen.commit.get());
             let log = tables.log.range((group, 0)..=(group, commit.unwrap_or(0)));
             log.map(|(_, entry)| entry).any(|entry| removes(entry, replica))
@@ -223,13 +223,13 @@ impl World {
     }
 
     /// I10: a replica is created only on the node to which group 0 allocated it.
-    pub fn i10_replicas_come_by_moves_alone(
+    pub fn i10_only_allocated_replicas_are_created(
         &self,
         number: usize,
         group: GroupId,
         replica: ReplicaId,
     ) -> Result<(), Violation> {
-        if self.given_out.contains(&(group, replica, self.nodes[number].id)) {
+        if self.allocated_replicas.contains(&(group, replica, self.nodes[number].id)) {
             return Ok(());
         }
         let seen = format!(
@@ -239,26 +239,36 @@ impl World {
     }
 
     /// Handles group 0's reply to an operator command.
-    pub fn errand_done(&mut self, errand: Errand, reply: &Reply) -> Result<(), Violation> {
+    pub fn handle_operator_reply(
+        &mut self,
+        kind: CommandKind,
+        reply: &Reply,
+    ) -> Result<(), Violation> {
         let Reply::Cluster(outcome) = reply else { return Ok(()) };
-        if let ClusterOutcome::Refused(_) = outcome {
-            self.counters.orders_refused += 1;
+        if let ClusterOutcome::Rejected(_) = outcome {
+            self.counters.orders_rejected += 1;
         }
-        match (errand, outcome) {
-            (Errand::Register(number), ClusterOutcome::Done) => {
+        match (kind, outcome) {
+            (CommandKind::Register(number), ClusterOutcome::Done) => {
                 self.counters.registrations += 1;
                 if let Some(view) = self.oracle.cluster().cloned() {
-                    self.tell(number, Event::AdoptView(view));
+                    self.deliver(number, Event::AdoptView(view));
                 }
             }
-            (Errand::Duel(duel), ClusterOutcome::Planned(plan)) => {
-                if !self.duels_won.insert(duel) {
+            (CommandKind::Race(race), ClusterOutcome::Planned(plan)) => {
+                if !self.plan_races_won.insert(race) {
                     let seen = format!("both plans of a pair were applied, the second as {plan}");
                     return Err(Violation::new("orders", seen));
                 }
                 self.counters.duels_decided += 1;
             }
-            (Errand::Register(_) | Errand::Apply | Errand::Duel(_) | Errand::Other, _) => {}
+            (
+                CommandKind::Register(_)
+                | CommandKind::Apply
+                | CommandKind::Race(_)
+                | CommandKind::Other,
+                _,
+            ) => {}
         }
         Ok(())
     }
@@ -279,11 +289,11 @@ fn is_published(plan: &Plan) -> bool {
 }
 
 /// I6: epochs increase by one, with one checksum per epoch.
-fn i6_epochs_go_up_by_one(before: &ClusterState, after: &ClusterState) -> Result<(), Violation> {
-    let gone_up = after.epoch().get() - before.epoch().get();
+fn i6_epochs_increase_by_one(before: &ClusterState, after: &ClusterState) -> Result<(), Violation> {
+    let increase = after.epoch().get() - before.epoch().get();
     let known = after.history.starts_with(&before.history);
     let added = after.history.len() - before.history.len();
-    if known && added as u64 == gone_up && gone_up <= 1 && after.check().is_ok() {
+    if known && added as u64 == increase && increase <= 1 && after.check().is_ok() {
         return Ok(());
     }
     let check = after.check();
@@ -296,10 +306,10 @@ fn i7_voters_are_owners_or_sources(
     state: &ClusterState,
     ever_owned: &BTreeSet<ReplicaId>,
     group: GroupId,
-    now: &Configuration,
+    current: &Configuration,
 ) -> Result<(), Violation> {
     let Some(partition) = group.partition() else { return Ok(()) };
-    if state.survivor(partition).is_some_and(|(_, since)| now.revision < since) {
+    if state.survivor(partition).is_some_and(|(_, since)| current.revision < since) {
         // The surviving replica has not applied the recovery yet.
         return Ok(());
     }
@@ -313,14 +323,14 @@ fn i7_voters_are_owners_or_sources(
     let survivor = state.survivor(partition).map(|(survivor, _)| survivor.member);
     let members = owners.chain(members).chain(survivor);
     let allowed: Vec<ReplicaId> = members.map(|member| member.replica).collect();
-    let voters = now.voters.iter().chain(&now.voters_outgoing);
+    let voters = current.voters.iter().chain(&current.voters_outgoing);
     match voters.into_iter().find(|voter| !allowed.contains(voter)) {
         None => Ok(()),
         Some(voter) => {
             let moves = state.plans.iter().flat_map(|plan| &plan.moves);
             let moves: Vec<&Move> = moves.filter(|it| it.partition == partition).collect();
             let seen = format!(
-                "replica {voter} votes in group {group}: {now:?}; owners {:?}, moves {moves:?}",
+                "replica {voter} votes in group {group}: {current:?}; owners {:?}, moves {moves:?}",
                 state.members(group)
             );
             Err(Violation::new("I7", seen))
@@ -329,7 +339,7 @@ fn i7_voters_are_owners_or_sources(
 }
 
 /// I10: partitions outside the ring diff keep their replicas.
-fn i10_what_is_outside_the_difference_stays(
+fn i10_partitions_outside_the_diff_do_not_move(
     before: &ClusterState,
     after: &ClusterState,
     plan: &Plan,
@@ -370,11 +380,14 @@ fn i11_replicas_are_spread(state: &ClusterState) -> Result<(), Violation> {
 }
 
 /// I11: no two voters of a group are on the same node.
-fn i11_voters_are_on_distinct_nodes(group: GroupId, now: &Configuration) -> Result<(), Violation> {
-    for half in [&now.voters, &now.voters_outgoing] {
-        let nodes: BTreeSet<_> = half.iter().map(|voter| now.node_of(*voter)).collect();
+fn i11_voters_are_on_distinct_nodes(
+    group: GroupId,
+    current: &Configuration,
+) -> Result<(), Violation> {
+    for half in [&current.voters, &current.voters_outgoing] {
+        let nodes: BTreeSet<_> = half.iter().map(|voter| current.node_of(*voter)).collect();
         if nodes.len() != half.len() {
-            let seen = format!("two voters of group {group} on one node: {now:?}");
+            let seen = format!("two voters of group {group} on one node: {current:?}");
             return Err(Violation::new("I11", seen));
         }
     }
@@ -382,7 +395,7 @@ fn i11_voters_are_on_distinct_nodes(group: GroupId, now: &Configuration) -> Resu
 }
 
 /// Updates the plan and move counters for the transition between two states.
-fn count(before: &ClusterState, after: &ClusterState, counters: &mut Counters) {
+fn update_counters(before: &ClusterState, after: &ClusterState, counters: &mut Counters) {
     if before.group0 != after.group0 {
         counters.group0_replacements += 1;
     }

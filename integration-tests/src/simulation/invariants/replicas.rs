@@ -7,7 +7,7 @@ use kvcore::group::{GroupSummary, Role};
 use kvcore::{GroupId, LogIndex, ReplicaId};
 
 use super::oracle::digest_of_cluster;
-use crate::simulation::node::Seen;
+use crate::simulation::node::ObservedReplica;
 use crate::simulation::report::Violation;
 use crate::simulation::world::World;
 
@@ -18,7 +18,7 @@ impl World {
         for summary in process.core.summaries() {
             self.audit_state(number, &summary)?;
             let process = self.nodes[number].process.as_mut().expect("it runs");
-            process.seen.insert(summary.group, seen(&summary));
+            process.observed.insert(summary.group, seen(&summary));
         }
         Ok(())
     }
@@ -30,33 +30,37 @@ impl World {
         for summary in &summaries {
             self.stale_reads_never_understate_their_age(number, summary.group)?;
             let before =
-                self.nodes[number].process.as_ref().and_then(|it| it.seen.get(&summary.group));
+                self.nodes[number].process.as_ref().and_then(|it| it.observed.get(&summary.group));
             let before = before.copied().filter(|before| before.replica == summary.replica);
             if before == Some(seen(summary)) {
                 continue;
             }
             if before.is_none() {
-                self.i10_replicas_come_by_moves_alone(number, summary.group, summary.replica)?;
+                self.i10_only_allocated_replicas_are_created(
+                    number,
+                    summary.group,
+                    summary.replica,
+                )?;
             }
             self.audit_entries(number, summary, before, installing)?;
             if before.is_none_or(|before| before.applied != summary.applied) {
                 self.audit_state(number, summary)?;
             }
             self.audit_leader(number, summary, before)?;
-            i8_a_removed_replica_ends(number, summary)?;
+            i8_a_removed_replica_stops(number, summary)?;
             let process = self.nodes[number].process.as_mut().expect("it runs");
-            process.seen.insert(summary.group, seen(summary));
+            process.observed.insert(summary.group, seen(summary));
         }
-        let holds = |group: GroupId, seen: &Seen| {
+        let holds = |group: GroupId, seen: &ObservedReplica| {
             summaries.iter().any(|it| it.group == group && it.replica == seen.replica)
         };
         let process = self.nodes[number].process.as_mut().expect("it runs");
-        let ended: Vec<(GroupId, Seen)> =
-            process.seen.extract_if(.., |group, seen| !holds(*group, seen)).collect();
+        let ended: Vec<(GroupId, ObservedReplica)> =
+            process.observed.extract_if(.., |group, seen| !holds(*group, seen)).collect();
         for (group, seen) in ended {
-            self.i9_only_what_has_no_place_is_destroyed(number, group, seen.replica)?;
+            self.i9_only_unneeded_replicas_are_destroyed(number, group, seen.replica)?;
         }
-        i6_epochs_only_go_up(self, number)
+        i6_epochs_never_decrease(self, number)
     }
 
     /// Checks that a replica has applied every entry that was visible to clients before its `complete_at` time.
@@ -71,8 +75,8 @@ impl World {
             return Ok(());
         };
         // Allow one microsecond for clock rounding.
-        let moment = node.clock.moment(at, 0).saturating_sub(1000);
-        let (known, applied) = (self.oracle.last_before(group, moment), gate.applied());
+        let complete_time = node.clock.sim_time(at, 0).saturating_sub(1000);
+        let (known, applied) = (self.oracle.last_before(group, complete_time), gate.applied());
         if applied.get() >= known {
             return Ok(());
         }
@@ -85,7 +89,7 @@ impl World {
         &mut self,
         number: usize,
         summary: &GroupSummary,
-        before: Option<Seen>,
+        before: Option<ObservedReplica>,
         installing: &[GroupId],
     ) -> Result<(), Violation> {
         let group = summary.group;
@@ -96,7 +100,7 @@ impl World {
         let was_damaged = group.partition().is_some_and(|partition| disk.was_damaged(partition));
         let is_ahead = truncated > applied_before || was_damaged && truncated == applied_before;
         let installed = installing.contains(&group) && is_ahead;
-        let applied_before = applied_before.max(self.oracle.born(group));
+        let applied_before = applied_before.max(self.oracle.initial_index(group));
         for index in applied_before.get() + 1..=summary.applied.get() {
             let by_snapshot = installed && index <= truncated.get();
             if by_snapshot && index <= self.oracle.last(group) {
@@ -111,15 +115,15 @@ impl World {
             {
                 self.counters.configuration_changes += 1;
             }
-            let is_news = index > self.oracle.last(group);
+            let is_new = index > self.oracle.last(group);
             self.oracle.applied(group, &entry, self.now)?;
-            if is_news && group == GroupId::CLUSTER {
+            if is_new && group == GroupId::CLUSTER {
                 for pair in self.oracle.cluster_steps().windows(2) {
                     self.audit_plans(&pair[0], &pair[1])?;
                 }
             }
         }
-        i10_data_moves_by_snapshots_alone(number, summary, before, installed)?;
+        i10_only_snapshots_change_the_generation(number, summary, before, installed)?;
         if installed {
             self.counters.snapshots_installed += 1;
         } else if before.is_some_and(|before| before.first < summary.first) {
@@ -130,13 +134,13 @@ impl World {
 
     /// Compares a replica's state with the oracle.
     fn audit_state(&mut self, number: usize, summary: &GroupSummary) -> Result<(), Violation> {
-        let who = format!("n{number}");
+        let node_name = format!("n{number}");
         let group = summary.group;
         let applied = summary.applied.get();
         let tables = self.nodes[number].disk.visible();
         let stored = tables.replicas.get(&group).map(|it| it.progress.applied.index);
         if stored != Some(summary.applied) {
-            let seen = format!("{who}: group {group} applied {applied}, stored {stored:?}");
+            let seen = format!("{node_name}: group {group} applied {applied}, stored {stored:?}");
             return Err(Violation::new("I5", seen));
         }
         let digest = match group.partition() {
@@ -144,12 +148,12 @@ impl World {
             None => tables.cluster.as_ref().map(|state| digest_of_cluster(state)),
         };
         if let Some(digest) = digest.filter(|_| applied > 0) {
-            self.oracle.check_digest(group, applied, digest, &who)?;
+            self.oracle.check_digest(group, applied, digest, &node_name)?;
         }
         if applied > 0 {
             let configuration = &summary.configuration;
             let known = self.oracle.configuration(group).cloned();
-            if self.oracle.check_configuration(group, applied, configuration, &who)? {
+            if self.oracle.check_configuration(group, applied, configuration, &node_name)? {
                 self.audit_configuration(summary, known.as_ref())?;
             }
         }
@@ -160,14 +164,14 @@ impl World {
         &mut self,
         number: usize,
         summary: &GroupSummary,
-        before: Option<Seen>,
+        before: Option<ObservedReplica>,
     ) -> Result<(), Violation> {
         if summary.role != Role::Leader {
             return Ok(());
         }
         let group = summary.group;
         if summary.configuration.is_joint() {
-            self.joint_leader_seen(number, summary);
+            self.on_joint_leader(number, summary);
         }
         let term = (group, self.oracle.recoveries(group, summary.replica), summary.term);
         let holder = *self.terms.entry(term).or_insert(summary.replica);
@@ -214,21 +218,21 @@ impl World {
             return Ok(());
         }
         // If this turn applied a configuration change, earlier entries were committed under the previous configuration.
-        if summary.applied.get() > 0 && self.changed_within(number, summary) {
+        if summary.applied.get() > 0 && self.applied_configuration_change(number, summary) {
             return Ok(());
         }
         let seen = format!(
             "n{number} committed {index} of group {group} in term {term} without a quorum of \
              {voters:?} and {voters_outgoing:?}: {}",
-            self.picture()
+            self.dump_state()
         );
         Err(Violation::new("I8", seen))
     }
 
-    fn changed_within(&self, number: usize, summary: &GroupSummary) -> bool {
+    fn applied_configuration_change(&self, number: usize, summary: &GroupSummary) -> bool {
         let Some(process) = &self.nodes[number].process else { return false };
-        let before = process.seen.get(&summary.group).map_or(LogIndex(0), |seen| seen.applied);
-        let before = before.max(self.oracle.born(summary.group)).get();
+        let before = process.observed.get(&summary.group).map_or(LogIndex(0), |seen| seen.applied);
+        let before = before.max(self.oracle.initial_index(summary.group)).get();
         (before + 1..=summary.applied.get()).any(|index| {
             self.nodes[number].disk.entry(summary.group, index).is_some_and(|entry| {
                 entry.get_entry_type() != raft::eraftpb::EntryType::EntryNormal
@@ -251,12 +255,12 @@ impl World {
     /// Returns whether a node leads a group without being a voter in its applied configuration.
     pub fn leads_from_outside(&self, number: usize, group: GroupId) -> bool {
         let process = self.nodes[number].process.as_ref();
-        process.and_then(|process| process.seen.get(&group)).is_some_and(|seen| seen.outside)
+        process.and_then(|process| process.observed.get(&group)).is_some_and(|seen| seen.outside)
     }
 }
 
-fn seen(summary: &GroupSummary) -> Seen {
-    Seen {
+fn seen(summary: &GroupSummary) -> ObservedReplica {
+    ObservedReplica {
         replica: summary.replica,
         applied: summary.applied,
         commit: summary.commit,
@@ -269,7 +273,7 @@ fn seen(summary: &GroupSummary) -> Seen {
 }
 
 /// I8: a replica stops once it has applied its own removal.
-fn i8_a_removed_replica_ends(number: usize, summary: &GroupSummary) -> Result<(), Violation> {
+fn i8_a_removed_replica_stops(number: usize, summary: &GroupSummary) -> Result<(), Violation> {
     if summary.applied.get() == 0 || summary.configuration.contains(summary.replica) {
         return Ok(());
     }
@@ -278,10 +282,10 @@ fn i8_a_removed_replica_ends(number: usize, summary: &GroupSummary) -> Result<()
 }
 
 /// I10: a replica's generation changes only when it installs a snapshot.
-fn i10_data_moves_by_snapshots_alone(
+fn i10_only_snapshots_change_the_generation(
     number: usize,
     summary: &GroupSummary,
-    before: Option<Seen>,
+    before: Option<ObservedReplica>,
     installed: bool,
 ) -> Result<(), Violation> {
     if installed || before.is_none_or(|before| before.generation == summary.generation) {
@@ -308,7 +312,7 @@ fn i8_one_leader_per_term(summary: &GroupSummary, holder: ReplicaId) -> Result<(
 }
 
 /// I6: a node's epoch never decreases, and matches an epoch that group 0 committed.
-fn i6_epochs_only_go_up(world: &mut World, number: usize) -> Result<(), Violation> {
+fn i6_epochs_never_decrease(world: &mut World, number: usize) -> Result<(), Violation> {
     let Some(process) = &mut world.nodes[number].process else { return Ok(()) };
     let Some(view) = process.core.view() else { return Ok(()) };
     let (epoch, checksum) = (view.epoch(), view.ring.checksum());

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use kvapi::plans::ChangeRequest;
 use kvcore::cluster::{
-    self, ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Health, PlanProposal,
-    Registration, SettingsChange, rollback_order,
+    self, ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, Health, PlanProposal,
+    Registration, SettingsChange, rollback_proposal,
 };
 use kvcore::report::Reports;
 use kvcore::{GroupId, Revision};
 use kvnode::control::commands::{CommandError, to_stage};
-use kvnode::http::server::problem::of_order;
+use kvnode::http::server::problem::command_rejection;
 use kvnode::status::{self, draft::prepare};
 use kvnode::view::View;
 use placement::{NodeId, NodeName};
@@ -27,7 +27,7 @@ struct Trial {
     reports: Reports,
     now_ms: u64,
     /// The commands sent to group 0.
-    orders: Vec<ClusterCommand>,
+    commands: Vec<ClusterCommand>,
 }
 
 impl Trial {
@@ -35,16 +35,16 @@ impl Trial {
     fn of(world: &World) -> Option<Self> {
         let state = ClusterState::clone(world.oracle.cluster()?);
         let mut reports = world.reports();
-        reports.retain(|node, _| state.nodes.contains_key(node) && !state.is_barred(*node));
+        reports.retain(|node, _| state.nodes.contains_key(node) && !state.is_evicted(*node));
         for report in reports.values_mut() {
-            report.vitals.heard.clear();
+            report.stats.down_but_reachable.clear();
             report.replicas.iter_mut().for_each(|it| it.raft.read_only_until_ms = 0);
         }
         let health = |node| if reports.contains_key(node) { Health::Up } else { Health::Down };
         let health = state.nodes.keys().map(|node| (*node, health(node))).collect();
-        let mut trial = Self { state, reports, now_ms: world.now / MILLIS, orders: Vec::new() };
-        trial.order(ClusterCommand::SetHealth(health)).ok()?;
-        trial.orders.clear();
+        let mut trial = Self { state, reports, now_ms: world.now / MILLIS, commands: Vec::new() };
+        trial.execute(ClusterCommand::SetHealth(health)).ok()?;
+        trial.commands.clear();
         (!trial.reports.is_empty()).then_some(trial)
     }
 
@@ -56,9 +56,9 @@ impl Trial {
         let view = self.view();
         let mut status = status::status(&view, Duration::ZERO, &self.reports, false);
         if !self.state.draft.is_empty()
-            && let Err(refusal) = prepare(&view, &self.state.draft, self.reports.clone())
+            && let Err(rejection) = prepare(&view, &self.state.draft, self.reports.clone())
         {
-            status::add_refusal(&mut status, &view, &refusal);
+            status::add_rejection(&mut status, &view, &rejection);
         }
         status.hint
     }
@@ -66,29 +66,30 @@ impl Trial {
     /// Returns all advice that an operator can get in this state.
     fn advice(&self) -> Vec<String> {
         let view = self.view();
-        let mut told: Vec<String> = self.next_step().into_iter().collect();
+        let mut advice: Vec<String> = self.next_step().into_iter().collect();
         if let Some(plan) = self.state.current_plan() {
             let why = status::plans::why_plan(&view, plan, &self.reports);
-            told.extend(why.causes.into_iter().filter_map(|cause| cause.command));
-            told.extend(why.plan.and_then(|plan| plan.command));
+            advice.extend(why.causes.into_iter().filter_map(|cause| cause.command));
+            advice.extend(why.plan.and_then(|plan| plan.command));
         }
         let names = self.state.nodes.values().map(|it| &it.registration.name);
         let mistakes = names.flat_map(|name| [format!("remove {name}"), format!("join {name}")]);
         let of_plans = ["cancel", "rollback", "end-grace"].map(|it| format!("migrate {it}"));
         for mistake in mistakes.chain(of_plans) {
-            let refused = self.clone().run(&mistake).err();
-            told.extend(
-                refused.and_then(|error| of_order(&error, Some(&view)).into_problem().hint),
+            let rejected = self.clone().run(&mistake).err();
+            advice.extend(
+                rejected
+                    .and_then(|error| command_rejection(&error, Some(&view)).into_problem().hint),
             );
         }
-        told
+        advice
     }
 
-    fn order(&mut self, command: ClusterCommand) -> Result<(), CommandError> {
-        self.orders.push(command.clone());
+    fn execute(&mut self, command: ClusterCommand) -> Result<(), CommandError> {
+        self.commands.push(command.clone());
         let revision = Revision(self.state.revision.get() + 1);
         match cluster::apply(&mut self.state, revision, command) {
-            ClusterOutcome::Refused(refusal) => Err(refusal.into()),
+            ClusterOutcome::Rejected(rejection) => Err(rejection.into()),
             _ => Ok(()),
         }
     }
@@ -106,27 +107,27 @@ impl Trial {
             | ["migrate", "ls" | "why" | "watch", ..]
             | ["replace", _, "NEW"]
             | ["join"] => return Ok(()),
-            ["plan", "clear"] => return self.order(ClusterCommand::ClearDraft),
+            ["plan", "clear"] => return self.execute(ClusterCommand::ClearDraft),
             ["plan", "apply"] => return self.apply(),
             ["migrate", "cancel"] => {
-                return self.order(ClusterCommand::Cancel { plan: current?, at_ms });
+                return self.execute(ClusterCommand::Cancel { plan: current?, at_ms });
             }
             ["migrate", "resume"] => {
-                return self.order(ClusterCommand::Pause { plan: current?, paused: false });
+                return self.execute(ClusterCommand::Pause { plan: current?, paused: false });
             }
             ["migrate", "end-grace"] => {
-                return self.order(ClusterCommand::EndGrace { plan: current? });
+                return self.execute(ClusterCommand::EndGrace { plan: current? });
             }
             ["migrate", "rollback"] => {
-                let rollback = rollback_order(&self.state, current?, at_ms)?;
-                return self.order(ClusterCommand::Apply(Box::new(rollback)));
+                let rollback = rollback_proposal(&self.state, current?, at_ms)?;
+                return self.execute(ClusterCommand::Apply(Box::new(rollback)));
             }
             ["migrate", "throttle", "--bytes-per-second", _] => {
                 let change = SettingsChange {
                     copy_bytes_per_second: Some(64 << 20),
                     ..SettingsChange::default()
                 };
-                return self.order(ClusterCommand::Configure(change));
+                return self.execute(ClusterCommand::Configure(change));
             }
             ["settings", "--election-timeout", timeout, ..] => {
                 let seconds: u64 = timeout.trim_end_matches('s').parse().expect("whole seconds");
@@ -134,14 +135,14 @@ impl Trial {
                     election_timeout_ms: Some(seconds * 1000),
                     ..SettingsChange::default()
                 };
-                return self.order(ClusterCommand::Configure(change));
+                return self.execute(ClusterCommand::Configure(change));
             }
             ["node", "maintenance", "off", node] => {
                 return self
-                    .order(ClusterCommand::SetMaintenance { node: self.id(node), on: false });
+                    .execute(ClusterCommand::SetMaintenance { node: self.id(node), on: false });
             }
             ["remove", node] if self.state.ring.topology().get(self.id(node)).is_none() => {
-                return self.order(ClusterCommand::GiveUp(self.id(node)));
+                return self.execute(ClusterCommand::Evict(self.id(node)));
             }
             ["remove", node, ..] => vec![ChangeRequest::Remove { node: name(node) }],
             ["drain", node] => vec![ChangeRequest::Drain { node: name(node) }],
@@ -159,18 +160,18 @@ impl Trial {
         };
         let is_now = words.contains(&"--now");
         if is_now && !self.state.draft.is_empty() {
-            return Err(ClusterRefusal::StaleDraft.into());
+            return Err(ClusterRejection::StaleDraft.into());
         }
         let view = self.view();
         let changes = to_stage(&view, &changes)?;
         prepare(&view, &[&self.state.draft[..], &changes].concat(), self.reports.clone())?;
-        self.order(ClusterCommand::StageAll(changes))?;
+        self.execute(ClusterCommand::StageAll(changes))?;
         if is_now { self.apply() } else { Ok(()) }
     }
 
     fn apply(&mut self) -> Result<(), CommandError> {
         let plan = prepare(&self.view(), &self.state.draft, self.reports.clone())?.plan;
-        self.order(ClusterCommand::Apply(Box::new(PlanProposal::of(&plan, self.now_ms))))
+        self.execute(ClusterCommand::Apply(Box::new(PlanProposal::of(&plan, self.now_ms))))
     }
 
     fn id(&self, name: &str) -> NodeId {
@@ -181,7 +182,7 @@ impl Trial {
 
     /// Runs the commands in a piece of advice in order. Alternatives are all tried, but only the first takes effect.
     fn follow(&mut self, advice: &str) -> Result<(), Violation> {
-        let refused = |command: &str, error: CommandError| {
+        let rejected = |command: &str, error: CommandError| {
             Violation::new(
                 "advice",
                 format!("\"{advice}\": `kvctl {command}` is rejected: {error}"),
@@ -191,14 +192,15 @@ impl Trial {
             let name = rest.split("kvctl replace ").nth(1).and_then(|it| it.split(' ').next());
             let old = &self.state.nodes[&self.id(name.expect("it is to be replaced"))];
             let new = Registration { id: NodeId::from_u128(u128::MAX), ..old.registration.clone() };
-            self.order(ClusterCommand::Register(new)).map_err(|error| refused("(start)", error))?;
+            self.execute(ClusterCommand::Register(new))
+                .map_err(|error| rejected("(start)", error))?;
         }
         let before = self.clone();
         for text in advice.split("kvctl ").skip(1) {
             let command = text.split(['`', ',', '(']).next().unwrap_or(text).trim();
             let is_alternative = command == "migrate rollback";
             let trial = if is_alternative { &mut before.clone() } else { &mut *self };
-            trial.run(command).map_err(|error| refused(command, error))?;
+            trial.run(command).map_err(|error| rejected(command, error))?;
         }
         Ok(())
     }
@@ -225,8 +227,8 @@ fn take_next_steps(world: &mut World) -> Result<(), Violation> {
             world.finish_plans();
         } else if let Some(leader) = world.leader(GroupId::CLUSTER) {
             trial.follow(&step)?;
-            for order in trial.orders {
-                world.order(leader, order);
+            for command in trial.commands {
+                world.send_command(leader, command);
             }
         }
         steps.push(step);
@@ -234,7 +236,7 @@ fn take_next_steps(world: &mut World) -> Result<(), Violation> {
     }
     Err(Violation::new(
         "advice",
-        format!("these steps lead nowhere: {steps:?}; {}", world.picture()),
+        format!("these steps lead nowhere: {steps:?}; {}", world.dump_state()),
     ))
 }
 
@@ -245,7 +247,7 @@ fn run_with_advice(setup: Setup) -> Outcome {
             world.run_for(SECONDS / 4)?;
             check_advice(&world)?;
         }
-        world.clear()?;
+        world.heal()?;
         take_next_steps(&mut world)
     };
     let violation = run().err();
@@ -254,7 +256,7 @@ fn run_with_advice(setup: Setup) -> Outcome {
 
 #[test]
 fn advice_is_accepted_and_leads_to_the_end() {
-    let has_operator = |seed: &u64| !Setup::of_seed(*seed).profile.order_every.is_empty();
+    let has_operator = |seed: &u64| !Setup::of_seed(*seed).profile.operator_interval.is_empty();
     let (_, failures) = run_all(seeds(120).filter(has_operator), Setup::of_seed, run_with_advice);
     let lines: Vec<&str> = failures.iter().filter_map(|it| it.lines().next()).collect();
     assert!(lines.is_empty(), "{}", lines.join("\n"));

@@ -18,7 +18,7 @@ fn check(profile: Option<&str>, faults: Faults, invariant: &str, text: &str) {
         let outcome = catch_unwind(AssertUnwindSafe(|| run(setup)));
         let Some(violation) = outcome.ok().and_then(|outcome| outcome.violation) else { continue };
         println!("seed {seed}: {}", violation.to_string().lines().next().unwrap_or_default());
-        if violation.invariant == invariant && violation.seen.contains(text) {
+        if violation.invariant == invariant && violation.details.contains(text) {
             let control = run(Setup::of_seed(seed)).violation;
             assert_eq!(control, None, "seed {seed} also fails without the fault");
             return;
@@ -28,7 +28,7 @@ fn check(profile: Option<&str>, faults: Faults, invariant: &str, text: &str) {
 }
 
 #[test]
-fn speaking_before_persisting_is_noticed() {
+fn sending_before_persisting_is_noticed() {
     let faults = Faults { send_before_persist: true, ..Faults::NONE };
     check(None, faults, "I8", "without a quorum");
 }
@@ -46,8 +46,8 @@ fn a_lease_after_an_aborted_transfer_is_noticed() {
 }
 
 #[test]
-fn a_restarted_node_that_votes_at_once_is_noticed() {
-    let faults = Faults { no_vote_refusal_after_restart: true, ..Faults::NONE };
+fn a_restarted_node_that_votes_immediately_is_noticed() {
+    let faults = Faults { no_vote_rejection_after_restart: true, ..Faults::NONE };
     check(Some("restarts"), faults, "I2", "Read(");
 }
 
@@ -76,13 +76,13 @@ fn a_value_that_expires_by_one_wrong_clock_is_noticed() {
 }
 
 #[test]
-fn a_follower_that_does_not_ask_its_leader_is_noticed() {
+fn a_follower_read_without_a_read_index_is_noticed() {
     let faults = Faults { follower_unasked: true, ..Faults::NONE };
     check(None, faults, "I2", "Read(");
 }
 
 #[test]
-fn a_watcher_that_is_not_told_everything_is_noticed() {
+fn a_watcher_that_misses_events_is_noticed() {
     let faults = Faults { events_incomplete: true, ..Faults::NONE };
     check(None, faults, "I13", "is not told");
 }
@@ -94,7 +94,7 @@ fn a_burst_of_ticks_after_a_stall_is_noticed() {
 }
 
 #[test]
-fn an_applied_index_written_apart_is_noticed() {
+fn an_applied_index_written_in_a_separate_batch_is_noticed() {
     let faults = Faults { applied_index_apart: true, ..Faults::NONE };
     check(None, faults, "I5", "digest of group");
 }
@@ -112,43 +112,43 @@ fn a_lease_that_is_not_checked_is_noticed() {
 }
 
 #[test]
-fn an_epoch_published_on_unverified_copies_is_noticed() {
+fn an_epoch_published_on_unverified_replicas_is_noticed() {
     let faults = Faults { publish_unverified: true, ..Faults::NONE };
     check(Some("plans"), faults, "I8", "unverified copy");
 }
 
 #[test]
-fn an_old_copy_retired_without_a_look_at_the_owners_is_noticed() {
+fn a_replica_retired_without_verifying_the_owners_is_noticed() {
     let faults = Faults { retire_unchecked: true, ..Faults::NONE };
     check(Some("plans"), faults, "I9", "are not verified voters");
 }
 
 #[test]
-fn a_learner_that_counts_is_noticed() {
+fn a_learner_that_counts_toward_a_quorum_is_noticed() {
     let faults = Faults { learner_counts: true, ..Faults::NONE };
     check(Some("plans"), faults, "I7", "votes in group");
 }
 
 #[test]
-fn half_a_copy_that_can_be_read_is_noticed() {
+fn a_readable_partial_snapshot_is_noticed() {
     let faults = Faults { half_copy_readable: true, ..Faults::NONE };
     check(Some("plans"), faults, "I5", "digest of group");
 }
 
 #[test]
-fn a_removed_replica_that_goes_on_is_noticed() {
+fn a_removed_replica_that_keeps_running_is_noticed() {
     let faults = Faults { removed_replica_votes: true, ..Faults::NONE };
     check(Some("plans"), faults, "I8", "after its removal");
 }
 
 #[test]
-fn a_heartbeat_that_older_programs_cannot_read_is_noticed() {
+fn a_heartbeat_that_older_binaries_cannot_read_is_noticed() {
     let faults = Faults { level_ignored: true, ..Faults::NONE };
     check(None, faults, "levels", "an older program cannot read");
 }
 
 #[test]
-fn replicas_that_differ_raise_an_alarm_that_names_the_place() {
+fn replicas_that_differ_raise_an_alarm_that_names_the_range() {
     let faults = Faults { corrupt_digest: true, ..Faults::NONE };
     check(Some("moves"), faults, "alarm", "differs in key hashes");
 }

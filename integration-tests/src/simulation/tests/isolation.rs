@@ -7,16 +7,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvcore::flow::Pressure;
 use kvcore::partition::{
-    Action, Change, Command, Condition, KeyEvent, Lifetime, Outlook, Record, RecordMap, Settled,
-    Write, WriteOutcome,
+    Action, Change, Command, Condition, EventAvailability, KeyEvent, Lifetime, Record, RecordMap,
+    StoredResult, Write, WriteOutcome,
 };
 use kvcore::{Event, GroupId, Level, Reply, Settings, Version};
 use placement::PartitionId;
 
-use super::stage::{FOR_EVER, Stage, serving_leader};
+use super::test_cluster::{FOREVER, TestCluster, serving_leader};
 use crate::measure::key_in;
 use crate::simulation::profile::{MILLIS, SECONDS};
-use crate::simulation::world::Asker;
+use crate::simulation::world::Requester;
 use crate::simulation::{Setup, World};
 
 const NODES: usize = 5;
@@ -24,7 +24,7 @@ const PARTITION_BITS: u8 = 3;
 const PARTITIONS: u32 = 1 << PARTITION_BITS;
 
 /// Longer than any test. [`TestCluster::heal_and_check`] heals the fault.
-const SICK_FOR: u64 = FOR_EVER / 2;
+const SICK_FOR: u64 = FOREVER / 2;
 /// The bound on a response. It is below the election timeout, so no request may wait for a sick node.
 const RESPONSE_BOUND: u64 = 300 * MILLIS;
 /// The time within which an event must reach every healthy replica, including the removal of an expired key.
@@ -50,29 +50,31 @@ const FEATURES: [(&str, Feature); 7] = [
 
 #[test]
 fn a_dead_node_harms_nothing_else() {
-    check_sick_node("a dead node", |stage, node| stage.world.kill(node, SICK_FOR));
+    check_sick_node("a dead node", |cluster, node| cluster.world.kill(node, SICK_FOR));
 }
 
 #[test]
 fn a_paused_node_harms_nothing_else() {
-    check_sick_node("a paused node", |stage, node| stage.world.pause(node, SICK_FOR, false));
+    check_sick_node("a paused node", |cluster, node| cluster.world.pause(node, SICK_FOR, false));
 }
 
 #[test]
 fn a_node_that_is_cut_off_harms_nothing_else() {
-    check_sick_node("a node that is cut off", Stage::isolate);
+    check_sick_node("a node that is cut off", TestCluster::isolate);
 }
 
 #[test]
 fn a_node_whose_syncs_hang_harms_nothing_else() {
     // A sync that has started completes only when the stall ends, even after the faults are healed.
-    check_sick_node("a node whose syncs hang", |stage, node| stage.world.stall(node, 35 * SECONDS));
+    check_sick_node("a node whose syncs hang", |cluster, node| {
+        cluster.world.stall(node, 35 * SECONDS)
+    });
 }
 
 #[test]
 fn a_node_whose_store_stalls_writes_harms_nothing_else() {
-    check_sick_node("a node whose store stalls writes", |stage, node| {
-        stage.world.tell(node, Event::StorePressure(Pressure::STALLED));
+    check_sick_node("a node whose store stalls writes", |cluster, node| {
+        cluster.world.deliver(node, Event::StorePressure(Pressure::STALLED));
     });
 }
 
@@ -88,7 +90,7 @@ fn a_partition_without_a_majority_harms_nothing_else() {
     let leader = matrix.leader(lost).unwrap();
     matrix.sick = matrix.followers(lost);
     for node in matrix.sick.clone() {
-        matrix.stage.world.kill(node, SICK_FOR);
+        matrix.cluster.world.kill(node, SICK_FOR);
     }
     for _ in 0..LARGE_WRITES {
         matrix.send_large_write(leader, lost);
@@ -97,19 +99,19 @@ fn a_partition_without_a_majority_harms_nothing_else() {
 }
 
 /// Makes the busiest leader sick, with a large write in flight in each of its partitions.
-fn check_sick_node(sickness: &str, make_sick: impl FnOnce(&mut Stage, usize)) {
+fn check_sick_node(sickness: &str, make_sick: impl FnOnce(&mut TestCluster, usize)) {
     let mut matrix = Matrix::new();
     let node = (0..NODES).max_by_key(|node| matrix.led_by(*node).len()).unwrap();
     for partition in matrix.led_by(node) {
         matrix.send_large_write(node, partition);
     }
-    make_sick(&mut matrix.stage, node);
+    make_sick(&mut matrix.cluster, node);
     matrix.sick = vec![node];
     matrix.check(sickness, |_| {});
 }
 
 struct Matrix {
-    stage: Stage,
+    cluster: TestCluster,
     sick: Vec<usize>,
     /// For each partition, the version at which a watch was opened before the fault.
     watched_since: Vec<Version>,
@@ -118,15 +120,15 @@ struct Matrix {
 impl Matrix {
     /// Creates a healthy cluster with the default limits, and a key and a watch in each partition.
     fn new() -> Self {
-        let stage = Stage::with(Setup {
-            founders: NODES,
+        let cluster = TestCluster::with(Setup {
+            initial_nodes: NODES,
             zones: NODES,
             partition_bits: PARTITION_BITS,
             settings: Settings::default(),
             level: Level::NEWEST,
             ..Setup::scripted(1)
         });
-        let mut matrix = Self { stage, sick: Vec::new(), watched_since: Vec::new() };
+        let mut matrix = Self { cluster, sick: Vec::new(), watched_since: Vec::new() };
         for partition in partitions() {
             matrix.put(partition, key(partition, "seeded"), Bytes::from_static(b"v")).unwrap();
             let since = matrix.open_watch(partition).unwrap();
@@ -140,27 +142,32 @@ impl Matrix {
         let healthy = self.healthy_without(&self.sick);
         assert!(!healthy.is_empty(), "no partition is healthy");
         let sick = &self.sick;
-        self.stage.within(10 * SECONDS, "healthy leaders", |world| {
+        self.cluster.wait_within(10 * SECONDS, "healthy leaders", |world| {
             let leader = |it: &PartitionId| serving_leader(world, GroupId::of_partition(*it));
             healthy.iter().all(|it| leader(it).is_some_and(|node| !sick.contains(&node)))
         });
         let mut failures = Vec::new();
         for pause in [SECONDS, 5 * SECONDS] {
-            self.stage.run(pause);
+            self.cluster.run(pause);
             for &partition in &healthy {
                 background(&mut self);
                 for (name, feature) in FEATURES {
-                    if let Err(seen) = feature(&mut self, partition) {
-                        let at = self.stage.world.now / MILLIS;
+                    if let Err(details) = feature(&mut self, partition) {
+                        let at = self.cluster.world.now / MILLIS;
                         failures.push(format!(
-                            "{sickness}: {name} in partition {partition} at {at} ms: {seen}"
+                            "{sickness}: {name} in partition {partition} at {at} ms: {details}"
                         ));
                     }
                 }
             }
         }
-        assert!(failures.is_empty(), "{}\n{}", failures.join("\n"), self.stage.world.picture());
-        self.stage.ends_well();
+        assert!(
+            failures.is_empty(),
+            "{}\n{}",
+            failures.join("\n"),
+            self.cluster.world.dump_state()
+        );
+        self.cluster.heal_and_check();
     }
 
     fn small_write(&mut self, partition: PartitionId) -> Result<(), String> {
@@ -176,7 +183,7 @@ impl Matrix {
         if reply != Reply::Readable {
             return Err(format!("n{node} returned {reply:?}"));
         }
-        let rows = rows(&self.stage.world, node, partition);
+        let rows = rows(&self.cluster.world, node, partition);
         let row = rows.records.get(&key(partition, "seeded")).cloned();
         match row.map(|row| Record::decode(row).unwrap().value) {
             Some(value) if value == "v" => Ok(()),
@@ -189,7 +196,7 @@ impl Matrix {
         let counters = ["counter/1", "counter/2"];
         let writes = counters.map(|name| unconditional(key(partition, name), increment.clone()));
         match self.write(partition, Command::Batch(writes.to_vec()))? {
-            WriteOutcome::Settled { settled: Settled::All(_), .. } => Ok(()),
+            WriteOutcome::Completed { stored_result: StoredResult::Batch(_), .. } => Ok(()),
             other => Err(format!("the outcome is {other:?}")),
         }
     }
@@ -230,14 +237,14 @@ impl Matrix {
         change: Change,
         key: &Bytes,
     ) -> Result<(), String> {
-        let deadline = self.stage.world.now + EVENT_BOUND;
+        let deadline = self.cluster.world.now + EVENT_BOUND;
         for node in self.owners(partition).into_iter().filter(|node| !self.sick.contains(node)) {
             let is_wanted = |event: &KeyEvent| event.change == change && event.key == *key;
-            while !events(&self.stage.world, node, partition, since).iter().any(is_wanted) {
-                if self.stage.world.now >= deadline {
+            while !events(&self.cluster.world, node, partition, since).iter().any(is_wanted) {
+                if self.cluster.world.now >= deadline {
                     return Err(format!("n{node} serves no {change:?} event for {key:?}"));
                 }
-                self.stage.run(10 * MILLIS);
+                self.cluster.run(10 * MILLIS);
             }
         }
         Ok(())
@@ -265,11 +272,11 @@ impl Matrix {
     ) -> Result<(usize, Reply), String> {
         let node = self.leader(partition).ok_or("there is no leader")?;
         let group = GroupId::of_partition(partition);
-        let request = self.stage.world.ask(node, group, Asker::Script, event);
-        let deadline = self.stage.world.now + RESPONSE_BOUND;
-        while self.stage.world.now < deadline {
-            self.stage.run(MILLIS);
-            if let Some(reply) = self.stage.answer(request) {
+        let request = self.cluster.world.submit(node, group, Requester::Script, event);
+        let deadline = self.cluster.world.now + RESPONSE_BOUND;
+        while self.cluster.world.now < deadline {
+            self.cluster.run(MILLIS);
+            if let Some(reply) = self.cluster.response(request) {
                 return Ok((node, reply.clone()));
             }
         }
@@ -279,16 +286,16 @@ impl Matrix {
     /// Sends a large write, and does not wait for the response.
     fn send_large_write(&mut self, node: usize, partition: PartitionId) {
         let command = put_command(key(partition, "large"), large_value());
-        self.stage.world.write(node, partition, command);
+        self.cluster.world.write(node, partition, command);
     }
 
     /// Returns a key in the partition that no earlier request has used.
     fn new_key(&self, partition: PartitionId) -> Bytes {
-        key(partition, &self.stage.world.now.to_string())
+        key(partition, &self.cluster.world.now.to_string())
     }
 
     fn leader(&self, partition: PartitionId) -> Option<usize> {
-        self.stage.world.leader(GroupId::of_partition(partition))
+        self.cluster.world.leader(GroupId::of_partition(partition))
     }
 
     fn led_by(&self, node: usize) -> Vec<PartitionId> {
@@ -296,8 +303,10 @@ impl Matrix {
     }
 
     fn owners(&self, partition: PartitionId) -> Vec<usize> {
-        let members = self.stage.world.founding.members(GroupId::of_partition(partition));
-        (0..NODES).filter(|node| members.iter().any(|it| it.node == self.stage.id(*node))).collect()
+        let members = self.cluster.world.initial_state.members(GroupId::of_partition(partition));
+        (0..NODES)
+            .filter(|node| members.iter().any(|it| it.node == self.cluster.id(*node)))
+            .collect()
     }
 
     fn followers(&self, partition: PartitionId) -> Vec<usize> {
@@ -333,7 +342,7 @@ fn put_command(key: Bytes, value: Bytes) -> Command {
 }
 
 fn unconditional(key: Bytes, action: Action) -> Write {
-    Write { key, action, condition: Condition::Always, once: None }
+    Write { key, action, condition: Condition::Always, idempotency_key: None }
 }
 
 fn rows(world: &World, node: usize, partition: PartitionId) -> RecordMap {
@@ -346,7 +355,7 @@ fn events(world: &World, node: usize, partition: PartitionId, since: Version) ->
     let gate = &world.nodes[node].process.as_ref().expect("the node runs").gates[&group];
     let state = world.summary(node, group).expect("the node has a replica").state;
     let is_fresh = gate.keeps_up(world.nodes[node].clock.local(world.now), SILENCE_MAX);
-    if !is_fresh || state.outlook(since, since) != Outlook::Events {
+    if !is_fresh || state.event_availability(since, since) != EventAvailability::Available {
         return Vec::new();
     }
     let (from, to) = KeyEvent::rows_after(since);

@@ -13,7 +13,7 @@ use kvnode::view::View;
 use migration::Step;
 use placement::Change;
 
-use super::stage::{FOR_EVER, Stage, serving_leader};
+use super::test_cluster::{FOREVER, TestCluster, serving_leader};
 use crate::simulation::Setup;
 use crate::simulation::profile::SECONDS;
 
@@ -22,52 +22,52 @@ use crate::simulation::profile::SECONDS;
 struct Scenario {
     members: usize,
     dead: &'static [usize],
-    changes: fn(&Stage, usize) -> Vec<Change>,
+    changes: fn(&TestCluster, usize) -> Vec<Change>,
 }
 
 impl Scenario {
-    fn set_up(self) -> (Stage, Vec<Change>) {
+    fn set_up(self) -> (TestCluster, Vec<Change>) {
         let setup = Setup {
-            founders: self.members,
+            initial_nodes: self.members,
             spares: 1,
             zones: 3,
             partition_bits: 3,
             ..Setup::scripted(1)
         };
-        let mut stage = Stage::with(setup);
-        self.dead.iter().for_each(|node| stage.world.kill(*node, FOR_EVER / 2));
-        stage.run(8 * SECONDS);
-        let changes = (self.changes)(&stage, self.members);
-        (stage, changes)
+        let mut cluster = TestCluster::with(setup);
+        self.dead.iter().for_each(|node| cluster.world.kill(*node, FOREVER / 2));
+        cluster.run(8 * SECONDS);
+        let changes = (self.changes)(&cluster, self.members);
+        (cluster, changes)
     }
 
     /// Returns whether all partitions accept writes after the victims fail, either before the plan or while it is held at `step`.
     fn survives(self, victims: &[usize], step: Option<Step>) -> bool {
-        let (mut stage, changes) = self.set_up();
+        let (mut cluster, changes) = self.set_up();
         if let Some(step) = step {
-            stage.hold(Some(Hold::At(step)));
-            stage.plan(&changes);
-            stage.run(10 * SECONDS);
+            cluster.hold(Some(Hold::At(step)));
+            cluster.plan(&changes);
+            cluster.run(10 * SECONDS);
         }
-        victims.iter().for_each(|node| stage.world.kill(*node, FOR_EVER / 2));
-        stage.run(5 * SECONDS);
-        stage.cluster().ring.partition_bits().partitions().all(|partition| {
-            let Some(leader) = serving_leader(&stage.world, GroupId::of_partition(partition))
+        victims.iter().for_each(|node| cluster.world.kill(*node, FOREVER / 2));
+        cluster.run(5 * SECONDS);
+        cluster.cluster_state().ring.partition_bits().partitions().all(|partition| {
+            let Some(leader) = serving_leader(&cluster.world, GroupId::of_partition(partition))
             else {
                 return false;
             };
-            let request = stage.world.put(leader, partition, &format!("k{partition}"), "v");
-            stage.run(SECONDS / 2);
-            matches!(stage.answer(request), Some(Reply::Written(WriteOutcome::Put(_))))
+            let request = cluster.world.put(leader, partition, &format!("k{partition}"), "v");
+            cluster.run(SECONDS / 2);
+            matches!(cluster.response(request), Some(Reply::Written(WriteOutcome::Put(_))))
         })
     }
 
     /// Returns how many claims of harmlessness were checked.
     fn check(self) -> usize {
-        let (stage, changes) = self.set_up();
-        let (review, state) = (review(&stage, &changes), stage.cluster());
+        let (cluster, changes) = self.set_up();
+        let (review, state) = (review(&cluster, &changes), cluster.cluster_state());
         let live = || (0..=self.members).filter(|node| !self.dead.contains(node));
-        let registration = |node: usize| &state.nodes[&stage.id(node)].registration;
+        let registration = |node: usize| &state.nodes[&cluster.id(node)].registration;
         let mut claims: Vec<(Vec<usize>, Option<Step>)> = Vec::new();
         for node in live() {
             let is_named = |risk: &String| {
@@ -95,9 +95,9 @@ impl Scenario {
     }
 }
 
-fn review(stage: &Stage, changes: &[Change]) -> PlanPreview {
-    let view = Arc::new(View::new(stage.cluster()));
-    let prepared = Some(prepare(&view, changes, stage.world.reports()));
+fn review(cluster: &TestCluster, changes: &[Change]) -> PlanPreview {
+    let view = Arc::new(View::new(cluster.cluster_state()));
+    let prepared = Some(prepare(&view, changes, cluster.world.reports()));
     let draft = preview::draft(&Draft { view, prepared });
     draft.preview.unwrap_or_else(|| panic!("{:?}", draft.refusal))
 }
@@ -122,13 +122,13 @@ fn what_a_review_calls_harmless_beside_a_dead_node_is_harmless() {
 
 #[test]
 fn status_does_not_advise_replacing_a_dead_node_that_is_being_drained() {
-    let (mut stage, _) = Scenario { members: 4, dead: &[], changes: |_, _| Vec::new() }.set_up();
-    stage.hold(Some(Hold::At(Step::Copying)));
-    stage.plan(&[Change::Drain(stage.id(3))]);
-    stage.world.kill(3, FOR_EVER / 2);
-    stage.run(8 * SECONDS);
-    let view = View::new(stage.cluster());
-    let hint = status::status(&view, Duration::ZERO, &stage.world.reports(), false)
+    let (mut cluster, _) = Scenario { members: 4, dead: &[], changes: |_, _| Vec::new() }.set_up();
+    cluster.hold(Some(Hold::At(Step::Copying)));
+    cluster.plan(&[Change::Drain(cluster.id(3))]);
+    cluster.world.kill(3, FOREVER / 2);
+    cluster.run(8 * SECONDS);
+    let view = View::new(cluster.cluster_state());
+    let hint = status::status(&view, Duration::ZERO, &cluster.world.reports(), false)
         .hint
         .unwrap_or_default();
     assert!(hint.contains("kvctl remove") && !hint.contains("kvctl replace"), "{hint}");
@@ -136,9 +136,9 @@ fn status_does_not_advise_replacing_a_dead_node_that_is_being_drained() {
 
 #[test]
 fn a_review_does_not_say_that_replicas_move_from_a_dead_node_that_keeps_them() {
-    let changes = |it: &Stage, _| vec![Change::Remove(it.id(1))];
-    let (stage, changes) = Scenario { members: 6, dead: &[1, 3], changes }.set_up();
-    let risks = review(&stage, &changes).risks;
+    let changes = |it: &TestCluster, _| vec![Change::Remove(it.id(1))];
+    let (cluster, changes) = Scenario { members: 6, dead: &[1, 3], changes }.set_up();
+    let risks = review(&cluster, &changes).risks;
     let moved: Vec<_> = risks.iter().filter(|risk| risk.contains("move from")).collect();
     assert!(moved.iter().all(|risk| risk.contains("move from n1 (down)")), "{risks:?}");
     assert!(risks.iter().any(|risk| risk.contains("has to wait for n3")), "{risks:?}");

@@ -9,7 +9,7 @@ use crate::simulation::upgrade::RELEASED_LEVELS;
 use crate::simulation::{Counters, Outcome, Setup, run};
 
 /// How often a run of all seeds must reach each covered situation.
-const MET_MIN: u64 = 100;
+const HITS_MIN: u64 = 100;
 
 /// The default number of seeds.
 const SEEDS: u64 = 400;
@@ -98,7 +98,7 @@ pub fn run_all(
 }
 
 #[test]
-fn every_invariant_holds_in_every_weather() {
+fn every_invariant_holds_in_every_profile() {
     let seeds = seeds(SEEDS);
     let count = seeds.end - seeds.start;
     let (counters, failures) = run_all(seeds, Setup::of_seed, run);
@@ -110,7 +110,7 @@ fn every_invariant_holds_in_every_weather() {
     if count < SEEDS {
         return;
     }
-    for (what, met) in [
+    for (what, hits) in [
         ("leader changes", counters.leader_changes),
         ("transfers", counters.transfers),
         ("snapshots installed", counters.snapshots_installed),
@@ -123,7 +123,7 @@ fn every_invariant_holds_in_every_weather() {
         ("reads after a round", counters.round_reads),
         ("reads served by followers", counters.follower_reads),
         ("events delivered to watchers", counters.events_told),
-        ("writes to read-only partitions", counters.read_only_refusals),
+        ("writes to read-only partitions", counters.read_only_rejections),
         ("restarted watches", counters.watches_begun_anew),
         ("configuration changes", counters.configuration_changes),
         ("leaders killed in a joint configuration", counters.joint_leaders_killed),
@@ -135,23 +135,23 @@ fn every_invariant_holds_in_every_weather() {
         ("slow waits for rows from disk", counters.prefetches_slow),
         ("nodes behind with their writes", counters.nodes_behind),
     ] {
-        assert!(met >= MET_MIN, "the seeds covered only {met} {what}");
+        assert!(hits >= HITS_MIN, "the seeds covered only {hits} {what}");
     }
     let evictions = counters.repairs_by_itself;
-    assert!(evictions >= MET_MIN / 10, "the seeds covered only {evictions} automatic evictions");
+    assert!(evictions >= HITS_MIN / 10, "the seeds covered only {evictions} automatic evictions");
     // Resumed transfers are rarer: the target must crash during a transfer while the source stays up.
     let resumed = counters.snapshots_resumed;
-    assert!(resumed >= MET_MIN / 5, "the seeds covered only {resumed} resumed transfers");
+    assert!(resumed >= HITS_MIN / 5, "the seeds covered only {resumed} resumed transfers");
 }
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     for seed in 0..10 {
-        let once = run(Setup::of_seed(seed));
-        let again = run(Setup::of_seed(seed));
-        assert_eq!(once.trace, again.trace, "seed {seed} gave two different traces");
-        assert_eq!(once.counters, again.counters, "seed {seed} gave different counters");
+        let first_run = run(Setup::of_seed(seed));
+        let second_run = run(Setup::of_seed(seed));
+        assert_eq!(first_run.trace, second_run.trace, "seed {seed} gave two different traces");
+        assert_eq!(first_run.counters, second_run.counters, "seed {seed} gave different counters");
         let other = run(Setup::of_seed(seed + 10));
-        assert_ne!(once.trace, other.trace, "another seed is another run");
+        assert_ne!(first_run.trace, other.trace, "another seed is another run");
     }
 }

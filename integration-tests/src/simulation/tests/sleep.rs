@@ -4,7 +4,7 @@ use kvcore::Reply;
 use kvcore::partition::{Action, Command, Condition, Lifetime, Write};
 
 use super::seeds::{run_all, seeds};
-use super::stage::{FOR_EVER, PARTITION, Stage, group, serving_leader};
+use super::test_cluster::{FOREVER, PARTITION, TestCluster, group, serving_leader};
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::{Profile, Setup, World, run};
 
@@ -13,12 +13,12 @@ pub fn all_sleep(world: &World) -> bool {
     world.nodes.iter().filter_map(|node| node.process.as_ref()).all(|it| it.core.awake() <= 1)
 }
 
-impl Stage {
+impl TestCluster {
     fn asleep(partition_bits: u8) -> Self {
-        let mut stage = Self::with(Setup { partition_bits, ..Setup::scripted(1) });
-        stage.write(stage.leader(), "k", "v");
-        stage.until("all partitions to sleep", all_sleep);
-        stage
+        let mut cluster = Self::with(Setup { partition_bits, ..Setup::scripted(1) });
+        cluster.write(cluster.leader(), "k", "v");
+        cluster.wait_until("all partitions to sleep", all_sleep);
+        cluster
     }
 
     /// Returns for how many milliseconds the replica on a node may have missed writes.
@@ -32,73 +32,74 @@ impl Stage {
 
 #[test]
 fn sleeping_replicas_stay_fresh_and_hold_no_lease() {
-    let mut stage = Stage::asleep(4);
-    let (leader, elections) = (stage.leader(), stage.world.counters.leader_changes);
+    let mut cluster = TestCluster::asleep(4);
+    let (leader, elections) = (cluster.leader(), cluster.world.counters.leader_changes);
     for step in 0..400 {
-        stage.run(25 * MILLIS);
-        assert!((0..3).all(|node| stage.staleness_ms(node) <= 1100), "at step {step}");
+        cluster.run(25 * MILLIS);
+        assert!((0..3).all(|node| cluster.staleness_ms(node) <= 1100), "at step {step}");
         if step == 200 {
-            assert!(all_sleep(&stage.world) && !stage.holds_lease(leader));
-            let read = stage.read(leader);
-            assert_eq!(stage.await_answer(read), Reply::Readable);
-            assert_eq!(stage.world.nodes[leader].process.as_ref().unwrap().core.awake(), 2);
+            assert!(all_sleep(&cluster.world) && !cluster.holds_lease(leader));
+            let read = cluster.read(leader);
+            assert_eq!(cluster.await_response(read), Reply::Readable);
+            assert_eq!(cluster.world.nodes[leader].process.as_ref().unwrap().core.awake(), 2);
         }
     }
-    assert!(all_sleep(&stage.world));
-    assert_eq!(stage.world.counters.leader_changes, elections);
-    stage.ends_well();
+    assert!(all_sleep(&cluster.world));
+    assert_eq!(cluster.world.counters.leader_changes, elections);
+    cluster.heal_and_check();
 }
 
 #[test]
 fn a_sleeping_leader_that_dies_is_replaced_within_two_seconds() {
     for downtime in [10 * MILLIS, 30 * SECONDS] {
-        let mut stage = Stage::asleep(4);
-        let (leader, term) = (stage.leader(), stage.world.summary(0, group()).unwrap().term);
-        stage.world.kill(leader, downtime);
-        stage.within(2 * SECONDS, "another leader", |world| {
+        let mut cluster = TestCluster::asleep(4);
+        let (leader, term) = (cluster.leader(), cluster.world.summary(0, group()).unwrap().term);
+        cluster.world.kill(leader, downtime);
+        cluster.wait_within(2 * SECONDS, "another leader", |world| {
             let leader = serving_leader(world, group());
             leader.and_then(|it| world.summary(it, group())).is_some_and(|it| it.term > term)
         });
-        stage.ends_well();
+        cluster.heal_and_check();
     }
 }
 
 #[test]
 fn replicas_that_are_cut_off_in_their_sleep_know_that_they_are_stale() {
-    let mut stage = Stage::asleep(1);
-    let (leader, followers) = (stage.leader(), stage.followers());
+    let mut cluster = TestCluster::asleep(1);
+    let (leader, followers) = (cluster.leader(), cluster.followers());
     // The leader can send only to one follower, and receive only from the other.
-    stage.world.network.cut(leader, followers[1], FOR_EVER);
-    stage.world.network.cut(followers[0], leader, FOR_EVER);
-    stage.run(3 * SECONDS);
-    assert!(stage.staleness_ms(leader) > 2000);
-    assert!(stage.world.leader(group()).is_some_and(|it| it != leader));
-    stage.ends_well();
+    cluster.world.network.cut(leader, followers[1], FOREVER);
+    cluster.world.network.cut(followers[0], leader, FOREVER);
+    cluster.run(3 * SECONDS);
+    assert!(cluster.staleness_ms(leader) > 2000);
+    assert!(cluster.world.leader(group()).is_some_and(|it| it != leader));
+    cluster.heal_and_check();
 }
 
 #[test]
 fn sleeping_partitions_are_confirmed_together_and_only_by_a_quorum() {
-    let mut stage = Stage::asleep(4);
-    let leader = stage.leader();
+    let mut cluster = TestCluster::asleep(4);
+    let leader = cluster.leader();
     for is_cut_off in [false, true] {
         if is_cut_off {
-            stage.isolate(leader);
+            cluster.isolate(leader);
         }
-        stage.run(50 * MILLIS);
-        let began = stage.world.now;
-        let confirm = stage.ask(leader, |reply| kvcore::Event::ConfirmSleeping { shard: 0, reply });
-        assert_eq!(stage.await_answer(confirm), Reply::Done);
-        let took_ms = u128::from((stage.world.now - began) / MILLIS);
-        assert_eq!(stage.staleness_ms(leader) <= took_ms + 1, !is_cut_off);
-        assert_eq!(all_sleep(&stage.world), !is_cut_off);
+        cluster.run(50 * MILLIS);
+        let began = cluster.world.now;
+        let confirm =
+            cluster.submit(leader, |reply| kvcore::Event::ConfirmSleeping { shard: 0, reply });
+        assert_eq!(cluster.await_response(confirm), Reply::Done);
+        let took_ms = u128::from((cluster.world.now - began) / MILLIS);
+        assert_eq!(cluster.staleness_ms(leader) <= took_ms + 1, !is_cut_off);
+        assert_eq!(all_sleep(&cluster.world), !is_cut_off);
     }
-    stage.ends_well();
+    cluster.heal_and_check();
 }
 
 #[test]
 fn a_key_expires_in_a_sleeping_partition() {
-    let mut stage = Stage::asleep(1);
-    let leader = stage.leader();
+    let mut cluster = TestCluster::asleep(1);
+    let leader = cluster.leader();
     let command = Command::Write(Write {
         key: "lock".into(),
         action: Action::Put {
@@ -107,31 +108,34 @@ fn a_key_expires_in_a_sleeping_partition() {
             lifetime: Lifetime::Millis(20_000),
         },
         condition: Condition::Always,
-        once: None,
+        idempotency_key: None,
     });
-    let put =
-        stage.ask(leader, |reply| kvcore::Event::Write { partition: PARTITION, command, reply });
-    stage.await_answer(put);
-    stage.until("all partitions to sleep again", all_sleep);
-    stage.run(15 * SECONDS);
-    assert!(all_sleep(&stage.world) && stage.stored(leader, "lock").is_some());
-    stage.run(5 * SECONDS);
-    assert!((0..3).all(|node| stage.stored(node, "lock").is_none()));
-    stage.ends_well();
+    let put = cluster.submit(leader, |reply| kvcore::Event::Write {
+        partition: PARTITION,
+        command,
+        reply,
+    });
+    cluster.await_response(put);
+    cluster.wait_until("all partitions to sleep again", all_sleep);
+    cluster.run(15 * SECONDS);
+    assert!(all_sleep(&cluster.world) && cluster.stored(leader, "lock").is_some());
+    cluster.run(5 * SECONDS);
+    assert!((0..3).all(|node| cluster.stored(node, "lock").is_none()));
+    cluster.heal_and_check();
 }
 
 /// Returns the setup for a seed, with clients so slow that groups sleep.
-pub fn sleepy(seed: u64) -> Setup {
+pub fn idle_setup(seed: u64) -> Setup {
     let setup = Setup::of_seed(seed);
-    let Profile { deed_every, length, .. } = setup.profile.clone();
-    let deed_every = deed_every.start..deed_every.end.saturating_mul(3);
-    let (think, length) = (100 * MILLIS..12 * SECONDS, 3 * length);
-    let profile = Profile { think, deed_every, length, ..setup.profile };
+    let Profile { fault_interval, length, .. } = setup.profile.clone();
+    let fault_interval = fault_interval.start..fault_interval.end.saturating_mul(3);
+    let (think_time, length) = (100 * MILLIS..12 * SECONDS, 3 * length);
+    let profile = Profile { think_time, fault_interval, length, ..setup.profile };
     Setup { profile, level: kvcore::Level::NEWEST, ..setup }
 }
 
 #[test]
 fn every_invariant_holds_while_groups_fall_asleep_and_wake() {
-    let (_, failures) = run_all(seeds(120), sleepy, run);
+    let (_, failures) = run_all(seeds(120), idle_setup, run);
     assert!(failures.is_empty(), "{} seeds failed: {failures:#?}", failures.len());
 }

@@ -21,7 +21,7 @@ use storage::{Database, EXIT_STORE_FAILED, StorageSettings, StoreHandle};
 /// The directory on the faulty disk. The store creates its own directory below it.
 pub const DISK: &str = "disk";
 /// File with the identity, generation and record count at the last sync.
-const PROMISED: &str = "promised";
+const DURABLE_STATE_FILE: &str = "promised";
 const PARTITION: PartitionId = PartitionId::new(0);
 
 /// Runs the workload and exits the process.
@@ -48,14 +48,14 @@ fn work(home: &Path) -> anyhow::Result<()> {
     std::mem::forget(database.clone());
     let mut replica = Replica { home, database, generation, records };
     replica.check()?;
-    replica.promise()?;
-    for copy in boot.partial_copies {
+    replica.record_durable()?;
+    for copy in boot.partial_transfers {
         replica.resume(copy.manifest, copy.generation)?;
     }
     for _ in 0..3 {
         replica.add(2)?;
         replica.database.sync()?;
-        replica.promise()?;
+        replica.record_durable()?;
     }
     let (group, snapshots) =
         (GroupId::of_partition(PARTITION), Snapshots::new(replica.database.clone()));
@@ -111,7 +111,7 @@ impl Replica<'_> {
         let old = std::mem::replace(&mut self.generation, generation);
         self.write(Vec::new())?;
         self.database.sync()?;
-        self.promise()?;
+        self.record_durable()?;
         Ok(self.database.delete_generation(PARTITION, old)?)
     }
 
@@ -128,7 +128,7 @@ impl Replica<'_> {
             terms: Vec::new(),
             configuration: Configuration::of_voters(&[member]),
             compared: Comparison::default(),
-            tenures: Vec::new(),
+            term_ranges: Vec::new(),
             is_set_aside: false,
         };
         let (commit, state) = (applied.index, PartitionState::default());
@@ -137,18 +137,17 @@ impl Replica<'_> {
         Ok(StoreHandle::new(self.database.clone()).write(WriteBatch { ops })?)
     }
 
-    fn promise(&self) -> anyhow::Result<()> {
-        let promised =
+    fn record_durable(&self) -> anyhow::Result<()> {
+        let durable =
             (self.database.identity().node.to_string(), self.generation.get(), self.records);
-        let unfinished = self.home.join(PROMISED).with_extension("tmp");
-        fs::write(&unfinished, serde_json::to_vec(&promised)?)?;
-        Ok(fs::rename(unfinished, self.home.join(PROMISED))?)
+        let unfinished = self.home.join(DURABLE_STATE_FILE).with_extension("tmp");
+        fs::write(&unfinished, serde_json::to_vec(&durable)?)?;
+        Ok(fs::rename(unfinished, self.home.join(DURABLE_STATE_FILE))?)
     }
 
     fn check(&self) -> anyhow::Result<()> {
-        if let Ok(promised) = fs::read(self.home.join(PROMISED)) {
-            let (node, generation, records): (String, u64, u64) =
-                serde_json::from_slice(&promised)?;
+        if let Ok(durable) = fs::read(self.home.join(DURABLE_STATE_FILE)) {
+            let (node, generation, records): (String, u64, u64) = serde_json::from_slice(&durable)?;
             assert_eq!(node, self.database.identity().node.to_string());
             assert!(self.generation.get() >= generation, "generation {generation} is lost");
             assert!(self.records >= records, "{} of {records} records are left", self.records);

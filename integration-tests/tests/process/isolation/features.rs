@@ -178,11 +178,11 @@ impl<'a> Probe<'a> {
         let mut expected: Vec<String> =
             healthy.iter().map(|it| self.fixture.untagged_key(*it)).collect();
         expected.sort();
-        let sick = self.fixture.partitions().filter(|it| !healthy.contains(it));
-        let sick: Vec<String> = sick.map(|it| it.to_string()).collect();
+        let unhealthy = self.fixture.partitions().filter(|it| !healthy.contains(it));
+        let unhealthy: Vec<String> = unhealthy.map(|it| it.to_string()).collect();
         let mut query = format!("prefix={UNTAGGED}");
-        if !sick.is_empty() {
-            query = format!("{query}&skip_partitions={}", sick.join(","));
+        if !unhealthy.is_empty() {
+            query = format!("{query}&skip_partitions={}", unhealthy.join(","));
         }
         self.scan(&query, &expected).await
     }
@@ -297,7 +297,7 @@ impl<'a> Probe<'a> {
     async fn send(self, request: &Request) -> anyhow::Result<Reply> {
         let mut wire = Wire::new(self.fixture.http_address(self.node));
         match wire.exchange(request, RESPONSE_TIMEOUT).await {
-            Exchange::Answered(reply) => Ok(reply),
+            Exchange::Responded(reply) => Ok(reply),
             Exchange::NotSent(why) | Exchange::Lost(why) => bail!("{why}"),
         }
     }

@@ -86,14 +86,14 @@ pub struct Fixture {
 impl Fixture {
     /// Starts a cluster, and waits until the primaries lead.
     pub async fn start(options: ClusterOptions) -> anyhow::Result<Self> {
-        let cluster = Cluster::start_unfounded(options).await?;
+        let cluster = Cluster::start_without_bootstrap(options).await?;
         let peers = cluster.nodes().iter().map(Node::peer_address).collect();
         Self::bootstrap(cluster, peers).await
     }
 
     /// Like [`Fixture::start`], with a proxy in front of each node's peer port.
     pub async fn start_with_links(options: ClusterOptions) -> anyhow::Result<(Self, Links)> {
-        let cluster = Cluster::start_unfounded(options).await?;
+        let cluster = Cluster::start_without_bootstrap(options).await?;
         let links = Links::start(&cluster).await?;
         Ok((Self::bootstrap(cluster, links.addresses()).await?, links))
     }
@@ -151,8 +151,8 @@ impl Fixture {
         let put = Request::put(format!("/v1/kv/{key}"), value);
         wait_for(&format!("a write of {key}"), READY_DEADLINE, async || {
             match Wire::new(self.http_address(0)).exchange(&put, RESPONSE_TIMEOUT).await {
-                Exchange::Answered(reply) if reply.status == 204 => Ok(()),
-                Exchange::Answered(reply) => Err(reply.to_string()),
+                Exchange::Responded(reply) if reply.status == 204 => Ok(()),
+                Exchange::Responded(reply) => Err(reply.to_string()),
                 Exchange::NotSent(why) | Exchange::Lost(why) => Err(why),
             }
         })
@@ -210,11 +210,11 @@ impl Fixture {
     }
 
     /// Returns the nodes other than `faulty`, and the partitions that have a majority among them.
-    pub fn healthy_without(&self, sick: &[usize]) -> Healthy {
-        let nodes = (0..self.cluster.nodes().len()).filter(|node| !sick.contains(node)).collect();
+    pub fn healthy_without(&self, faulty: &[usize]) -> Healthy {
+        let nodes = (0..self.cluster.nodes().len()).filter(|node| !faulty.contains(node)).collect();
         let has_majority = |partition: &u32| {
             let owners = self.owners(*partition);
-            owners.iter().filter(|owner| !sick.contains(owner)).count() > owners.len() / 2
+            owners.iter().filter(|owner| !faulty.contains(owner)).count() > owners.len() / 2
         };
         Healthy { nodes, partitions: self.partitions().filter(has_majority).collect() }
     }
@@ -260,8 +260,8 @@ impl Fixture {
     }
 
     /// Waits until no healthy node considers the unresponsive node up. Until then, a node without a replica may forward a write to the old leader, and the write's outcome is unknown.
-    pub async fn wait_suspected(&self, sick: usize, healthy: &Healthy) -> anyhow::Result<()> {
-        let name = self.cluster.node(sick).name.as_str();
+    pub async fn wait_suspected(&self, faulty: usize, healthy: &Healthy) -> anyhow::Result<()> {
+        let name = self.cluster.node(faulty).name.as_str();
         try_join_all(healthy.nodes.iter().map(|node| self.wait_not_up(*node, name))).await?;
         Ok(())
     }

@@ -27,7 +27,7 @@ pub enum LinkFault {
     Slow,
 }
 
-struct SickNode {
+struct FaultyNode {
     index: usize,
     id: u128,
     fault: LinkFault,
@@ -36,22 +36,22 @@ struct SickNode {
 /// One proxy for each node. They run until this is dropped.
 pub struct Links {
     ports: Vec<Reservation>,
-    sick: Arc<OnceLock<SickNode>>,
+    faulty: Arc<OnceLock<FaultyNode>>,
     _proxies: JoinSet<()>,
 }
 
 impl Links {
     pub async fn start(cluster: &Cluster) -> anyhow::Result<Self> {
-        let sick = Arc::new(OnceLock::new());
+        let faulty = Arc::new(OnceLock::new());
         let (mut reserved, mut proxies) = (Vec::new(), JoinSet::new());
         for (index, node) in cluster.nodes().iter().enumerate() {
             let port = ports::reserve()?;
             let listener = TcpListener::bind(port.address()).await?;
             reserved.push(port);
-            let proxy = Proxy { index, address: node.peer_address(), sick: Arc::clone(&sick) };
+            let proxy = Proxy { index, address: node.peer_address(), faulty: Arc::clone(&faulty) };
             proxies.spawn(proxy.serve(listener));
         }
-        Ok(Self { ports: reserved, sick, _proxies: proxies })
+        Ok(Self { ports: reserved, faulty, _proxies: proxies })
     }
 
     /// Returns the peer address that each node must advertise.
@@ -67,7 +67,10 @@ impl Links {
         fault: LinkFault,
     ) -> anyhow::Result<()> {
         let id = cluster.info(index).await?.id.as_u128();
-        ensure!(self.sick.set(SickNode { index, id, fault }).is_ok(), "a node is already impaired");
+        ensure!(
+            self.faulty.set(FaultyNode { index, id, fault }).is_ok(),
+            "a node is already impaired"
+        );
         Ok(())
     }
 }
@@ -77,7 +80,7 @@ impl Links {
 struct Proxy {
     index: usize,
     address: String,
-    sick: Arc<OnceLock<SickNode>>,
+    faulty: Arc<OnceLock<FaultyNode>>,
 }
 
 impl Proxy {
@@ -129,7 +132,7 @@ impl Proxy {
     }
 
     fn fault(&self, dialer_id: u128) -> Option<LinkFault> {
-        let sick = self.sick.get()?;
-        (sick.index == self.index || sick.id == dialer_id).then_some(sick.fault)
+        let faulty = self.faulty.get()?;
+        (faulty.index == self.index || faulty.id == dialer_id).then_some(faulty.fault)
     }
 }

@@ -23,8 +23,8 @@ struct Cell {
 }
 
 /// Waits until the leaders have moved, and checks that all cells pass.
-pub async fn check(fixture: &Fixture, sickness: &str, healthy: &Healthy) -> anyhow::Result<()> {
-    report(&failures(fixture, sickness, healthy).await)
+pub async fn check(fixture: &Fixture, fault: &str, healthy: &Healthy) -> anyhow::Result<()> {
+    report(&failures(fixture, fault, healthy).await)
 }
 
 /// Returns an error that lists the failures, if there are any.
@@ -34,10 +34,10 @@ pub fn report(failures: &[String]) -> anyhow::Result<()> {
 }
 
 /// Waits until the leaders have moved, and returns a line for each cell that fails.
-pub async fn failures(fixture: &Fixture, sickness: &str, healthy: &Healthy) -> Vec<String> {
+pub async fn failures(fixture: &Fixture, fault: &str, healthy: &Healthy) -> Vec<String> {
     let mut failures = Vec::new();
-    if let Err(error) = run_attempts(fixture, sickness, healthy, &mut failures).await {
-        failures.push(format!("{sickness}: {error:#}"));
+    if let Err(error) = run_attempts(fixture, fault, healthy, &mut failures).await {
+        failures.push(format!("{fault}: {error:#}"));
     }
     failures.sort();
     failures
@@ -45,7 +45,7 @@ pub async fn failures(fixture: &Fixture, sickness: &str, healthy: &Healthy) -> V
 
 async fn run_attempts(
     fixture: &Fixture,
-    sickness: &str,
+    fault: &str,
     healthy: &Healthy,
     failures: &mut Vec<String>,
 ) -> anyhow::Result<()> {
@@ -55,7 +55,7 @@ async fn run_attempts(
         cells.extend(healthy.nodes.iter().map(|&node| Cell { feature, node }));
     }
     let mut before = fixture.wait_leaders(healthy).await?;
-    fixture.cluster.note(&format!("the matrix starts: {sickness}"))?;
+    fixture.cluster.annotate_logs(&format!("the matrix starts: {fault}"))?;
     for attempt in 1..=ATTEMPTS_MAX {
         let (large, small): (Vec<Cell>, Vec<Cell>) =
             std::mem::take(&mut cells).into_iter().partition(|cell| cell.feature.is_large());
@@ -66,7 +66,7 @@ async fn run_attempts(
         let after = fixture.wait_leaders(healthy).await;
         for (cell, error) in large.into_iter().chain(small) {
             let node = &fixture.cluster.node(cell.node).name;
-            let line = format!("{sickness}: {:?} through {node}: {error:#}", cell.feature);
+            let line = format!("{fault}: {:?} through {node}: {error:#}", cell.feature);
             match after.as_ref().ok().and_then(|after| election(cell, &before, after)) {
                 Some(election) if attempt < ATTEMPTS_MAX => {
                     println!("{line}; running it again, because {election}");

@@ -12,7 +12,7 @@ use integration_tests::plans::{finish, kvctl_ok, serve};
 use integration_tests::skip::skip;
 use integration_tests::wait::hold;
 
-use super::{AWAY, CATCH_UP_DEADLINE, MIB, OTHERS, VALUE_BYTES, return_with_all_data};
+use super::{ABSENT, CATCH_UP_DEADLINE, MIB, OTHERS, VALUE_BYTES, return_with_all_data};
 
 /// `docs/sizing.md` requires 140 MiB: 12 for the data, 64 for the WAL and 64 for the reserve.
 const DISK_BYTES: u64 = 256 * MIB;
@@ -73,8 +73,8 @@ async fn a_join_finishes_under_steady_writes_while_an_absent_node_needs_the_log_
     tokio::try_join!(Box::pin(join), Box::pin(writes))?;
 
     // The end of the plan needs the old owner, and compares the new replicas with the others.
-    cluster.node(AWAY).start()?;
-    cluster.wait_status(AWAY, "/livez", 200).await?;
+    cluster.node(ABSENT).start()?;
+    cluster.wait_status(ABSENT, "/livez", 200).await?;
     Box::pin(finish(&cluster, 0)).await?;
     Commits::read(&cluster).await?.wait_applied(&cluster, OTHERS[0], 0, CATCH_UP_DEADLINE).await?;
     bulk.verify(&cluster, OTHERS[0], 1).await?;
@@ -89,24 +89,24 @@ async fn a_returning_node_replaces_all_its_data_by_snapshots_on_a_disk_of_the_re
     const DATA_BYTES: u64 = 96 * MIB;
     let mut disks = [2 * DISK_BYTES; 3];
     // As in `docs/sizing.md`: 1.5 times the data, the WAL and the reserve.
-    disks[AWAY] = DATA_BYTES / 2 * 3 + 24 * MIB + RESERVE_BYTES;
+    disks[ABSENT] = DATA_BYTES / 2 * 3 + 24 * MIB + RESERVE_BYTES;
     let arguments = ["--wal-bytes-max=24MiB", "--log-retain-bytes-max=256KiB"];
     let Some((_volumes, cluster)) = Box::pin(start_on_disks(disks, &arguments)).await? else {
         return Ok(());
     };
     let bulk = Bulk::uniform(usize::try_from(DATA_BYTES)? / VALUE_BYTES, VALUE_BYTES);
     write_round(&cluster, &bulk).await?;
-    Commits::read(&cluster).await?.wait_applied(&cluster, AWAY, 0, CATCH_UP_DEADLINE).await?;
-    cluster.node(AWAY).kill()?;
+    Commits::read(&cluster).await?.wait_applied(&cluster, ABSENT, 0, CATCH_UP_DEADLINE).await?;
+    cluster.node(ABSENT).kill()?;
     write_round(&cluster, &bulk).await?;
     Box::pin(return_with_all_data(&cluster, &bulk)).await?;
 
-    let metrics = String::from_utf8(cluster.ask(AWAY, "/metrics").await?)?;
+    let metrics = String::from_utf8(cluster.http_get(ABSENT, "/metrics").await?)?;
     let received =
         metrics.lines().find_map(|it| it.strip_prefix("ringkv_snapshot_received_bytes_total "));
     let received: u64 = received.context("no snapshot was received")?.parse()?;
     ensure!(received >= DATA_BYTES, "only {} MiB arrived in snapshots", received / MIB);
-    ensure!(!cluster.node(AWAY).log().contains("no free space at all"), "the disk filled up");
+    ensure!(!cluster.node(ABSENT).log().contains("no free space at all"), "the disk filled up");
     cluster.finish()
 }
 
@@ -122,17 +122,17 @@ async fn overwrites_continue_while_a_node_returns_to_disks_of_the_recommended_si
     };
     let bulk = Bulk::uniform(usize::try_from(DATA_BYTES)? / VALUE_BYTES, VALUE_BYTES);
     write_round(&cluster, &bulk).await?;
-    Commits::read(&cluster).await?.wait_applied(&cluster, AWAY, 0, CATCH_UP_DEADLINE).await?;
-    cluster.node(AWAY).kill()?;
+    Commits::read(&cluster).await?.wait_applied(&cluster, ABSENT, 0, CATCH_UP_DEADLINE).await?;
+    cluster.node(ABSENT).kill()?;
     write_round(&cluster, &bulk).await?;
 
-    cluster.node(AWAY).start()?;
+    cluster.node(ABSENT).start()?;
     for _ in 0..ROUNDS_DURING_RETURN {
         write_round(&cluster, &bulk).await?;
     }
-    Commits::read(&cluster).await?.wait_applied(&cluster, AWAY, 0, CATCH_UP_DEADLINE).await?;
-    cluster.wait_node_ready(AWAY).await?;
-    bulk.verify(&cluster, AWAY, 1).await?;
+    Commits::read(&cluster).await?.wait_applied(&cluster, ABSENT, 0, CATCH_UP_DEADLINE).await?;
+    cluster.wait_node_ready(ABSENT).await?;
+    bulk.verify(&cluster, ABSENT, 1).await?;
     cluster.finish()
 }
 
@@ -160,7 +160,7 @@ async fn start_on_disks(
 async fn overwrite_during_outage(cluster: &Cluster) -> anyhow::Result<Bulk> {
     let bulk = Bulk::uniform(KEYS, VALUE_BYTES);
     write_round(cluster, &bulk).await?;
-    cluster.node(AWAY).kill()?;
+    cluster.node(ABSENT).kill()?;
     for _ in 0..ROUNDS {
         write_round(cluster, &bulk).await?;
     }

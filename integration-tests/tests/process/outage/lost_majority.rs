@@ -170,7 +170,7 @@ async fn send_until(
     let what = format!("{method} {path} with {} bytes through {}", body.len(), node.name);
     let mut wire = Wire::new(node.client_address());
     wait_for(&what, READY_DEADLINE, async || match wire.exchange(request, REQUEST_TIMEOUT).await {
-        Exchange::Answered(reply) if statuses.contains(&reply.status) => Ok(reply),
+        Exchange::Responded(reply) if statuses.contains(&reply.status) => Ok(reply),
         failed => Err(describe(&failed)),
     })
     .await

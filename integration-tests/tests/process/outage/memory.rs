@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use integration_tests::cluster::{
-    Cluster, ClusterOptions, NO_PREVIOUS_PROGRAM, find_program, previous_program,
+    Cluster, ClusterOptions, NO_PREVIOUS_BINARY, find_binary, previous_binary,
 };
 use integration_tests::outage::bulk::Bulk;
 use integration_tests::outage::{Commits, peak_resident_bytes};
 use integration_tests::skip::skip;
 
-use super::{AWAY, CATCH_UP_DEADLINE, MIB, OTHERS, VALUE_BYTES, return_with_all_data};
+use super::{ABSENT, CATCH_UP_DEADLINE, MIB, OTHERS, VALUE_BYTES, return_with_all_data};
 
 const MEMORY_BYTES: u64 = 256 * MIB;
 /// Enough that every partition's log stays below `log_retain_bytes_max`, so that the node catches up from the log.
@@ -32,11 +32,11 @@ async fn a_returning_node_and_its_leaders_stay_within_their_memory() -> anyhow::
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_returning_node_stays_within_its_memory_under_leaders_of_the_previous_release()
 -> anyhow::Result<()> {
-    let Some(previous) = previous_program() else { return skip(NO_PREVIOUS_PROGRAM) };
+    let Some(previous) = previous_binary() else { return skip(NO_PREVIOUS_BINARY) };
     let (cluster, bulk) = Box::pin(write_during_outage(Some(previous))).await?;
-    cluster.node(AWAY).set_program(&find_program("kvnode", "KVNODE")?);
+    cluster.node(ABSENT).set_binary(&find_binary("kvnode", "KVNODE")?);
     Box::pin(return_with_all_data(&cluster, &bulk)).await?;
-    check_memory(&cluster, &[AWAY])?;
+    check_memory(&cluster, &[ABSENT])?;
     cluster.finish()
 }
 
@@ -45,22 +45,22 @@ async fn a_node_that_is_killed_while_it_catches_up_stays_within_its_memory_both_
 -> anyhow::Result<()> {
     let (cluster, bulk) = Box::pin(write_during_outage(None)).await?;
     let commits = Commits::read(&cluster).await?;
-    cluster.node(AWAY).start()?;
-    commits.wait_applied(&cluster, AWAY, commits.entries() * 2 / 3, CATCH_UP_DEADLINE).await?;
-    check_memory(&cluster, &[AWAY])?;
-    cluster.node(AWAY).kill()?;
+    cluster.node(ABSENT).start()?;
+    commits.wait_applied(&cluster, ABSENT, commits.entries() * 2 / 3, CATCH_UP_DEADLINE).await?;
+    check_memory(&cluster, &[ABSENT])?;
+    cluster.node(ABSENT).kill()?;
     Box::pin(return_with_all_data(&cluster, &bulk)).await?;
     check_memory(&cluster, &cluster.running())?;
     cluster.finish()
 }
 
 /// Starts a cluster, kills a node, and writes more than a node's memory holds.
-async fn write_during_outage(program: Option<PathBuf>) -> anyhow::Result<(Cluster, Bulk)> {
+async fn write_during_outage(binary: Option<PathBuf>) -> anyhow::Result<(Cluster, Bulk)> {
     let arguments = vec!["--memory-bytes".to_owned(), MEMORY_BYTES.to_string()];
     let options =
-        ClusterOptions { partitions: PARTITIONS, program, arguments, ..ClusterOptions::default() };
+        ClusterOptions { partitions: PARTITIONS, binary, arguments, ..ClusterOptions::default() };
     let cluster = Cluster::start(options).await?;
-    cluster.node(AWAY).kill()?;
+    cluster.node(ABSENT).kill()?;
     let bulk = Bulk::uniform(KEYS, VALUE_BYTES);
     for _ in 0..ROUNDS {
         bulk.write_round(&cluster, &OTHERS).await?;

@@ -11,7 +11,7 @@ use integration_tests::wait::wait_for;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::disk::{RESERVE_BYTES, start_on_small_disks};
-use super::{AWAY, CATCH_UP_DEADLINE, MIB, OTHERS};
+use super::{ABSENT, CATCH_UP_DEADLINE, MIB, OTHERS};
 
 const KEYS: usize = 512;
 const HANDOVERS: usize = 4;
@@ -21,7 +21,7 @@ async fn no_write_goes_to_a_paused_node_while_leaderships_move_between_the_other
 -> anyhow::Result<()> {
     let Some((volumes, cluster)) = Box::pin(start_on_small_disks()).await? else { return Ok(()) };
     let bulk = Bulk::uniform(KEYS, 100);
-    cluster.node(AWAY).pause()?;
+    cluster.node(ABSENT).pause()?;
     // Writes can fail until the paused node has lost its leaderships.
     bulk.write_round(&cluster, &OTHERS).await?;
     bulk.take_errors();
@@ -44,7 +44,7 @@ async fn no_write_goes_to_a_paused_node_while_leaderships_move_between_the_other
     let errors = bulk.take_errors();
     // Rejections are possible: between two handovers, both disks can briefly count as full.
     ensure!(!errors.failed.keys().any(|kind| kind.starts_with("504")), "{errors:?}");
-    cluster.node(AWAY).resume()?;
+    cluster.node(ABSENT).resume()?;
     cluster.finish()
 }
 

@@ -164,7 +164,7 @@ impl Fixture {
     /// Returns a stopped cluster with the fixture's data directories. Its nodes have new ports, and find each other as seeds.
     async fn install(&self) -> anyhow::Result<Cluster> {
         let options = ClusterOptions { nodes: 4, is_secure: false, ..ClusterOptions::default() };
-        let cluster = Cluster::start_unfounded(options).await?;
+        let cluster = Cluster::start_without_bootstrap(options).await?;
         for node in cluster.nodes() {
             node.kill()?;
             fs::remove_dir_all(&node.data_dir)?;
@@ -221,7 +221,7 @@ async fn start_at(cluster: &mut Cluster, clock: &Clock, unix_ms: u64) -> anyhow:
 
 async fn send(wire: &mut Wire, request: &Request) -> anyhow::Result<Reply> {
     match wire.exchange(request, Duration::from_secs(10)).await {
-        Exchange::Answered(reply) => Ok(reply),
+        Exchange::Responded(reply) => Ok(reply),
         Exchange::NotSent(why) | Exchange::Lost(why) => bail!("{}: {why}", request.path),
     }
 }

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_program, ports};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_binary, ports};
 use integration_tests::plans::{kvctl_ok, wait_check};
 use integration_tests::redis::Redis;
 use integration_tests::wait::wait_for;
@@ -55,13 +55,13 @@ pub(super) fn check_command_lines(release: Release) -> anyhow::Result<()> {
         let set = line.split_once(" = ").map(|(name, _)| name).filter(|_| !line.starts_with('#'));
         found.extend(unset.or(set).map(|name| format!("setting {name}")));
     }
-    let mut gone = Vec::new();
+    let mut removed = Vec::new();
     for entry in missing(release, COMMAND_LINE_KINDS, &found)? {
         if !is_accepted(&entry)? {
-            gone.push(entry);
+            removed.push(entry);
         }
     }
-    ensure!(gone.is_empty(), "no longer exists: {gone:#?}");
+    ensure!(removed.is_empty(), "no longer exists: {removed:#?}");
 
     // The probes depend on the wording of error messages.
     for entry in ["command kvctl nil", "flag kvctl get --nil", "flag kvnode --nil", "setting nil"] {
@@ -87,7 +87,10 @@ pub(super) async fn check_api(release: Release) -> anyhow::Result<()> {
     wait_check(&cluster, READY_DEADLINE).await?;
 
     let mut found = Entries::new();
-    describe_api(&serde_json::from_slice(&cluster.ask(0, "/openapi.json").await?)?, &mut found)?;
+    describe_api(
+        &serde_json::from_slice(&cluster.http_get(0, "/openapi.json").await?)?,
+        &mut found,
+    )?;
     let directory = tempfile::tempdir()?;
     let path = directory.path().display().to_string();
     for command in JSON_COMMANDS {
@@ -98,20 +101,20 @@ pub(super) async fn check_api(release: Release) -> anyhow::Result<()> {
             describe_json(&format!("output kvctl {command}: "), &document?, &mut found);
         }
     }
-    let mut gone = Vec::new();
+    let mut removed = Vec::new();
     for entry in missing(release, API_KINDS, &found)? {
         if !is_served(&cluster, &entry).await {
-            gone.push(entry);
+            removed.push(entry);
         }
     }
-    ensure!(gone.is_empty(), "no longer exists: {gone:#?}");
+    ensure!(removed.is_empty(), "no longer exists: {removed:#?}");
     ensure!(!is_served(&cluster, "route GET /v1/nil").await, "the probe accepts any route");
 
     // Some metrics appear with the first periodic update.
     wait_for("all pinned metrics", READY_DEADLINE, async || {
-        let gone =
+        let removed =
             missing_metrics(release, &cluster).await.map_err(|error| format!("{error:#}"))?;
-        if gone.is_empty() { Ok(()) } else { Err(format!("no longer exists: {gone:#?}")) }
+        if removed.is_empty() { Ok(()) } else { Err(format!("no longer exists: {removed:#?}")) }
     })
     .await?;
     cluster.finish()
@@ -132,8 +135,8 @@ pub(super) async fn check_redis_commands(release: Release) -> anyhow::Result<()>
     let list = Redis::connect(&port.address()).await?.call(&["COMMAND", "LIST"]).await?;
     let names = list.trim_matches(['[', ']']).split(", ");
     let found: Entries = names.map(|name| format!("redis {name}")).collect();
-    let gone = missing(release, REDIS_KINDS, &found)?;
-    ensure!(gone.is_empty(), "no longer exists: {gone:#?}");
+    let removed = missing(release, REDIS_KINDS, &found)?;
+    ensure!(removed.is_empty(), "no longer exists: {removed:#?}");
     cluster.finish()
 }
 
@@ -144,9 +147,9 @@ pub(super) fn check_literals(release: Release) -> anyhow::Result<()> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         read_source(&root.join(name).join("src"), &mut source)?;
     }
-    let mut gone = pinned(release, LITERAL_KINDS)?;
-    gone.retain(|entry| !source.contains(&format!("\"{}\"", split(entry).1)));
-    ensure!(gone.is_empty(), "no longer exists: {gone:#?}");
+    let mut removed = pinned(release, LITERAL_KINDS)?;
+    removed.retain(|entry| !source.contains(&format!("\"{}\"", split(entry).1)));
+    ensure!(removed.is_empty(), "no longer exists: {removed:#?}");
     Ok(())
 }
 
@@ -192,8 +195,8 @@ fn run_with<'a>(
     name: &str,
     arguments: impl IntoIterator<Item = &'a str>,
 ) -> anyhow::Result<(bool, String)> {
-    let program = find_program(name, &name.to_uppercase())?;
-    let output = Command::new(program).args(arguments).env_clear().output()?;
+    let binary = find_binary(name, &name.to_uppercase())?;
+    let output = Command::new(binary).args(arguments).env_clear().output()?;
     let text = [output.stdout, output.stderr].concat();
     Ok((output.status.success(), String::from_utf8(text)?))
 }
@@ -260,7 +263,7 @@ async fn is_served(cluster: &Cluster, entry: &str) -> bool {
     let Some(method) = methods.into_iter().find(|it| *it == method) else { return false };
     let request = Request::new(method, path.replace(['{', '}'], ""));
     match Wire::new(cluster.node(0).client_address()).exchange(&request, READY_DEADLINE).await {
-        Exchange::Answered(reply) => !reply
+        Exchange::Responded(reply) => !reply
             .problem()
             .is_some_and(|it| ["no-such-route", "method-not-allowed"].contains(&it.code.as_str())),
         Exchange::NotSent(_) | Exchange::Lost(_) => false,
@@ -276,9 +279,11 @@ fn describe_api(api: &Value, found: &mut Entries) -> anyhow::Result<()> {
             let route = format!("{} {path}", method.to_uppercase());
             schemas.found.insert(format!("route {route}"));
             for parameter in elements(&operation["parameters"]) {
-                let (place, name) = (text(&parameter["in"]), text(&parameter["name"]));
-                schemas
-                    .describe(&format!("parameter {route} {place} {name}"), &parameter["schema"]);
+                let (location, name) = (text(&parameter["in"]), text(&parameter["name"]));
+                schemas.describe(
+                    &format!("parameter {route} {location} {name}"),
+                    &parameter["schema"],
+                );
             }
             let responses = members(&operation["responses"]).filter(|(it, _)| *it != "default");
             let responses = responses.map(|(status, response)| (status.as_str(), response));
@@ -350,7 +355,7 @@ fn describe_json(path: &str, value: &Value, found: &mut Entries) {
 async fn missing_metrics(release: Release, cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     let mut found = Entries::new();
     for node in cluster.running() {
-        for line in String::from_utf8(cluster.ask(node, "/metrics").await?)?.lines() {
+        for line in String::from_utf8(cluster.http_get(node, "/metrics").await?)?.lines() {
             if let Some(name_and_type) = line.strip_prefix("# TYPE ") {
                 found.insert(format!("metric {name_and_type}"));
             } else if let Some((name, labels)) = line.split_once('{') {

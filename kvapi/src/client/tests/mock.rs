@@ -26,14 +26,14 @@ use crate::problem::{Problem, ProblemCode};
 
 /// A request that a mock node received.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct ReceivedRequest {
     pub method: Method,
     pub path: String,
     pub headers: HeaderMap,
     pub body: Bytes,
 }
 
-impl Seen {
+impl ReceivedRequest {
     pub fn is_direct(&self) -> bool {
         self.headers.get(KV_ROUTE).is_some_and(|route| route == "direct")
     }
@@ -41,7 +41,7 @@ impl Seen {
 
 /// How a mock node handles a request.
 pub enum Reply {
-    Answer(Response<Bytes>),
+    Respond(Response<Bytes>),
     /// Close the connection without a response.
     Reset,
     /// Never respond.
@@ -49,19 +49,19 @@ pub enum Reply {
     /// Wait for the request's `KV-Timeout-Ms`, like a node that finds no leader, and then respond.
     AtDeadline(Response<Bytes>),
     /// Respond, and then close the connection instead of keeping it alive.
-    AnswerAndClose(Response<Bytes>),
+    RespondAndClose(Response<Bytes>),
 }
 
 /// How long a node waits for a leader if the request has no timeout. Longer than the deadlines in these tests.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-type Script = Arc<dyn Fn(&Seen, usize) -> Reply + Send + Sync>;
+type Script = Arc<dyn Fn(&ReceivedRequest, usize) -> Reply + Send + Sync>;
 
 /// A mock node. It serves `/v1/ring` from its document, and passes all other requests to its script.
 pub struct MockNode {
     pub name: &'static str,
     pub address: String,
-    seen: Arc<Mutex<Vec<Seen>>>,
+    requests: Arc<Mutex<Vec<ReceivedRequest>>>,
     connections: Arc<AtomicUsize>,
     script: Arc<Mutex<Script>>,
     document: Arc<Mutex<Option<Bytes>>>,
@@ -72,17 +72,17 @@ impl MockNode {
     pub async fn start(name: &'static str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address").to_string();
-        let script: Script = Arc::new(|_, _| Reply::Answer(problem(ProblemCode::Internal)));
+        let script: Script = Arc::new(|_, _| Reply::Respond(problem(ProblemCode::Internal)));
         let mut node = Self {
             name,
             address,
-            seen: Arc::default(),
+            requests: Arc::default(),
             connections: Arc::default(),
             script: Arc::new(Mutex::new(script)),
             document: Arc::default(),
             task: tokio::spawn(async {}),
         };
-        let seen = Arc::clone(&node.seen);
+        let seen = Arc::clone(&node.requests);
         let connections = Arc::clone(&node.connections);
         let script = Arc::clone(&node.script);
         let document = Arc::clone(&node.document);
@@ -94,7 +94,7 @@ impl MockNode {
                 let document = Arc::clone(&document);
                 tokio::spawn(async move {
                     let service = service_fn(|request| {
-                        answer(request, Arc::clone(&seen), Arc::clone(&script), &document)
+                        handle_request(request, Arc::clone(&seen), Arc::clone(&script), &document)
                     });
                     let _ = hyper::server::conn::http1::Builder::new()
                         .serve_connection(TokioIo::new(stream), service)
@@ -106,7 +106,7 @@ impl MockNode {
     }
 
     /// Replaces the script, which receives each request and the number of scripted requests before it.
-    pub fn reply(&self, script: impl Fn(&Seen, usize) -> Reply + Send + Sync + 'static) {
+    pub fn reply(&self, script: impl Fn(&ReceivedRequest, usize) -> Reply + Send + Sync + 'static) {
         *self.script.lock().unwrap() = Arc::new(script);
     }
 
@@ -115,8 +115,8 @@ impl MockNode {
         *self.document.lock().unwrap() = Some(Bytes::from(json));
     }
 
-    pub fn seen(&self) -> Vec<Seen> {
-        self.seen.lock().unwrap().clone()
+    pub fn requests(&self) -> Vec<ReceivedRequest> {
+        self.requests.lock().unwrap().clone()
     }
 
     pub fn connections(&self) -> usize {
@@ -130,22 +130,22 @@ impl MockNode {
     }
 }
 
-async fn answer(
+async fn handle_request(
     request: Request<Incoming>,
-    seen: Arc<Mutex<Vec<Seen>>>,
+    seen: Arc<Mutex<Vec<ReceivedRequest>>>,
     script: Arc<Mutex<Script>>,
     document: &Mutex<Option<Bytes>>,
 ) -> Result<Response<Full<Bytes>>, &'static str> {
     let (head, body) = request.into_parts();
     if head.uri.path() == "/v1/ring" {
         let document = document.lock().unwrap().clone();
-        let answer = document.map(Response::new);
-        let answer = answer.unwrap_or_else(|| problem(ProblemCode::ClusterNotInitialised));
-        return Ok(answer.map(Full::new));
+        let response = document.map(Response::new);
+        let response = response.unwrap_or_else(|| problem(ProblemCode::ClusterNotInitialised));
+        return Ok(response.map(Full::new));
     }
     let body = body.collect().await.expect("a whole body").to_bytes();
     let path = head.uri.to_string();
-    let call = Seen { method: head.method, path, headers: head.headers, body };
+    let call = ReceivedRequest { method: head.method, path, headers: head.headers, body };
     let before = {
         let mut seen = seen.lock().unwrap();
         seen.push(call.clone());
@@ -153,16 +153,16 @@ async fn answer(
     };
     let script = Arc::clone(&*script.lock().unwrap());
     match script(&call, before) {
-        Reply::Answer(answer) => Ok(answer.map(Full::new)),
-        Reply::AnswerAndClose(mut answer) => {
-            answer.headers_mut().insert("connection", "close".parse().unwrap());
-            Ok(answer.map(Full::new))
+        Reply::Respond(response) => Ok(response.map(Full::new)),
+        Reply::RespondAndClose(mut response) => {
+            response.headers_mut().insert("connection", "close".parse().unwrap());
+            Ok(response.map(Full::new))
         }
         Reply::Reset => Err("reset"),
-        Reply::AtDeadline(answer) => {
-            let patience = crate::headers::timeout(&call.headers).expect("a number");
-            tokio::time::sleep(patience.unwrap_or(SERVER_TIMEOUT)).await;
-            Ok(answer.map(Full::new))
+        Reply::AtDeadline(response) => {
+            let timeout = crate::headers::timeout(&call.headers).expect("a number");
+            tokio::time::sleep(timeout.unwrap_or(SERVER_TIMEOUT)).await;
+            Ok(response.map(Full::new))
         }
         Reply::Hang => {
             std::future::pending::<Infallible>().await;
@@ -200,7 +200,7 @@ impl MockCluster {
     }
 
     /// Returns the owners of a key, the primary first.
-    pub fn by_ring(&self, key: &[u8]) -> [&MockNode; 3] {
+    pub fn owners_of(&self, key: &[u8]) -> [&MockNode; 3] {
         let ring = placement::Ring::new(Arc::new(self.document.snapshot.clone()));
         let owners: Vec<&MockNode> = ring
             .owner_ids(ring.partition_of(key))
@@ -216,13 +216,13 @@ impl MockCluster {
     pub fn all_acknowledge(&self) {
         for node in &self.nodes {
             let name = node.name;
-            node.reply(move |_, _| Reply::Answer(acknowledged(name, 1)));
+            node.reply(move |_, _| Reply::Respond(acknowledged(name, 1)));
         }
     }
 
     /// Returns the number of scripted requests that all nodes have received.
     pub fn calls(&self) -> usize {
-        self.nodes.iter().map(|node| node.seen().len()).sum()
+        self.nodes.iter().map(|node| node.requests().len()).sum()
     }
 }
 
@@ -273,18 +273,18 @@ fn directory(nodes: &[MockNode]) -> Directory {
 
 /// Builds a 204 with a version, as a leader acknowledges a write.
 pub fn acknowledged(name: &str, version: u64) -> Response<Bytes> {
-    let mut answer = Response::new(Bytes::new());
-    *answer.status_mut() = http::StatusCode::NO_CONTENT;
-    answer.headers_mut().insert("etag", etag_value(version));
-    served_by(answer, name)
+    let mut response = Response::new(Bytes::new());
+    *response.status_mut() = http::StatusCode::NO_CONTENT;
+    response.headers_mut().insert("etag", etag_value(version));
+    served_by(response, name)
 }
 
 /// Builds a 200 with a value.
 pub fn value(name: &str, bytes: &'static [u8]) -> Response<Bytes> {
-    let mut answer = Response::new(Bytes::from_static(bytes));
-    answer.headers_mut().insert("etag", etag_value(5));
-    answer.headers_mut().insert("content-type", "text/plain".parse().unwrap());
-    served_by(answer, name)
+    let mut response = Response::new(Bytes::from_static(bytes));
+    response.headers_mut().insert("etag", etag_value(5));
+    response.headers_mut().insert("content-type", "text/plain".parse().unwrap());
+    served_by(response, name)
 }
 
 pub fn problem(code: ProblemCode) -> Response<Bytes> {
@@ -298,12 +298,12 @@ pub fn not_leader(leader: Option<&DirectoryNode>) -> Response<Bytes> {
     problem.with_leader(leader, Vec::new()).to_response(0)
 }
 
-fn served_by(mut answer: Response<Bytes>, name: &str) -> Response<Bytes> {
-    let headers = answer.headers_mut();
+fn served_by(mut response: Response<Bytes>, name: &str) -> Response<Bytes> {
+    let headers = response.headers_mut();
     headers.insert(KV_SERVED_BY, name.parse().unwrap());
     headers.insert(KV_RING_EPOCH, "1".parse().unwrap());
     headers.insert(KV_PARTITION, "3".parse().unwrap());
-    answer
+    response
 }
 
 /// Waits for a condition. Panics with the last observed value after five seconds.

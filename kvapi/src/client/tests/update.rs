@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::mock::{MockCluster, Reply, Seen, acknowledged, problem, value};
+use super::mock::{MockCluster, ReceivedRequest, Reply, acknowledged, problem, value};
 use super::*;
 use crate::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW, KV_TIMEOUT_MS};
 
@@ -13,15 +13,15 @@ async fn cluster_with(script: fn(usize) -> Reply) -> MockCluster {
     for node in &cluster.nodes {
         let (name, writes) = (node.name, Arc::clone(&writes));
         node.reply(move |seen, _| match seen.method {
-            Method::GET => Reply::Answer(value(name, b"old")),
+            Method::GET => Reply::Respond(value(name, b"old")),
             _ => script(writes.fetch_add(1, Ordering::Relaxed)),
         });
     }
     cluster
 }
 
-fn writes(cluster: &MockCluster) -> Vec<Seen> {
-    let seen = cluster.nodes.iter().flat_map(MockNode::seen);
+fn writes(cluster: &MockCluster) -> Vec<ReceivedRequest> {
+    let seen = cluster.nodes.iter().flat_map(MockNode::requests);
     seen.filter(|seen| seen.method != Method::GET).collect()
 }
 
@@ -44,10 +44,10 @@ async fn update(client: &Client) -> (Result<Updated, ClientError>, usize) {
 #[tokio::test]
 async fn a_conflict_runs_the_function_again_and_a_lost_response_does_not() {
     let cluster = cluster_with(|number| match number {
-        0 => Reply::Answer(problem(ProblemCode::PreconditionFailed)),
+        0 => Reply::Respond(problem(ProblemCode::PreconditionFailed)),
         1 => Reply::Reset,
-        2 => Reply::Answer(problem(ProblemCode::OutcomeUnknown)),
-        _ => Reply::Answer(acknowledged("n1", 9)),
+        2 => Reply::Respond(problem(ProblemCode::OutcomeUnknown)),
+        _ => Reply::Respond(acknowledged("n1", 9)),
     })
     .await;
     let (updated, calls) = update(&cluster.client().await).await;
@@ -59,7 +59,7 @@ async fn a_conflict_runs_the_function_again_and_a_lost_response_does_not() {
 async fn an_update_ends_with_an_outcome_that_stays_unknown() {
     let cluster = cluster_with(|number| match number {
         0 => Reply::Reset,
-        _ => Reply::Answer(problem(ProblemCode::NoLeader)),
+        _ => Reply::Respond(problem(ProblemCode::NoLeader)),
     })
     .await;
     let (result, calls) = update(&cluster.client().await).await;
@@ -69,7 +69,7 @@ async fn an_update_ends_with_an_outcome_that_stays_unknown() {
 
 #[tokio::test]
 async fn endless_conflicts_back_off_and_end_at_the_deadline() {
-    let cluster = cluster_with(|_| Reply::Answer(problem(ProblemCode::PreconditionFailed))).await;
+    let cluster = cluster_with(|_| Reply::Respond(problem(ProblemCode::PreconditionFailed))).await;
     let (result, calls) = update(&cluster.client().await).await;
     let error = result.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Conflict, Outcome::NotApplied));
@@ -79,7 +79,7 @@ async fn endless_conflicts_back_off_and_end_at_the_deadline() {
 
 #[tokio::test]
 async fn a_handle_sends_its_own_key_window_and_deadline() {
-    let cluster = cluster_with(|_| Reply::Answer(acknowledged("n1", 9))).await;
+    let cluster = cluster_with(|_| Reply::Respond(acknowledged("n1", 9))).await;
     let key = IdempotencyKey::new("order-1").unwrap();
     let short = key.clone().with_window(Duration::from_secs(1)).unwrap();
     let client = cluster.client().await.with_deadline(Duration::from_secs(100));
@@ -87,7 +87,7 @@ async fn a_handle_sends_its_own_key_window_and_deadline() {
         put(&client.with_idempotency_key(key)).await.unwrap();
     }
     let mut windows = Vec::new();
-    for Seen { headers, .. } in writes(&cluster) {
+    for ReceivedRequest { headers, .. } in writes(&cluster) {
         assert_eq!(headers[IDEMPOTENCY_KEY], "order-1");
         assert!(headers[KV_TIMEOUT_MS].to_str().unwrap().parse::<u64>().unwrap() > 50_000);
         windows.push(headers[KV_IDEMPOTENCY_WINDOW].clone());
@@ -100,7 +100,7 @@ async fn a_handle_sends_its_own_key_window_and_deadline() {
 async fn a_callers_key_is_not_dropped_for_a_cluster_that_does_not_support_it() {
     let cluster = cluster_with(|_| {
         let detail = "the header `Idempotency-Key` needs feature level 3";
-        Reply::Answer(Problem::new(ProblemCode::NotImplemented, detail).to_response(0))
+        Reply::Respond(Problem::new(ProblemCode::NotImplemented, detail).to_response(0))
     })
     .await;
     let client = cluster.client().await.with_idempotency_key(IdempotencyKey::new("k").unwrap());

@@ -6,8 +6,8 @@ use placement::{
 
 use super::node_state;
 use crate::cluster::{
-    ClusterCommand, ClusterOutcome, ClusterState, Founding, Health, PlanProposal, Registration,
-    apply, found, rollback_order,
+    BootstrapSpec, ClusterCommand, ClusterOutcome, ClusterState, Health, PlanProposal,
+    Registration, apply, bootstrap_state, rollback_proposal,
 };
 use crate::ids::{ClusterId, Revision};
 use crate::level::Level;
@@ -19,9 +19,9 @@ struct Cluster(ClusterState);
 
 impl Cluster {
     fn new() -> Self {
-        let founding = Founding {
+        let bootstrap = BootstrapSpec {
             cluster: ClusterId(7),
-            founders: (1..=3).map(registration).collect(),
+            initial_nodes: (1..=3).map(registration).collect(),
             partition_bits: PartitionBits::new(4).unwrap(),
             replication_factor: ReplicationFactor::new(3).unwrap(),
             vnodes_per_node: 16,
@@ -29,15 +29,15 @@ impl Cluster {
             now_ms: 1000,
             level: Level::NEWEST,
         };
-        let mut cluster = Self(found(&founding).unwrap());
-        cluster.order(ClusterCommand::Register(registration(SPARE)));
+        let mut cluster = Self(bootstrap_state(&bootstrap).unwrap());
+        cluster.submit(ClusterCommand::Register(registration(SPARE)));
         cluster
     }
 
-    fn order(&mut self, command: ClusterCommand) -> ClusterOutcome {
+    fn submit(&mut self, command: ClusterCommand) -> ClusterOutcome {
         let revision = Revision(self.0.revision.get() + 1);
         let outcome = apply(&mut self.0, revision, command);
-        assert!(!matches!(outcome, ClusterOutcome::Refused(_)), "{outcome:?}");
+        assert!(!matches!(outcome, ClusterOutcome::Rejected(_)), "{outcome:?}");
         outcome
     }
 
@@ -47,7 +47,7 @@ impl Cluster {
 
     /// Stages and applies a change.
     fn plan(&mut self, change: Change) -> PlanId {
-        self.order(ClusterCommand::Stage(change));
+        self.submit(ClusterCommand::Stage(change));
         let rules = self.0.settings.rules();
         let plan = placement::plan(&self.0.ring, &self.0.draft, &rules).unwrap();
         let parts = plan.parts(0);
@@ -64,8 +64,8 @@ impl Cluster {
         })
     }
 
-    fn apply(&mut self, order: PlanProposal) -> PlanId {
-        match self.order(ClusterCommand::Apply(Box::new(order))) {
+    fn apply(&mut self, proposal: PlanProposal) -> PlanId {
+        match self.submit(ClusterCommand::Apply(Box::new(proposal))) {
             ClusterOutcome::Planned(plan) => plan,
             other => panic!("{other:?}"),
         }
@@ -86,7 +86,7 @@ impl Cluster {
         let advance = |id: &MoveId| (*id, Some(from), Advance::to(transition.clone()));
         let moves = moves.iter().map(advance).collect();
         let epoch = self.0.epoch();
-        self.order(ClusterCommand::Advance { moves, epoch, at_ms: 3000 });
+        self.submit(ClusterCommand::Advance { moves, epoch, at_ms: 3000 });
     }
 
     fn verify_all(&mut self) {
@@ -97,17 +97,17 @@ impl Cluster {
 
     fn publish(&mut self, plan: PlanId) {
         let base_epoch = self.0.epoch();
-        self.order(ClusterCommand::Publish { plan, base_epoch, at_ms: 4000 });
+        self.submit(ClusterCommand::Publish { plan, base_epoch, at_ms: 4000 });
     }
 
     /// Takes a published plan to its end.
     fn finish(&mut self, plan: PlanId) {
         self.advance(Step::Swapping, &Transition::Swapped);
-        self.order(ClusterCommand::EndGrace { plan });
+        self.submit(ClusterCommand::EndGrace { plan });
         self.advance(Step::Serving, &Transition::Retire);
         self.advance(Step::Retiring, &Transition::Retired);
         let signals = Signals::default();
-        self.order(ClusterCommand::NoteSignals { plan, signals, at_ms: 5000 });
+        self.submit(ClusterCommand::RecordSignals { plan, signals, at_ms: 5000 });
     }
 }
 
@@ -124,13 +124,13 @@ fn registration(number: u128) -> Registration {
 }
 
 fn spec(number: u128) -> NodeSpec {
-    let said = registration(number);
-    let Registration { id, name, zone, weight, .. } = said;
+    let registered = registration(number);
+    let Registration { id, name, zone, weight, .. } = registered;
     NodeSpec { id, name, zone, weight, state: NodeState::Active }
 }
 
 #[test]
-fn a_node_lives_from_spare_to_removed() {
+fn a_node_passes_through_every_state_from_spare_to_removed() {
     let mut cluster = Cluster::new();
     assert_eq!(cluster.state(1), NodeState::Active);
     assert_eq!(cluster.state(SPARE), NodeState::Spare);
@@ -169,41 +169,41 @@ fn a_node_lives_from_spare_to_removed() {
 }
 
 #[test]
-fn a_join_that_is_cancelled_leaves_a_spare_once_its_copies_are_gone() {
+fn a_canceled_join_leaves_a_spare_once_its_replicas_are_destroyed() {
     let mut cluster = Cluster::new();
     let join = cluster.plan(Change::Join(spec(SPARE)));
     cluster.advance(Step::Pending, &Transition::Admit);
-    cluster.order(ClusterCommand::Cancel { plan: join, at_ms: 3000 });
+    cluster.submit(ClusterCommand::Cancel { plan: join, at_ms: 3000 });
     assert_eq!(cluster.state(SPARE), NodeState::Draining);
-    let gone = Advance { residue_gone: true, ..Advance::default() };
+    let destroyed = Advance { residue_destroyed: true, ..Advance::default() };
     let plan = cluster.0.last_plan().unwrap();
-    let moves = plan.numbered().map(|(id, _)| (id, None, gone.clone())).collect();
+    let moves = plan.numbered().map(|(id, _)| (id, None, destroyed.clone())).collect();
     let epoch = cluster.0.epoch();
-    cluster.order(ClusterCommand::Advance { moves, epoch, at_ms: 3500 });
+    cluster.submit(ClusterCommand::Advance { moves, epoch, at_ms: 3500 });
     assert_eq!(cluster.state(SPARE), NodeState::Spare);
 }
 
 #[test]
-fn a_rollback_drains_who_had_joined() {
+fn a_rollback_drains_the_node_that_joined() {
     let mut cluster = Cluster::new();
     let join = cluster.plan(Change::Join(spec(SPARE)));
     cluster.verify_all();
     cluster.publish(join);
     cluster.advance(Step::Swapping, &Transition::Swapped);
-    let order = rollback_order(&cluster.0, join, 4500).unwrap();
-    cluster.apply(order);
+    let proposal = rollback_proposal(&cluster.0, join, 4500).unwrap();
+    cluster.apply(proposal);
     assert_eq!(cluster.state(SPARE), NodeState::Draining);
     assert_eq!(cluster.state(1), NodeState::Active);
 }
 
 #[test]
-fn a_node_that_was_given_up_is_removed_at_once() {
+fn an_evicted_node_is_removed_on_publication() {
     let mut cluster = Cluster::new();
     let join = cluster.plan(Change::Join(spec(SPARE)));
     cluster.verify_all();
     cluster.publish(join);
     cluster.finish(join);
-    cluster.order(ClusterCommand::SetHealth(vec![(NodeId::from_u128(1), Health::Down)]));
+    cluster.submit(ClusterCommand::SetHealth(vec![(NodeId::from_u128(1), Health::Down)]));
     let remove = cluster.plan(Change::Remove(NodeId::from_u128(1)));
     assert_eq!(cluster.state(1), NodeState::Draining);
     cluster.verify_all();

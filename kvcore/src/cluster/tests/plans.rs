@@ -1,6 +1,6 @@
 //! Tests of plan commands: priorities between plans, rejections, and reuse of replicas.
 
-mod garbled;
+mod malformed;
 mod names;
 mod recoveries;
 mod repairs;
@@ -27,16 +27,16 @@ fn id(number: u128) -> NodeId {
 
 impl Log {
     /// Creates a cluster with this many initial nodes in zones a, b and c, and one spare in each zone.
-    fn new(founders: usize) -> Self {
+    fn new(initial_nodes: usize) -> Self {
         let zones = ["a", "b", "c", "a", "b", "c"];
-        let mut log = Self { state: founded(&zones[..founders]), index: 1 };
+        let mut log = Self { state: bootstrapped(&zones[..initial_nodes]), index: 1 };
         for (number, zone) in (11..).zip(["a", "b", "c"]) {
-            assert_eq!(log.give(ClusterCommand::Register(registration(number, zone))), done());
+            assert_eq!(log.submit(ClusterCommand::Register(registration(number, zone))), done());
         }
         log
     }
 
-    fn give(&mut self, command: ClusterCommand) -> ClusterOutcome {
+    fn submit(&mut self, command: ClusterCommand) -> ClusterOutcome {
         self.index += 1;
         let outcome = apply(&mut self.state, Revision(self.index), command);
         self.state.check().unwrap();
@@ -58,18 +58,18 @@ impl Log {
         Change::Replace { old: id(old), new: self.spec(new) }
     }
 
-    fn order(&self, changes: &[Change]) -> PlanProposal {
+    fn proposal(&self, changes: &[Change]) -> PlanProposal {
         let rules = self.state.settings.rules();
         PlanProposal::of(&placement::plan(&self.state.ring, changes, &rules).unwrap(), 5_000)
     }
 
     /// Returns the proposal for an automatic repair.
     fn automatic(&self, changes: &[Change]) -> PlanProposal {
-        PlanProposal { kind: PlanKind::Repair, ..self.order(changes) }
+        PlanProposal { kind: PlanKind::Repair, ..self.proposal(changes) }
     }
 
     fn set_health(&mut self, node: u128, health: Health) {
-        assert_eq!(self.give(ClusterCommand::SetHealth(vec![(id(node), health)])), done());
+        assert_eq!(self.submit(ClusterCommand::SetHealth(vec![(id(node), health)])), done());
     }
 
     /// Marks the nodes that `changes` evict as down, and stages the changes.
@@ -77,17 +77,17 @@ impl Log {
         for node in changes.iter().filter_map(Change::lost) {
             self.set_health(node.as_u128(), Health::Down);
         }
-        assert_eq!(self.give(ClusterCommand::StageAll(changes.to_vec())), done());
+        assert_eq!(self.submit(ClusterCommand::StageAll(changes.to_vec())), done());
     }
 
-    fn apply(&mut self, order: PlanProposal) -> ClusterOutcome {
-        self.give(ClusterCommand::Apply(Box::new(order)))
+    fn apply(&mut self, proposal: PlanProposal) -> ClusterOutcome {
+        self.submit(ClusterCommand::Apply(Box::new(proposal)))
     }
 
     fn plan(&mut self, changes: &[Change]) -> PlanId {
         self.stage(changes);
-        let order = self.order(changes);
-        match self.apply(order) {
+        let proposal = self.proposal(changes);
+        match self.apply(proposal) {
             ClusterOutcome::Planned(plan) => plan,
             outcome => panic!("{outcome:?}"),
         }
@@ -105,7 +105,7 @@ impl Log {
         let moves = moves.filter(|(_, moved)| wanted(&moved.stage));
         let moves = moves.map(|(id, moved)| (id, moved.stage.step(), advance.clone())).collect();
         let epoch = self.state.epoch();
-        assert_eq!(self.give(ClusterCommand::Advance { epoch, moves, at_ms: 6_000 }), done());
+        assert_eq!(self.submit(ClusterCommand::Advance { epoch, moves, at_ms: 6_000 }), done());
     }
 
     fn verify(&mut self, plan: PlanId) {
@@ -120,7 +120,7 @@ impl Log {
 
     fn publish(&mut self, plan: PlanId) -> ClusterOutcome {
         let base_epoch = self.state.plan(plan).unwrap().base_epoch;
-        self.give(ClusterCommand::Publish { plan, base_epoch, at_ms: 7_000 })
+        self.submit(ClusterCommand::Publish { plan, base_epoch, at_ms: 7_000 })
     }
 
     fn serve(&mut self, plan: PlanId) {
@@ -135,8 +135,8 @@ impl Log {
         self.advance(plan, Step::Serving, &retire);
         self.advance(plan, Step::Retiring, &Advance::to(Transition::Retired));
         let signals = Signals::default();
-        let noted = ClusterCommand::NoteSignals { plan, signals, at_ms: 8_000 };
-        assert_eq!(self.give(noted), done());
+        let record = ClusterCommand::RecordSignals { plan, signals, at_ms: 8_000 };
+        assert_eq!(self.submit(record), done());
     }
 
     fn phase(&self, plan: PlanId) -> &Phase {
@@ -148,9 +148,9 @@ fn done() -> ClusterOutcome {
     ClusterOutcome::Done
 }
 
-fn refusal(outcome: ClusterOutcome) -> ClusterRefusal {
+fn rejection(outcome: ClusterOutcome) -> ClusterRejection {
     match outcome {
-        ClusterOutcome::Refused(refusal) => refusal,
+        ClusterOutcome::Rejected(rejection) => rejection,
         other => panic!("{other:?} is not a rejection"),
     }
 }
@@ -170,43 +170,43 @@ fn changes_are_staged_all_or_none() {
     let mut log = Log::new(3);
     let join = Change::Join(log.spec(11));
     let twice = vec![join.clone(), Change::Drain(id(2)), join];
-    let refused = refusal(log.give(ClusterCommand::StageAll(twice)));
-    assert_eq!(refused, ClusterRefusal::StagedAlready { node: id(11) });
+    let rejected = rejection(log.submit(ClusterCommand::StageAll(twice)));
+    assert_eq!(rejected, ClusterRejection::AlreadyStaged { node: id(11) });
     assert!(log.state.draft.is_empty());
 }
 
 #[test]
-fn a_node_that_is_back_when_its_removal_is_applied_or_published_is_not_thrown_out() {
+fn a_node_that_returns_before_its_removal_is_applied_or_published_is_not_evicted() {
     let mut log = Log::new(6);
     let remove = [Change::Remove(id(2))];
-    let lives = refusal(log.give(ClusterCommand::StageAll(remove.to_vec())));
-    assert_eq!(lives, ClusterRefusal::NotDown { node: id(2) });
+    let rejected_as_live = rejection(log.submit(ClusterCommand::StageAll(remove.to_vec())));
+    assert_eq!(rejected_as_live, ClusterRejection::NotDown { node: id(2) });
     log.stage(&remove);
-    let order = log.order(&remove);
+    let proposal = log.proposal(&remove);
     log.set_health(2, Health::Up);
-    assert_eq!(refusal(log.apply(order.clone())), ClusterRefusal::NotDown { node: id(2) });
+    assert_eq!(rejection(log.apply(proposal.clone())), ClusterRejection::NotDown { node: id(2) });
 
     log.set_health(2, Health::Down);
-    let ClusterOutcome::Planned(plan) = log.apply(order) else { panic!("it is down") };
+    let ClusterOutcome::Planned(plan) = log.apply(proposal) else { panic!("it is down") };
     log.verify(plan);
     log.set_health(2, Health::Up);
-    assert_eq!(refusal(log.publish(plan)), ClusterRefusal::NotDown { node: id(2) });
-    assert!(!log.state.is_barred(id(2)));
+    assert_eq!(rejection(log.publish(plan)), ClusterRejection::NotDown { node: id(2) });
+    assert!(!log.state.is_evicted(id(2)));
 }
 
 #[test]
-fn a_rollback_that_leaves_fewer_copies_is_refused_like_any_plan() {
+fn a_rollback_that_leaves_fewer_replicas_is_rejected_like_any_plan() {
     let mut log = Log::new(2);
     let plan = log.plan(&[Change::Join(log.spec(13))]);
     log.serve(plan);
-    let refused =
-        rollback_order(&log.state, plan, 9_000).expect_err("two nodes hold only two replicas");
-    let ClusterRefusal::Unprotected { rule, .. } = refused else { panic!("{refused:?}") };
+    let rejected =
+        rollback_proposal(&log.state, plan, 9_000).expect_err("two nodes hold only two replicas");
+    let ClusterRejection::Unprotected { rule, .. } = rejected else { panic!("{rejected:?}") };
     assert_eq!(rule, "redundancy");
 
     // A proposal that is built directly is subject to the same rule.
     let base = log.state.plan(plan).unwrap().base.clone().unwrap();
-    let order = PlanProposal {
+    let proposal = PlanProposal {
         kind: PlanKind::Rollback(plan),
         base_epoch: log.state.epoch(),
         digest: base.checksum(),
@@ -217,40 +217,43 @@ fn a_rollback_that_leaves_fewer_copies_is_refused_like_any_plan() {
         copies_min: 0,
         at_ms: 9_000,
     };
-    assert!(matches!(refusal(log.apply(order)), ClusterRefusal::Unprotected { .. }));
+    assert!(matches!(rejection(log.apply(proposal)), ClusterRejection::Unprotected { .. }));
 }
 
 #[test]
-fn a_plan_for_an_epoch_that_has_passed_is_refused() {
+fn a_plan_for_a_stale_epoch_is_rejected() {
     let mut log = Log::new(3);
-    let late = log.order(&[Change::Join(log.spec(12))]);
+    let late = log.proposal(&[Change::Join(log.spec(12))]);
     let plan = log.plan(&[log.replace(1, 11)]);
     log.serve(plan);
-    let refused = refusal(log.apply(late));
-    assert_eq!(refused, ClusterRefusal::StaleEpoch { base: Epoch::new(1), epoch: Epoch::new(2) });
+    let rejected = rejection(log.apply(late));
+    assert_eq!(
+        rejected,
+        ClusterRejection::StaleEpoch { base: Epoch::new(1), epoch: Epoch::new(2) }
+    );
 }
 
 #[test]
-fn a_plan_of_another_draft_is_refused_and_changes_nothing() {
+fn a_plan_of_another_draft_is_rejected_and_changes_nothing() {
     let mut log = Log::new(3);
-    let order = log.order(&[Change::Join(log.spec(11))]);
+    let proposal = log.proposal(&[Change::Join(log.spec(11))]);
     log.stage(&[Change::Join(log.spec(12))]);
     let before = log.state.clone();
-    assert_eq!(refusal(log.apply(order)), ClusterRefusal::StaleDraft);
+    assert_eq!(rejection(log.apply(proposal)), ClusterRejection::StaleDraft);
     assert_eq!(log.state, before);
 }
 
 #[test]
-fn of_two_plans_for_one_epoch_the_second_is_refused() {
+fn of_two_plans_for_one_epoch_the_second_is_rejected() {
     let mut log = Log::new(3);
     let first = log.plan(&[Change::Join(log.spec(11))]);
     let change = [Change::Join(log.spec(12))];
     log.stage(&change);
-    let second = log.order(&change);
-    assert_eq!(refusal(log.apply(second)), ClusterRefusal::PlanUnderWay { plan: first });
+    let second = log.proposal(&change);
+    assert_eq!(rejection(log.apply(second)), ClusterRejection::PlanInProgress { plan: first });
     assert_eq!(
-        refusal(log.publish(first)),
-        ClusterRefusal::NotReady {
+        rejection(log.publish(first)),
+        ClusterRejection::NotReady {
             plan: first,
             reason: format!(
                 "{} moves are not verified",
@@ -261,7 +264,7 @@ fn of_two_plans_for_one_epoch_the_second_is_refused() {
 }
 
 #[test]
-fn an_advance_judged_under_an_earlier_epoch_takes_nothing_on() {
+fn an_advance_from_an_earlier_epoch_is_ignored() {
     let mut log = Log::new(3);
     let plan = log.plan(&[log.replace(1, 11)]);
     log.verify(plan);
@@ -269,23 +272,23 @@ fn an_advance_judged_under_an_earlier_epoch_takes_nothing_on() {
     let moves =
         vec![(MoveId { plan, number: 0 }, Some(Step::Swapping), Advance::to(Transition::Swapped))];
     let before = log.state.clone();
-    log.give(ClusterCommand::Advance { epoch: Epoch::new(1), moves, at_ms: 9_000 });
+    log.submit(ClusterCommand::Advance { epoch: Epoch::new(1), moves, at_ms: 9_000 });
     assert_eq!(log.state, before);
 }
 
 #[test]
-fn a_rollback_leads_to_the_old_ring_under_a_larger_epoch_and_copies_nothing() {
+fn a_rollback_restores_the_old_ring_under_a_new_epoch_without_transfers() {
     let mut log = Log::new(3);
     let (ring, replicas) = (log.state.ring.clone(), log.state.replicas.clone());
     let plan = log.plan(&[log.replace(1, 11)]);
     log.serve(plan);
     assert_ne!(log.state.replicas, replicas);
-    let order = rollback_order(&log.state, plan, 9_000).unwrap();
-    let ClusterOutcome::Planned(back) = log.apply(order) else { panic!("not planned") };
-    let returning = &log.state.plan(back).unwrap().moves;
+    let proposal = rollback_proposal(&log.state, plan, 9_000).unwrap();
+    let ClusterOutcome::Planned(rollback) = log.apply(proposal) else { panic!("not planned") };
+    let returning = &log.state.plan(rollback).unwrap().moves;
     assert!(returning.iter().all(|moved| moved.stage == Stage::Running(Step::Copying)));
     assert!(returning.iter().all(|moved| moved.gain.is_some_and(|gain| gain.node == id(1))));
-    log.serve(back);
+    log.serve(rollback);
     assert_eq!(log.state.epoch(), Epoch::new(3));
     assert_eq!(log.state.replicas, replicas, "the original replicas are restored");
     assert_eq!(log.state.ring.topology(), ring.topology());
@@ -294,17 +297,17 @@ fn a_rollback_leads_to_the_old_ring_under_a_larger_epoch_and_copies_nothing() {
         earlier.iter().all(|moved| moved.lose.is_none()),
         "the earlier plan has nothing left to retire"
     );
-    let forth = rollback_order(&log.state, back, 9_500).unwrap();
-    assert!(matches!(log.apply(forth), ClusterOutcome::Planned(_)), "and back again");
+    let second_rollback = rollback_proposal(&log.state, rollback, 9_500).unwrap();
+    assert!(matches!(log.apply(second_rollback), ClusterOutcome::Planned(_)), "and back again");
 }
 
 #[test]
-fn a_rollback_that_is_cancelled_leaves_the_old_copies_to_the_earlier_plan() {
+fn a_canceled_rollback_leaves_the_old_replicas_to_the_earlier_plan() {
     let mut log = Log::new(3);
     let plan = log.plan(&[log.replace(1, 11)]);
     log.serve(plan);
-    let order = rollback_order(&log.state, plan, 9_000).unwrap();
-    let ClusterOutcome::Planned(back) = log.apply(order) else { panic!("not planned") };
+    let proposal = rollback_proposal(&log.state, plan, 9_000).unwrap();
+    let ClusterOutcome::Planned(rollback) = log.apply(proposal) else { panic!("not planned") };
     let retire = Advance::to(Transition::Retire);
     log.advance(plan, Step::Serving, &retire);
     let serving = |log: &Log| {
@@ -312,21 +315,21 @@ fn a_rollback_that_is_cancelled_leaves_the_old_copies_to_the_earlier_plan() {
         moves.iter().all(|moved| moved.stage == Stage::Running(Step::Serving))
     };
     assert!(serving(&log), "replicas that the rollback reuses are not retired");
-    assert_eq!(log.give(ClusterCommand::Cancel { plan: back, at_ms: 9_500 }), done());
-    assert!(log.state.plan(back).unwrap().is_over(), "it leaves nothing behind");
+    assert_eq!(log.submit(ClusterCommand::Cancel { plan: rollback, at_ms: 9_500 }), done());
+    assert!(log.state.plan(rollback).unwrap().is_over(), "it leaves nothing behind");
     assert!(!log.state.plan(plan).unwrap().grace_ended, "the grace period continues");
     assert_eq!(log.state.current_plan().unwrap().id, plan);
-    let again = rollback_order(&log.state, plan, 9_600).unwrap();
-    let ClusterOutcome::Planned(back) = log.apply(again) else {
+    let again = rollback_proposal(&log.state, plan, 9_600).unwrap();
+    let ClusterOutcome::Planned(rollback) = log.apply(again) else {
         panic!("the second rollback was rejected")
     };
-    assert_eq!(log.give(ClusterCommand::Cancel { plan: back, at_ms: 9_700 }), done());
+    assert_eq!(log.submit(ClusterCommand::Cancel { plan: rollback, at_ms: 9_700 }), done());
     log.advance(plan, Step::Serving, &retire);
     assert!(!serving(&log));
 }
 
 #[test]
-fn a_repair_takes_the_place_of_a_moving_plan_and_stages_it_again() {
+fn a_repair_supersedes_a_moving_plan_and_restages_its_changes() {
     let mut log = Log::new(6);
     let join = Change::Join(log.spec(11));
     let plan = log.plan(std::slice::from_ref(&join));
@@ -337,20 +340,20 @@ fn a_repair_takes_the_place_of_a_moving_plan_and_stages_it_again() {
 }
 
 #[test]
-fn a_repair_folds_in_a_published_plan_whose_target_died() {
+fn a_repair_can_follow_a_published_plan_whose_target_died() {
     let mut log = Log::new(3);
     let before = log.state.replicas.clone();
     let plan = log.plan(&[log.replace(1, 11)]);
     log.verify(plan);
     log.publish(plan);
-    let other = refusal({
+    let other = rejection({
         let change = [Change::Join(log.spec(12))];
         log.stage(&change);
-        let order = log.order(&change);
-        log.apply(order)
+        let proposal = log.proposal(&change);
+        log.apply(proposal)
     });
-    assert_eq!(other, ClusterRefusal::PlanUnderWay { plan });
-    log.give(ClusterCommand::ClearDraft);
+    assert_eq!(other, ClusterRejection::PlanInProgress { plan });
+    log.submit(ClusterCommand::ClearDraft);
     // Node 11 dies before any group has promoted it, so the old voters still vote.
     let repair = log.plan(&[Change::Remove(id(11))]);
     for moved in &log.state.plan(repair).unwrap().moves {
@@ -361,13 +364,13 @@ fn a_repair_folds_in_a_published_plan_whose_target_died() {
     let sources: Vec<Member> = moves.iter().filter_map(|moved| moved.lose).collect();
     assert!(moves.iter().all(|moved| {
         let group = GroupId::of_partition(moved.partition);
-        moved.lose.is_none_or(|lose| log.state.has_place(group, lose.replica))
+        moved.lose.is_none_or(|lose| log.state.may_be_member(group, lose.replica))
     }));
     assert!(before.iter().flatten().any(|member| sources.contains(member)));
 }
 
 #[test]
-fn while_two_plans_wait_to_swap_voters_those_of_before_both_vote() {
+fn the_original_voters_remain_while_two_plans_wait_to_swap() {
     let mut log = Log::new(6);
     let before = log.state.replicas.clone();
     let replace = log.plan(&[log.replace(1, 11)]);
@@ -384,7 +387,7 @@ fn while_two_plans_wait_to_swap_voters_those_of_before_both_vote() {
 }
 
 #[test]
-fn a_node_that_owns_again_before_it_has_gone_keeps_its_replica() {
+fn a_node_that_becomes_an_owner_again_before_retirement_keeps_its_replica() {
     let mut log = Log::new(3);
     let join = Change::Join(log.spec(11));
     let before = log.state.replicas.clone();
@@ -408,16 +411,16 @@ fn a_node_that_owns_again_before_it_has_gone_keeps_its_replica() {
 }
 
 #[test]
-fn a_lost_identity_is_barred_for_good() {
+fn an_evicted_node_id_can_never_rejoin() {
     let mut log = Log::new(6);
-    log.give(ClusterCommand::SetMaintenance { node: id(1), on: true });
+    log.submit(ClusterCommand::SetMaintenance { node: id(1), on: true });
     let plan = log.plan(&[Change::Remove(id(1))]);
     log.serve(plan);
-    let back = refusal(log.give(ClusterCommand::Register(registration(1, "a"))));
-    assert_eq!(back, ClusterRefusal::Barred { node: id(1) });
+    let rollback = rejection(log.submit(ClusterCommand::Register(registration(1, "a"))));
+    assert_eq!(rollback, ClusterRejection::Evicted { node: id(1) });
     assert_eq!(
-        rollback_order(&log.state, plan, 9_000),
-        Err(ClusterRefusal::Barred { node: id(1) })
+        rollback_proposal(&log.state, plan, 9_000),
+        Err(ClusterRejection::Evicted { node: id(1) })
     );
     log.finish(plan);
     assert!(matches!(log.phase(plan), Phase::Finished { .. }));
@@ -425,7 +428,7 @@ fn a_lost_identity_is_barred_for_good() {
     assert!(log.state.maintenance.is_empty(), "an evicted node does not stay in maintenance");
     let mut wiped = registration(77, "a");
     wiped.name = placement::NodeName::parse("n1").unwrap();
-    assert_eq!(log.give(ClusterCommand::Register(wiped)), done(), "its name is free again");
+    assert_eq!(log.submit(ClusterCommand::Register(wiped)), done(), "its name is free again");
 }
 
 #[test]
@@ -435,47 +438,47 @@ fn a_drained_node_leaves_and_may_register_again() {
     log.serve(plan);
     log.finish(plan);
     assert!(!log.state.nodes.contains_key(&id(4)));
-    assert_eq!(log.give(ClusterCommand::Register(registration(4, "a"))), done());
+    assert_eq!(log.submit(ClusterCommand::Register(registration(4, "a"))), done());
     assert!(!log.state.departed.contains_key(&id(4)));
 }
 
 #[test]
-fn a_spare_that_is_lost_is_given_up_and_nobody_waits_for_it() {
+fn a_lost_spare_is_evicted_and_no_move_waits_for_it() {
     let mut log = Log::new(3);
     let plan = log.plan(&[log.replace(1, 11)]);
     log.advance(plan, Step::Pending, &Advance::to(Transition::Admit));
-    let too_early = refusal(log.give(ClusterCommand::GiveUp(id(11))));
-    assert_eq!(too_early, ClusterRefusal::InRing { node: id(11) });
-    log.give(ClusterCommand::Cancel { plan, at_ms: 6_500 });
+    let too_early = rejection(log.submit(ClusterCommand::Evict(id(11))));
+    assert_eq!(too_early, ClusterRejection::InRing { node: id(11) });
+    log.submit(ClusterCommand::Cancel { plan, at_ms: 6_500 });
     assert!(!log.state.plan(plan).unwrap().is_over(), "a partial replica has yet to be destroyed");
     let staged = [log.replace(1, 11), Change::Drain(id(2))];
     for change in staged.clone() {
-        log.give(ClusterCommand::Stage(change));
+        log.submit(ClusterCommand::Stage(change));
     }
-    let lives = refusal(log.give(ClusterCommand::GiveUp(id(11))));
-    assert_eq!(lives, ClusterRefusal::NotDown { node: id(11) });
+    let rejected_as_live = rejection(log.submit(ClusterCommand::Evict(id(11))));
+    assert_eq!(rejected_as_live, ClusterRejection::NotDown { node: id(11) });
     log.set_health(11, Health::Down);
-    assert_eq!(log.give(ClusterCommand::GiveUp(id(11))), done());
+    assert_eq!(log.submit(ClusterCommand::Evict(id(11))), done());
     assert_eq!(log.state.draft, staged[1..], "changes for the evicted node are dropped");
     assert!(log.state.plan(plan).unwrap().is_over());
-    let unknown = refusal(log.give(ClusterCommand::GiveUp(id(11))));
-    assert_eq!(unknown, ClusterRefusal::NoSuchNode { node: id(11) });
+    let unknown = rejection(log.submit(ClusterCommand::Evict(id(11))));
+    assert_eq!(unknown, ClusterRejection::NoSuchNode { node: id(11) });
 }
 
 #[test]
-fn a_voter_of_group_0_is_replaced_when_its_node_leaves_and_follows_until_then() {
+fn a_group_0_voter_is_replaced_when_its_node_leaves_and_stays_a_member_until_retired() {
     let mut log = Log::new(3);
     let old = log.state.group0.clone();
     let plan = log.plan(&[log.replace(1, 11)]);
     log.serve(plan);
-    let gone = old.iter().find(|member| member.node == id(1)).copied().unwrap();
-    assert_eq!(log.state.group0_former, [gone]);
+    let former = old.iter().find(|member| member.node == id(1)).copied().unwrap();
+    assert_eq!(log.state.group0_former, [former]);
     assert!(log.state.group0.iter().any(|member| member.node == id(11)));
-    assert!(log.state.has_place(GroupId::CLUSTER, gone.replica), "it may be the leader");
+    assert!(log.state.may_be_member(GroupId::CLUSTER, former.replica), "it may be the leader");
     let late = ClusterCommand::RetireGroup0 { epoch: Epoch::new(1) };
-    assert!(matches!(refusal(log.give(late)), ClusterRefusal::StaleEpoch { .. }));
-    assert_eq!(log.give(ClusterCommand::RetireGroup0 { epoch: Epoch::new(2) }), done());
-    assert!(!log.state.has_place(GroupId::CLUSTER, gone.replica));
+    assert!(matches!(rejection(log.submit(late)), ClusterRejection::StaleEpoch { .. }));
+    assert_eq!(log.submit(ClusterCommand::RetireGroup0 { epoch: Epoch::new(2) }), done());
+    assert!(!log.state.may_be_member(GroupId::CLUSTER, former.replica));
 }
 
 #[test]
@@ -492,11 +495,11 @@ fn a_plan_without_moves_is_published_and_finished() {
 }
 
 #[test]
-fn a_state_with_plans_keeps_its_bytes() {
+fn the_encoding_of_a_state_with_plans_is_stable() {
     let mut log = Log::new(3);
     let plan = log.plan(&[log.replace(1, 11)]);
     log.serve(plan);
-    (log.state.level, log.state.settings.copy) = (Level::INITIAL, Default::default());
+    (log.state.level, log.state.settings.transfer) = (Level::INITIAL, Default::default());
     let bytes = codec::encode(&log.state);
     assert_eq!(codec::decode::<ClusterState>(&bytes).unwrap(), log.state);
     // If this checksum changes, the stored format has changed and needs a new version.

@@ -9,7 +9,7 @@ use super::Replica;
 use crate::codec;
 use crate::event::Effect;
 use crate::group::change::ChangeContext;
-use crate::group::machine::{Machine, undecodable};
+use crate::group::machine::{MachineKind, undecodable};
 use crate::group::proposals::Outcomes;
 use crate::group::rows::Unavailable;
 use crate::group::snapshot::ClusterSnapshot;
@@ -26,7 +26,7 @@ impl<R> Replica<R> {
         disk: &S,
     ) -> Result<(), StoreError> {
         while !self.verifier.is_at_boundary()
-            && !self.machine.has_its_share(turn)
+            && !self.machine.is_turn_budget_spent(turn)
             && !self.machine.is_parked()
             && let Some(entry) = self.machine.committed.pop_front()
         {
@@ -41,7 +41,7 @@ impl<R> Replica<R> {
             assert!(position.term >= applied.term, "terms never decrease along a log");
             assert!(position.index <= self.raft.committed(), "only committed entries are applied");
             let outcomes = match entry.get_entry_type() {
-                EntryType::EntryNormal if entry.data.is_empty() => Outcomes::Nothing,
+                EntryType::EntryNormal if entry.data.is_empty() => Outcomes::Empty,
                 EntryType::EntryNormal => match self.machine.apply_commands(
                     &mut self.raft,
                     &mut self.expiry,
@@ -65,7 +65,7 @@ impl<R> Replica<R> {
                     self.apply_change(&entry, turn)?
                 }
             };
-            prefix::note_tenure(&mut self.raft, &entry);
+            prefix::note_term_range(&mut self.raft, &entry);
             let progress = &mut self.raft.raw.mut_store().progress;
             progress.applied = position;
             progress.commit = progress.commit.max(position.index);
@@ -75,17 +75,17 @@ impl<R> Replica<R> {
                 self.raft.truncate_log(through, turn);
             }
             if !self.raft.configuration().contains(self.raft.id) {
-                self.ended = !turn.faults.removed_replica_votes();
+                self.is_removed = !turn.faults.removed_replica_votes();
                 self.machine.committed.clear();
                 break;
             }
             // A digest covers the state at exactly one index, so later entries wait for the next batch.
             self.verifier.note_applied(&mut self.raft, position.index, &outcomes);
         }
-        if let Machine::Partition { written } = &mut self.machine.kind
+        if let MachineKind::Partition { overlay } = &mut self.machine.kind
             && self.machine.committed.is_empty()
         {
-            written.prefetched.clear();
+            overlay.prefetched.clear();
         }
         Ok(())
     }
@@ -97,7 +97,7 @@ impl<R> Replica<R> {
     ) -> Result<Outcomes, StoreError> {
         if LogIndex(entry.index) <= self.raft.configuration().changed_at {
             // The change predates a recovery, which has replaced the configuration.
-            return Ok(Outcomes::Changed);
+            return Ok(Outcomes::ConfigurationChanged);
         }
         let mut change = ConfChangeV2::default();
         change.merge_from_bytes(&entry.data).map_err(|error| undecodable(entry, &error))?;
@@ -108,7 +108,7 @@ impl<R> Replica<R> {
         };
         // A correct leader never proposes an invalid change, but a faulty node might. All replicas skip the change deterministically.
         let Ok(conf_state) = self.raft.raw.apply_conf_change(&change) else {
-            return Ok(Outcomes::Nothing);
+            return Ok(Outcomes::Empty);
         };
         let learners = self.raft.configuration().learners.clone();
         change::configuration_changed(&mut self.raft, &conf_state, &context, LogIndex(entry.index));
@@ -117,9 +117,9 @@ impl<R> Replica<R> {
         let configuration = self.raft.configuration();
         let promoted = learners.iter().filter(|it| !configuration.learners.contains(it));
         for node in promoted.filter_map(|replica| configuration.node_of(*replica)) {
-            turn.learner_mail.release_group(node, self.raft.group, turn.effects);
+            turn.learner_batches.release_group(node, self.raft.group, turn.effects);
         }
-        Ok(Outcomes::Changed)
+        Ok(Outcomes::ConfigurationChanged)
     }
 
     /// Replaces the replica's log and state with a snapshot.
@@ -131,26 +131,27 @@ impl<R> Replica<R> {
         let (from, to) = self.raft.raw.mut_store().restore(position);
         turn.write(WriteOp::DropEntries { group, from, to });
         match &mut self.machine.kind {
-            Machine::Cluster(state) => {
-                let carried: ClusterSnapshot = codec::decode(&snapshot.data)
+            MachineKind::Cluster(state) => {
+                let decoded: ClusterSnapshot = codec::decode(&snapshot.data)
                     .expect("group 0's snapshots are checked when their frame is read");
-                let carried_state = Arc::new(carried.state);
-                turn.write(WriteOp::Cluster { state: Arc::clone(&carried_state) });
-                *state = Some(carried_state);
+                let new_state = Arc::new(decoded.state);
+                turn.write(WriteOp::Cluster { state: Arc::clone(&new_state) });
+                *state = Some(new_state);
                 let record = &mut self.raft.raw.mut_store().record;
-                (record.configuration, record.tenures) = (carried.configuration, carried.tenures);
+                (record.configuration, record.term_ranges) =
+                    (decoded.configuration, decoded.term_ranges);
             }
-            Machine::Partition { written } => {
-                written.clear();
+            MachineKind::Partition { overlay } => {
+                overlay.clear();
                 let (generation, manifest) = self.incoming.take_complete();
                 let log = self.raft.raw.mut_store();
                 let old = log.record.generation;
                 assert!(generation > old, "a snapshot is installed into a newer generation");
                 log.record.generation = generation;
                 log.record.configuration = manifest.configuration;
-                log.record.tenures = manifest.tenures;
+                log.record.term_ranges = manifest.term_ranges;
                 log.progress.state = manifest.state;
-                self.expiry.forget();
+                self.expiry.reset();
                 let partition =
                     group.partition().expect("only partitions have a partition state machine");
                 turn.after_sync.push(Effect::SweepGeneration { partition, generation: old });
@@ -160,7 +161,7 @@ impl<R> Replica<R> {
         self.offers.drop_all(&mut self.raft, turn);
         self.raft.record_dirty = true;
         self.raft.progress_dirty = true;
-        self.proposer.forget_truncation();
-        self.proposer.proposals.forget_through(position.index, turn);
+        self.proposer.clear_truncation();
+        self.proposer.proposals.abandon_through(position.index, turn);
     }
 }

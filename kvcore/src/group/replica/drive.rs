@@ -4,7 +4,7 @@ use raft::eraftpb::Entry;
 
 use super::Replica;
 use crate::group::log::release_capacity;
-use crate::group::machine::Machine;
+use crate::group::machine::MachineKind;
 use crate::group::prefetch;
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId, Term};
@@ -28,9 +28,9 @@ impl<R> Replica<R> {
         turn: &mut Turn<'_, R>,
         disk: &S,
     ) -> Result<bool, StoreError> {
-        self.stir();
-        self.catch_up_on_syncs(turn);
-        self.raft.check_memory()?;
+        self.mark_dirty();
+        self.process_completed_syncs(turn);
+        self.raft.check_lost_entries()?;
         if self.verifier.is_at_boundary() {
             return Ok(true);
         }
@@ -38,11 +38,11 @@ impl<R> Replica<R> {
         self.raft.advance_applied();
         self.proposer.propose_waiting(&mut self.raft, &self.leadership, &mut self.transfers, turn);
         if !self.raft.is_leader() {
-            self.reads.refuse(&self.raft, turn);
+            self.reads.reject(&self.raft, turn);
         }
         self.reads.start_round(&mut self.raft, turn);
         let mut readies = 0;
-        while !self.verifier.is_at_boundary() && self.raft.raw.has_ready() && !self.ended {
+        while !self.verifier.is_at_boundary() && self.raft.raw.has_ready() && !self.is_removed {
             if readies == READIES_PER_TURN {
                 return Ok(true);
             }
@@ -58,7 +58,7 @@ impl<R> Replica<R> {
 
     /// Handles one `Ready`. The order of the numbered steps matters.
     fn take_ready<S: Store>(&mut self, turn: &mut Turn<'_, R>, disk: &S) -> Result<(), StoreError> {
-        self.prefix.begin_tenure(&mut self.raft, turn);
+        self.log_matcher.mark_term_start(&mut self.raft, turn);
         let mut ready = self.raft.raw.ready();
         let role_changed = ready.ss().is_some()
             || ready.hs().is_some_and(|hs| hs.term != self.raft.log().progress.term.get());
@@ -86,15 +86,15 @@ impl<R> Replica<R> {
         // 3. Send a leader's messages immediately, and hold all others until what they promise is durable. A sole voter leads before its own vote is durable, so its first messages are held too.
         let number = ready.number();
         let must_sync = ready.must_sync();
-        let mut at_once = ready.take_messages();
+        let mut immediate = ready.take_messages();
         let mut after_persist = ready.take_persisted_messages();
         if self.vote_sync.is_some() {
-            after_persist.append(&mut at_once);
+            after_persist.append(&mut immediate);
         }
         let committed = ready.take_committed_entries();
         let confirmed = ready.take_read_states();
         self.raft.raw.advance_append_async(ready);
-        for message in at_once {
+        for message in immediate {
             self.send(message, turn);
         }
         self.hold(number, must_sync, after_persist, turn);
@@ -104,7 +104,7 @@ impl<R> Replica<R> {
         self.machine.committed.extend(committed);
         self.apply(turn, disk)?;
         self.raft.advance_applied();
-        if committed_bytes > LARGE_APPEND_BYTES && self.raft.is_leader() && !self.ended {
+        if committed_bytes > LARGE_APPEND_BYTES && self.raft.is_leader() && !self.is_removed {
             // Announce a large commit now. Otherwise followers keep the entries in memory until the next heartbeat.
             self.raft.raw.raft.bcast_append();
         }
@@ -131,9 +131,9 @@ impl<R> Replica<R> {
         }
         prefetch::warm(&self.raft, &entries, turn);
         let group = self.raft.group;
-        let (beyond, terms_changed) = self.raft.raw.mut_store().append(&entries);
+        let (stale_last, terms_changed) = self.raft.raw.mut_store().append(&entries);
         turn.write(WriteOp::Append { group, entries });
-        if let Some(old_last) = beyond {
+        if let Some(old_last) = stale_last {
             let from = self.raft.log().last().next();
             turn.write(WriteOp::DropEntries { group, from, to: old_last.next() });
         }
@@ -142,21 +142,21 @@ impl<R> Replica<R> {
 
     /// Handles a change of leadership or term.
     pub fn role_changed(&mut self, turn: &mut Turn<'_, R>) {
-        let led = self.leadership.term_led();
-        let leads = self.raft.is_leader().then(|| self.raft.term());
-        if led == leads {
+        let previous_term = self.leadership.term_led();
+        let leader_term = self.raft.is_leader().then(|| self.raft.term());
+        if previous_term == leader_term {
             return;
         }
-        self.expiry.forget();
+        self.expiry.reset();
         // This includes a leadership that was lost and regained within one turn.
-        if led.is_some() || leads.is_none() {
+        if previous_term.is_some() || leader_term.is_none() {
             self.raft.gate.set_lease(Time::ZERO);
             self.proposer.proposals.orphan_all();
-            self.proposer.refuse_waiting(&self.raft, turn);
-            self.reads.refuse(&self.raft, turn);
+            self.proposer.reject_waiting(&self.raft, turn);
+            self.reads.reject(&self.raft, turn);
             self.leadership.finish_transfer(turn);
         }
-        self.leadership.note_role(leads, turn.now);
+        self.leadership.note_role(leader_term, turn.now);
     }
 
     /// Ends the group's part of the turn: adds its remaining writes to the batch, publishes its clock to readers, and trims the log in memory.
@@ -171,32 +171,33 @@ impl<R> Replica<R> {
             self.raft.progress_dirty = false;
         }
         let generation = self.raft.log().record.generation;
-        if let Machine::Partition { written } = &mut self.machine.kind
+        if let MachineKind::Partition { overlay } = &mut self.machine.kind
             && let Some(partition) = group.partition()
         {
-            written.take_into(&mut turn.batch.ops, partition, generation);
+            overlay.take_into(&mut turn.batch.ops, partition, generation);
         }
-        self.verifier.ask_for_digest(&self.raft, turn);
-        self.raft.show_clock(turn);
-        let unneeded = LogIndex(self.raft.had_by_all().get().saturating_sub(ENTRIES_KEPT));
+        self.verifier.request_digest(&self.raft, turn);
+        self.raft.publish_clock(turn);
+        let unneeded =
+            LogIndex(self.raft.fully_replicated_index().get().saturating_sub(ENTRIES_KEPT));
         self.raft.raw.mut_store().trim(turn.log_cache_bytes, unneeded);
         release_capacity(&mut self.machine.committed);
     }
 
     /// Publishes the applied state to the read gate after the batch was written. Returns whether to notify a watch.
-    pub fn show_applied(&mut self) -> bool {
+    pub fn publish_applied(&mut self) -> bool {
         if self.raft.is_damaged() || self.raft.is_set_aside() {
             // Readers treat a closed gate, whose applied index is 0, as a missing replica.
             self.raft.gate.close();
             return false;
         }
         let log = self.raft.log();
-        let has_news = log.progress.state.events.are_kept()
+        let has_new_events = log.progress.state.events.are_kept()
             && self.raft.gate.applied() != log.progress.applied.index;
         self.raft.gate.note_applied(log.progress.applied.index, log.record.generation);
         self.raft.gate.note_learner(log.record.configuration.learners.contains(&self.raft.id));
         self.raft.gate.note_applied_clock(&log.progress.state);
-        self.freshness.show_complete(&self.raft);
-        has_news && self.raft.gate.take_watcher()
+        self.freshness.publish(&self.raft);
+        has_new_events && self.raft.gate.take_watcher()
     }
 }

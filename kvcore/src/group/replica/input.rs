@@ -7,13 +7,13 @@ use raft::{INVALID_ID, INVALID_INDEX, ProgressState};
 use super::Replica;
 use crate::configuration::Member;
 use crate::event::Effect;
-use crate::group::freshness::Beat;
-use crate::group::snapshot::Offered;
+use crate::group::freshness::HeartbeatTimes;
+use crate::group::snapshot::OfferResult;
 use crate::group::turn::Turn;
 use crate::group::{plausible, throttle};
 use crate::ids::{Generation, GroupId, ReplicaId};
-use crate::message::{CopyFailure, drop_entries};
-use crate::outline::Outline;
+use crate::log_summary::LogSummary;
+use crate::message::{TransferFailure, drop_entries};
 
 impl<R> Replica<R> {
     /// Validates and filters a message from another replica, then steps it into raft-rs.
@@ -21,49 +21,49 @@ impl<R> Replica<R> {
         if message.to != self.raft.id.get() || message.from == 0 {
             return;
         }
-        self.catch_up_on_syncs(turn);
+        self.process_completed_syncs(turn);
         let contents =
-            match plausible::check_message(&self.raft, self.is_log_proven, from, &message) {
+            match plausible::check_message(&self.raft, self.is_log_confirmed, from, &message) {
                 Ok(contents) => contents,
-                Err(why) => {
-                    return turn.effects.push(Effect::MessageRefused {
+                Err(reason) => {
+                    return turn.effects.push(Effect::MessageRejected {
                         from,
                         group: self.raft.group,
-                        why,
+                        reason,
                     });
                 }
             };
-        if !self.prefix.admits(&self.raft, from, &message, turn) {
+        if !self.log_matcher.admits(&self.raft, from, &message, turn) {
             return;
         }
         self.raft.note_sender(ReplicaId(message.from), from);
-        if self.leadership.refuses(&message, turn) {
+        if self.leadership.rejects(&message, turn) {
             return;
         }
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.raft.is_log_durable() {
             return;
         }
-        if self.raft.has_forgotten(&message) {
+        if self.raft.has_lost_entries(&message) {
             return;
         }
         if message.get_msg_type() == MessageType::MsgAppend
             && !message.entries.is_empty()
-            && throttle::refuses_entries(&self.raft, turn)
+            && throttle::rejects_entries(&self.raft, turn)
         {
             // The leader resends the entries, and this replica catches up later.
             drop_entries(&mut message);
         }
-        let is_wanted = self.freshness.awaits_entries();
-        self.deferral.defer(&self.raft, &mut message, (contents, is_wanted), turn.now);
+        let is_urgent = self.freshness.awaits_entries();
+        self.deferral.defer(&self.raft, &mut message, (contents, is_urgent), turn.now);
         // Group 0's snapshot is complete in the message. A partition's snapshot must be downloaded first.
         if message.get_msg_type() == MessageType::MsgSnapshot && self.raft.group != GroupId::CLUSTER
         {
-            match self.incoming.offered(&self.raft, &mut self.leadership, &message, turn) {
-                Offered::Outdated => {}
-                Offered::Begun(generation) if turn.faults.half_copy_readable() => {
+            match self.incoming.on_offer(&self.raft, &mut self.leadership, &message, turn) {
+                OfferResult::Outdated => {}
+                OfferResult::Started(generation) if turn.faults.half_copy_readable() => {
                     return self.snapshot_received(generation, Ok(()), turn);
                 }
-                Offered::Begun(_) | Offered::Ignored => return,
+                OfferResult::Started(_) | OfferResult::Ignored => return,
             }
         }
         self.step_raft(message, turn);
@@ -79,10 +79,10 @@ impl<R> Replica<R> {
         let follower = message.from;
         self.step(from, message, turn);
         let progress = self.raft.raw.raft.prs().get(follower);
-        let has_all = progress.is_some_and(|it| {
+        let is_up_to_date = progress.is_some_and(|it| {
             it.state == ProgressState::Replicate && it.next_idx > self.raft.log().last().get()
         });
-        !has_all || self.wants_turn() || !self.held.is_empty()
+        !is_up_to_date || self.wants_turn() || !self.held.is_empty()
     }
 
     /// Returns whether a message acknowledges entries that this leader has already committed.
@@ -98,7 +98,7 @@ impl<R> Replica<R> {
     pub fn step_raft(&mut self, message: Message, turn: &mut Turn<'_, R>) {
         let sender = message.from;
         if self.raft.is_leader() && self.raft.configuration().contains(ReplicaId(sender)) {
-            self.raft.note_heard(ReplicaId(sender), turn);
+            self.raft.note_alive(ReplicaId(sender), turn);
         }
         self.proposer.proposals.note_contact();
         self.reads.note_response(&message);
@@ -107,21 +107,21 @@ impl<R> Replica<R> {
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
         );
         let term = message.term;
-        let beat = Beat::of(&message);
-        let follows = (!self.is_log_proven && message.get_msg_type() == MessageType::MsgAppend)
+        let times = HeartbeatTimes::of(&message);
+        let previous = (!self.is_log_confirmed && message.get_msg_type() == MessageType::MsgAppend)
             .then_some((message.index, message.log_term));
         if self.raft.is_leader() && message.request_snapshot != INVALID_INDEX {
-            self.verifier.data_given_up(ReplicaId(sender));
+            self.verifier.data_discarded(ReplicaId(sender));
         }
-        throttle::step_sparing(&mut self.raft, message, turn);
+        throttle::step_throttled(&mut self.raft, message, turn);
         if from_leader && self.raft.raw.raft.term == term && self.raft.raw.raft.leader_id == sender
         {
-            self.leadership.heard_from_leader(turn);
-            self.is_log_proven |= follows
+            self.leadership.note_leader_contact(turn);
+            self.is_log_confirmed |= previous
                 .is_some_and(|(index, term)| self.raft.raw.raft.raft_log.match_term(index, term));
         }
-        if let Some(beat) = beat {
-            self.freshness.note_beat(&self.raft, &beat, turn.now);
+        if let Some(times) = times {
+            self.freshness.note_times(&self.raft, &times, turn.now);
         }
         self.leadership.pin_election_timeout(&mut self.raft, turn.settings);
     }
@@ -130,25 +130,37 @@ impl<R> Replica<R> {
     pub fn snapshot_received(
         &mut self,
         generation: Generation,
-        outcome: Result<(), CopyFailure>,
+        outcome: Result<(), TransferFailure>,
         turn: &mut Turn<'_, R>,
     ) {
-        if let Some(offer) = self.incoming.ended(&self.raft, generation, outcome, turn) {
+        if let Some(offer) = self.incoming.on_download_ended(&self.raft, generation, outcome, turn)
+        {
             self.step_raft(offer, turn);
             self.incoming.discard_unused(&self.raft, generation, turn);
         }
     }
 
     /// Responds to a request for this leader's log summary, if the leader's vote is durable.
-    pub fn outline_requested(&self, from: NodeId, replica: ReplicaId, turn: &mut Turn<'_, R>) {
+    pub fn log_summary_requested(&self, from: NodeId, replica: ReplicaId, turn: &mut Turn<'_, R>) {
         if self.vote_sync.is_none() {
-            self.prefix.outline_requested(&self.raft, from, replica, turn);
+            self.log_matcher.log_summary_requested(&self.raft, from, replica, turn);
         }
     }
 
     /// Compares this log with a leader's, and sets the replica aside if they contradict each other.
-    pub fn compare_logs(&mut self, leader: Member, theirs: &Outline, turn: &mut Turn<'_, R>) {
-        if !self.prefix.outline_arrived(&self.raft, &self.leadership, leader, theirs, turn) {
+    pub fn compare_logs(
+        &mut self,
+        leader: Member,
+        leader_summary: &LogSummary,
+        turn: &mut Turn<'_, R>,
+    ) {
+        if !self.log_matcher.log_summary_arrived(
+            &self.raft,
+            &self.leadership,
+            leader,
+            leader_summary,
+            turn,
+        ) {
             return;
         }
         let term = self.raft.raw.raft.term;

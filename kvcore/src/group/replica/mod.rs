@@ -15,23 +15,23 @@ use std::collections::VecDeque;
 use placement::NodeId;
 use raft::eraftpb::Message;
 
-pub(crate) use self::sleep::Contact;
-use super::change::Changes;
+pub(crate) use self::sleep::LastContact;
+use super::change::ChangeProposer;
 use super::deferral::Deferral;
-use super::expiry::Expiry;
+use super::expiry::ExpiryTracker;
 use super::freshness::Freshness;
 use super::leadership::Leadership;
-use super::machine::{Machine, StateMachine};
-use super::prefix::Prefix;
-use super::proposals::Work;
+use super::machine::{MachineKind, StateMachine};
+use super::prefix::LogMatcher;
+use super::proposals::GroupCommand;
 use super::propose::Proposer;
-use super::raft_group::{Origin, RaftGroup};
+use super::raft_group::{BootContext, RaftGroup};
 use super::reads::Reads;
 use super::retention::EventRetention;
-use super::snapshot::{Incoming, Offers, Transfers};
+use super::snapshot::{IncomingSnapshots, Offers, Transfers};
 use super::turn::Turn;
 use super::verify::Verifier;
-use crate::cluster::{ClusterOutcome, ClusterRefusal};
+use crate::cluster::{ClusterOutcome, ClusterRejection};
 use crate::configuration::{Configuration, Member};
 use crate::event::{Alarm, Effect, Reply};
 use crate::ids::{LogIndex, ReplicaId, Revision, SyncId};
@@ -48,42 +48,42 @@ pub(crate) struct Replica<R> {
     pub leadership: Leadership<R>,
     pub offers: Offers,
     pub transfers: Transfers,
-    pub incoming: Incoming,
+    pub incoming: IncomingSnapshots,
     pub proposer: Proposer<R>,
     pub reads: Reads<R>,
     pub freshness: Freshness,
-    pub expiry: Expiry,
+    pub expiry: ExpiryTracker,
     pub retention: EventRetention,
-    pub changes: Changes,
+    pub changes: ChangeProposer,
     pub verifier: Verifier,
-    pub prefix: Prefix,
+    pub log_matcher: LogMatcher,
     /// The value of [`RaftGroup::backlog_bytes`] that the host last counted.
     pub counted_backlog: u64,
     /// The leader that was last reported to the driver. `None` before the first report.
     pub reported_leader: Option<Option<NodeId>>,
     deferral: Deferral,
-    held: VecDeque<Held>,
+    held: VecDeque<HeldReady>,
     /// The last sync that `take_awaited_sync` returned.
     awaited_sync: SyncId,
     /// The pending sync that makes the last change of term or vote durable.
     vote_sync: Option<SyncId>,
     /// Whether the replica has had any activity since `run_periodic_tasks` last ran.
-    is_stirred: bool,
+    is_dirty: bool,
     /// Whether the last heartbeat was coalesced, and so bypassed raft-rs.
-    is_resting: bool,
+    is_coalescing: bool,
     /// The number of consecutive ticks without a new entry or a lease renewal, and the last log index during those ticks.
     quiet: (usize, LogIndex),
     /// Whether appends to learners may be held for longer, because no move waits for them.
-    learners_at_leisure: bool,
+    defer_learner_appends: bool,
     /// Whether a leader's append has matched the local log since startup, which shows that no acknowledged entries were lost.
-    is_log_proven: bool,
+    is_log_confirmed: bool,
     /// Whether the replica has applied its own removal.
-    ended: bool,
+    is_removed: bool,
 }
 
 /// The number of a `Ready`, and its messages, waiting for a sync.
 #[derive(Debug)]
-struct Held {
+struct HeldReady {
     sync: SyncId,
     ready: u64,
     messages: Vec<Message>,
@@ -91,43 +91,48 @@ struct Held {
 
 impl<R> Replica<R> {
     /// Starts a replica from its persisted state.
-    pub fn boot(boot: BootReplica, machine: Machine, gate: ReadGate, origin: &Origin<'_>) -> Self {
-        let (rank, now) = (boot.record.rank, origin.now);
+    pub fn boot(
+        boot: BootReplica,
+        machine: MachineKind,
+        gate: ReadGate,
+        context: &BootContext<'_>,
+    ) -> Self {
+        let (rank, now) = (boot.record.rank, context.now);
         let last = boot.tail.last().map_or(LogIndex(0), |entry| LogIndex(entry.index));
         let mut replica = Self {
-            incoming: Incoming::new(boot.generation_max.max(boot.record.generation)),
-            raft: RaftGroup::new(boot, gate, origin),
+            incoming: IncomingSnapshots::new(boot.generation_max.max(boot.record.generation)),
+            raft: RaftGroup::new(boot, gate, context),
             machine: StateMachine::new(machine),
-            leadership: Leadership::new(now, rank, origin.settings),
+            leadership: Leadership::new(now, rank, context.settings),
             offers: Offers::default(),
             transfers: Transfers::default(),
             proposer: Proposer::default(),
             reads: Reads::default(),
             freshness: Freshness::new(now),
-            expiry: Expiry::default(),
+            expiry: ExpiryTracker::default(),
             retention: EventRetention::default(),
-            changes: Changes::default(),
+            changes: ChangeProposer::default(),
             verifier: Verifier::default(),
-            prefix: Prefix::default(),
+            log_matcher: LogMatcher::default(),
             counted_backlog: 0,
             reported_leader: None,
             deferral: Deferral::new(last),
             held: VecDeque::new(),
             awaited_sync: SyncId(0),
             vote_sync: None,
-            is_stirred: true,
-            is_resting: false,
+            is_dirty: true,
+            is_coalescing: false,
             quiet: (0, LogIndex(0)),
-            learners_at_leisure: false,
-            is_log_proven: false,
-            ended: false,
+            defer_learner_appends: false,
+            is_log_confirmed: false,
+            is_removed: false,
         };
-        replica.leadership.pin_election_timeout(&mut replica.raft, origin.settings);
+        replica.leadership.pin_election_timeout(&mut replica.raft, context.settings);
         replica
     }
 
     /// Returns the persisted state with which this replica restarts as the sole voter `member` in a recovery. The log is unchanged: all of it will be committed, and its configuration changes are skipped.
-    pub fn alone(&self, member: Member, revision: Revision) -> BootReplica {
+    pub fn as_sole_voter(&self, member: Member, revision: Revision) -> BootReplica {
         let log = self.raft.log();
         let configuration = Configuration {
             changed_at: log.last(),
@@ -150,7 +155,7 @@ impl<R> Replica<R> {
 
     /// Handles the result of building a snapshot. `built` is `None` if the build failed.
     pub fn snapshot_built(&mut self, built: Option<BuiltSnapshot>, turn: &mut Turn<'_, R>) {
-        let wanted = self.transfers.files_wanted(turn.now, turn.settings.copy_keep);
+        let wanted = self.transfers.snapshots_in_use(turn.now, turn.settings.snapshot_retention);
         self.offers.built(&mut self.raft, built, &wanted, turn);
     }
 
@@ -160,21 +165,21 @@ impl<R> Replica<R> {
     }
 
     /// Returns whether the replica has applied its own removal.
-    pub fn has_ended(&self) -> bool {
-        self.ended
+    pub fn is_removed(&self) -> bool {
+        self.is_removed
     }
 
     /// Queues a command, or rejects it. The command is proposed when the group is next driven.
-    pub fn submit(&mut self, work: Work, reply: Option<R>, turn: &mut Turn<'_, R>) {
-        if let Work::Cluster(command) = &work
+    pub fn submit(&mut self, work: GroupCommand, reply: Option<R>, turn: &mut Turn<'_, R>) {
+        if let GroupCommand::Cluster(command) = &work
             && command.since()
                 > self.machine.cluster_state().map_or(Level::INITIAL, |state| state.level)
             && self.raft.is_leader()
             && self.raft.may_serve(turn)
         {
             // Followers may run an older binary that cannot decode the command.
-            let refusal = ClusterRefusal::LevelTooLow { needed: command.since() };
-            turn.reply_all(reply, &Reply::Cluster(ClusterOutcome::Refused(refusal)));
+            let rejection = ClusterRejection::LevelTooLow { needed: command.since() };
+            turn.reply_all(reply, &Reply::Cluster(ClusterOutcome::Rejected(rejection)));
             return;
         }
         self.proposer.submit(&self.raft, work, reply, turn);
@@ -182,7 +187,7 @@ impl<R> Replica<R> {
 
     /// Stops the replica's work: responds to all waiting clients, drops its snapshots and revokes its lease.
     pub fn abandon(&mut self, turn: &mut Turn<'_, R>) {
-        self.proposer.refuse_waiting(&self.raft, turn);
+        self.proposer.reject_waiting(&self.raft, turn);
         self.reads.abandon(&self.raft, turn);
         self.proposer.proposals.abandon(turn);
         self.incoming.abandon(&self.raft, turn);
@@ -211,7 +216,7 @@ impl<R> Replica<R> {
 
     fn stop_serving(&mut self, turn: &mut Turn<'_, R>) {
         self.raft.mark_damaged();
-        self.proposer.refuse_waiting(&self.raft, turn);
-        self.reads.refuse(&self.raft, turn);
+        self.proposer.reject_waiting(&self.raft, turn);
+        self.reads.reject(&self.raft, turn);
     }
 }

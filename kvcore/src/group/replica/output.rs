@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::{Held, Replica};
+use super::{HeldReady, Replica};
 use crate::event::Effect;
-use crate::group::learner_mail::LEISURE;
+use crate::group::learner_mail::DEFERRED_APPEND_DELAY;
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId, SyncId};
 use crate::message::PeerMessage;
@@ -16,17 +16,17 @@ use crate::message::PeerMessage;
 impl<R> Replica<R> {
     /// Holds all messages of a new replica until `sync` has made the replica durable.
     pub fn hold_until(&mut self, sync: SyncId) {
-        self.held.push_back(Held { sync, ready: 0, messages: Vec::new() });
+        self.held.push_back(HeldReady { sync, ready: 0, messages: Vec::new() });
     }
 
     /// Returns the sync after which the group must be driven, if any. Each sync is returned only once.
     pub fn take_awaited_sync(&mut self) -> Option<SyncId> {
         let first = self.held.front().filter(|held| held.sync != self.awaited_sync)?.sync;
-        self.is_held_up().then(|| self.awaited_sync = first).map(|()| first)
+        self.is_blocked_on_sync().then(|| self.awaited_sync = first).map(|()| first)
     }
 
     /// Returns whether anything other than raft-rs's persisted index is waiting for a sync.
-    fn is_held_up(&self) -> bool {
+    fn is_blocked_on_sync(&self) -> bool {
         let (inner, configuration) = (&self.raft.raw.raft, self.raft.configuration());
         let persisted = inner.raft_log.persisted;
         let may_commit = || {
@@ -63,7 +63,7 @@ impl<R> Replica<R> {
             for message in messages {
                 self.send(message, turn);
             }
-            self.held.push_back(Held { sync, ready, messages: Vec::new() });
+            self.held.push_back(HeldReady { sync, ready, messages: Vec::new() });
             return;
         }
         let is_acknowledgement = |it: &Message| it.get_msg_type() == MessageType::MsgAppendResponse;
@@ -75,14 +75,16 @@ impl<R> Replica<R> {
                 turn.after_sync.push(Effect::Send { to, message });
             }
         }
-        self.held.push_back(Held { sync, ready, messages });
+        self.held.push_back(HeldReady { sync, ready, messages });
     }
 
     /// Sends the messages that completed syncs have released, and advances raft-rs's persisted index. Returns whether any held `Ready` became durable.
-    pub fn catch_up_on_syncs(&mut self, turn: &mut Turn<'_, R>) -> bool {
+    pub fn process_completed_syncs(&mut self, turn: &mut Turn<'_, R>) -> bool {
         let mut persisted = None;
-        self.vote_sync.take_if(|vote| turn.durable.since(*vote).is_some());
-        while let Some(at) = self.held.front().and_then(|held| turn.durable.since(held.sync)) {
+        self.vote_sync.take_if(|vote| turn.completed_syncs.completed_at(*vote).is_some());
+        while let Some(at) =
+            self.held.front().and_then(|held| turn.completed_syncs.completed_at(held.sync))
+        {
             let held = self.held.pop_front().expect("the queue is not empty");
             persisted = Some((held.ready, at));
             for message in held.messages {
@@ -108,40 +110,46 @@ impl<R> Replica<R> {
         if turn.muted && from_leader {
             return;
         }
-        self.freshness.stamp(&mut message, self.raft.raw.raft.raft_log.last_index(), turn.now);
-        self.leadership.stamp(&mut message, turn);
+        self.freshness.attach_times(
+            &mut message,
+            self.raft.raw.raft.raft_log.last_index(),
+            turn.now,
+        );
+        self.leadership.attach_promise(&mut message, turn);
         let receiver = ReplicaId(message.to);
         let Some(to) = self.raft.node_of(receiver) else { return };
         if message.get_msg_type() == MessageType::MsgAppend {
-            let follows = self.raft.follows_as_learner(receiver);
-            if follows && message.entries.is_empty() && turn.learner_mail.holds(to, self.raft.group)
+            let is_learner = self.raft.is_replicating_learner(receiver);
+            if is_learner
+                && message.entries.is_empty()
+                && turn.learner_batches.holds(to, self.raft.group)
             {
                 // A heartbeat response triggered this empty append, but the missing entries are already held.
                 return;
             }
-            if follows && !message.entries.is_empty() {
-                let due = turn.now + self.learner_patience();
-                turn.learner_mail.hold(to, self.raft.group, message, due, turn.effects);
+            if is_learner && !message.entries.is_empty() {
+                let due = turn.now + self.learner_delay();
+                turn.learner_batches.hold(to, self.raft.group, message, due, turn.effects);
                 return;
             }
             // The recipient was just promoted or is being probed. Send any held append first, to keep the order.
-            turn.learner_mail.release_group(to, self.raft.group, turn.effects);
+            turn.learner_batches.release_group(to, self.raft.group, turn.effects);
         }
         let message = PeerMessage::Raft { group: self.raft.group, message };
         turn.effects.push(Effect::Send { to, message });
     }
 
     /// Returns how long a learner's appends may be held beyond the next tick.
-    fn learner_patience(&self) -> Duration {
-        let at_leisure = self.learners_at_leisure && !self.verifier.is_busy();
-        if at_leisure { LEISURE } else { Duration::ZERO }
+    fn learner_delay(&self) -> Duration {
+        let is_deferred = self.defer_learner_appends && !self.verifier.is_busy();
+        if is_deferred { DEFERRED_APPEND_DELAY } else { Duration::ZERO }
     }
 
     /// Sets whether appends to learners may be deferred, which they may while no move waits for them. Sends the held appends when deferral ends.
-    pub fn set_leisure(&mut self, at_leisure: bool, turn: &mut Turn<'_, R>) {
-        let was = std::mem::replace(&mut self.learners_at_leisure, at_leisure);
-        if was && !at_leisure {
-            self.raft.hurry_learners(turn);
+    pub fn set_defer_learner_appends(&mut self, is_deferred: bool, turn: &mut Turn<'_, R>) {
+        let was_deferred = std::mem::replace(&mut self.defer_learner_appends, is_deferred);
+        if was_deferred && !is_deferred {
+            self.raft.flush_learner_batches(turn);
         }
     }
 }

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use migration::{Copy, CopyTrouble, Follower, Installation, Observed};
+use migration::{Follower, Installation, Observed, ObservedTransfer, TransferProblem};
 use placement::NodeId;
 use raft::{ProgressState, StateRole};
 
 use super::Replica;
-use crate::cluster::Remnant;
+use crate::cluster::SurvivingReplica;
 use crate::configuration::Member;
 use crate::event::Effect;
 use crate::group::Turn;
 use crate::group::summary::{GroupSummary, Role};
 use crate::ids::{LogIndex, LogPosition, ReplicaId, Term};
 use crate::level::Level;
-use crate::message::{CopyFailure, PeerMessage};
+use crate::message::{PeerMessage, TransferFailure};
 use crate::time::Time;
 
 impl<R> Replica<R> {
@@ -24,12 +24,12 @@ impl<R> Replica<R> {
     }
 
     /// Describes this replica for a recovery. A snapshot that this turn is about to install counts as installed.
-    pub fn remnant(&self) -> Remnant {
-        let remnant = self.summary().remnant();
-        let Some(snapshot) = self.raft.raw.raft.snap() else { return remnant };
+    pub fn surviving_replica(&self) -> SurvivingReplica {
+        let surviving_replica = self.summary().surviving_replica();
+        let Some(snapshot) = self.raft.raw.raft.snap() else { return surviving_replica };
         let metadata = snapshot.get_metadata();
         let last = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
-        Remnant { applied: last.index, last, ..remnant }
+        SurvivingReplica { applied: last.index, last, ..surviving_replica }
     }
 
     pub fn summary(&self) -> GroupSummary {
@@ -60,7 +60,7 @@ impl<R> Replica<R> {
             compared: self.verifier.compared(&self.raft),
             difference: self.verifier.difference(&self.raft),
             is_set_aside: self.raft.is_set_aside(),
-            is_disputed: self.prefix.is_disputed(),
+            is_disputed: self.log_matcher.is_disputed(),
         }
     }
 
@@ -79,8 +79,8 @@ impl<R> Replica<R> {
     /// Returns the observed state of this leader's group, for reconciling moves. `is_healthy` tests a node, and `destroyed` lists the replicas that have reported their data destroyed.
     pub fn observed(
         &self,
-        is_fit: impl Fn(NodeId) -> bool,
-        gone: &BTreeSet<ReplicaId>,
+        is_healthy: impl Fn(NodeId) -> bool,
+        destroyed: &BTreeSet<ReplicaId>,
         turn: &Turn<'_, R>,
     ) -> Observed {
         let now = turn.now;
@@ -95,50 +95,63 @@ impl<R> Replica<R> {
             outgoing: configuration.voters_outgoing.clone(),
             learners: learners.copied().collect(),
             changed_at: configuration.changed_at,
-            followers: others.map(|member| self.follower(*member, &is_fit, now)).collect(),
+            followers: others.map(|member| self.follower(*member, &is_healthy, now)).collect(),
             verification: self.verifier.last().cloned(),
-            gone: gone.iter().copied().filter(|id| !configuration.contains(*id)).collect(),
+            destroyed: destroyed
+                .iter()
+                .copied()
+                .filter(|id| !configuration.contains(*id))
+                .collect(),
             installations: self.verifier.installations(),
             is_mismatch_known: turn.level >= Level::GATE_REUSE
                 && self.verifier.difference(&self.raft).is_some(),
         }
     }
 
-    fn follower(&self, member: Member, is_fit: &impl Fn(NodeId) -> bool, now: Time) -> Follower {
+    fn follower(
+        &self,
+        member: Member,
+        is_healthy: &impl Fn(NodeId) -> bool,
+        now: Time,
+    ) -> Follower {
         let progress = self.raft.raw.raft.prs().get(member.replica.get());
         let matched = progress.map_or(0, |it| it.matched);
         Follower {
             member,
             matched: LogIndex(matched),
-            active: self.raft.is_heard(member.replica, now)
-                && is_fit(member.node)
-                && !self.raft.lacks_much(member.replica),
-            copying: progress.is_some_and(|it| it.state == ProgressState::Snapshot),
-            copy: self.copy_at(member.replica, now),
+            active: self.raft.is_alive(member.replica, now)
+                && is_healthy(member.node)
+                && !self.raft.is_far_behind(member.replica),
+            needs_snapshot: progress.is_some_and(|it| it.state == ProgressState::Snapshot),
+            transfer: self.transfer_to(member.replica, now),
         }
     }
 
-    fn copy_at(&self, replica: ReplicaId, now: Time) -> Copy {
-        let Some(copy) = self.transfers.to(&self.raft, replica) else {
+    fn transfer_to(&self, replica: ReplicaId, now: Time) -> ObservedTransfer {
+        let Some(transfer) = self.transfers.state_for(&self.raft, replica) else {
             let bytes = self.transfers.bytes_installed(replica);
-            return Copy { bytes_done: bytes, bytes_total: bytes, ..Copy::default() };
+            return ObservedTransfer {
+                bytes_done: bytes,
+                bytes_total: bytes,
+                ..ObservedTransfer::default()
+            };
         };
-        let trouble = copy.last_failure.map(|failure| match failure {
-            CopyFailure::DiskFull => CopyTrouble::DiskFull,
-            CopyFailure::FellOffTheLog { .. } => CopyTrouble::FellOff,
-            other @ (CopyFailure::Damaged { .. }
-            | CopyFailure::SourceGone
-            | CopyFailure::Stalled
-            | CopyFailure::Storage(_)) => CopyTrouble::Other(other.to_string()),
+        let last_problem = transfer.last_failure.map(|failure| match failure {
+            TransferFailure::DiskFull => TransferProblem::DiskFull,
+            TransferFailure::LogOverrun { .. } => TransferProblem::LogTruncated,
+            other @ (TransferFailure::CorruptChunk { .. }
+            | TransferFailure::SnapshotMissing
+            | TransferFailure::Stalled
+            | TransferFailure::Storage(_)) => TransferProblem::Other(other.to_string()),
         });
         let wait = |at: Time| u64::try_from(at.since(now).as_millis()).unwrap_or(u64::MAX);
-        Copy {
-            bytes_done: copy.bytes_done,
-            bytes_total: copy.bytes_total,
+        ObservedTransfer {
+            bytes_done: transfer.bytes_done,
+            bytes_total: transfer.bytes_total,
             // The attempt in progress does not count as a failure.
-            failures: copy.attempts.saturating_sub(u32::from(copy.next_attempt.is_none())),
-            trouble,
-            retry_in_ms: copy.next_attempt.map(wait),
+            failures: transfer.attempts.saturating_sub(u32::from(transfer.next_attempt.is_none())),
+            last_problem,
+            retry_in_ms: transfer.next_attempt.map(wait),
         }
     }
 }

@@ -15,7 +15,7 @@ const SLEEP_MIN: Duration = Duration::from_secs(2);
 
 /// The last contact with another node while the groups shared with it were asleep.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Contact {
+pub(crate) struct LastContact {
     /// Raft ticks since the last heartbeat or response.
     pub silent_ticks: usize,
     /// Until when that message counts as evidence that a follower is alive, or as a promise to a leader.
@@ -33,7 +33,7 @@ impl<R> Replica<R> {
             && !self.raft.is_damaged()
             && !self.raft.is_set_aside()
             && !self.leadership.is_transferring()
-            && !self.prefix.is_disputed()
+            && !self.log_matcher.is_disputed()
             && self.offers.is_idle()
             && self.transfers.is_idle()
             && self.incoming.is_idle()
@@ -41,8 +41,8 @@ impl<R> Replica<R> {
     }
 
     /// Returns whether this replica leads a group that has been quiet for long enough to sleep.
-    pub fn is_drowsy(&self) -> bool {
-        self.is_resting && self.quiet.0 >= QUIET_TICKS
+    pub fn is_quiet(&self) -> bool {
+        self.is_coalescing && self.quiet.0 >= QUIET_TICKS
     }
 
     pub(super) fn note_quiet_tick(&mut self) {
@@ -57,63 +57,68 @@ impl<R> Replica<R> {
     }
 
     /// Returns whether the replica has work that depends on the partition's clock.
-    pub fn watches_clock(&self) -> bool {
+    pub fn depends_on_clock(&self) -> bool {
         let state = &self.raft.log().progress.state;
-        state.has_endings() || state.offset.ahead_ms > 0 || state.events.end_ms() < u64::MAX
+        state.has_expiring_rows() || state.offset.ahead_ms > 0 || state.events.end_ms() < u64::MAX
     }
 
     /// Returns until when this leader may sleep, or `None` if it must stay awake.
     pub fn may_sleep_until(&self, turn: &Turn<'_, R>) -> Option<Time> {
         let mut members = self.raft.configuration().members.iter();
-        let are_heard = members
-            .all(|it| it.replica == self.raft.id || self.raft.is_heard(it.replica, turn.now));
-        if !are_heard || !self.is_at_rest(turn) || !self.is_idle() {
+        let are_alive = members
+            .all(|it| it.replica == self.raft.id || self.raft.is_alive(it.replica, turn.now));
+        if !are_alive || !self.can_coalesce_heartbeats(turn) || !self.is_idle() {
             return None;
         }
-        if !self.watches_clock() {
+        if !self.depends_on_clock() {
             return Some(Time::NEVER);
         }
-        let (state, now_ms) = (&self.raft.log().progress.state, self.raft.stamp(turn)?.clock_ms);
-        let expiry_ms = if state.has_endings() { self.expiry.next_ms() } else { u64::MAX };
-        let left =
+        let (state, now_ms) =
+            (&self.raft.log().progress.state, self.raft.entry_time(turn)?.clock_ms);
+        let expiry_ms = if state.has_expiring_rows() { self.expiry.next_ms() } else { u64::MAX };
+        let remaining =
             Duration::from_millis(expiry_ms.min(state.events.end_ms()).saturating_sub(now_ms));
-        let left = left.min(self.raft.next_stamp_in(turn));
-        (left >= SLEEP_MIN).then(|| turn.now + left.min(Duration::from_secs(3600)))
+        let remaining = remaining.min(self.raft.next_time_entry_in(turn));
+        (remaining >= SLEEP_MIN).then(|| turn.now + remaining.min(Duration::from_secs(3600)))
     }
 
     /// Puts this leader to sleep. Its followers count as alive until it wakes.
     pub fn sleep_as_leader(&mut self) {
-        let alive = |_| Contact { silent_ticks: 0, until: Time::NEVER };
+        let alive = |_| LastContact { silent_ticks: 0, until: Time::NEVER };
         self.note_followers(alive, usize::MAX);
     }
 
     /// Wakes this leader. A follower that has been silent for `silent_ticks_max` ticks or more does not count toward its quorum.
-    pub fn wake_as_leader(&mut self, contact: impl Fn(NodeId) -> Contact, silent: usize) {
+    pub fn wake_as_leader(
+        &mut self,
+        contact: impl Fn(NodeId) -> LastContact,
+        silent_ticks_max: usize,
+    ) {
         self.raft.gate.note_awake();
-        self.note_followers(contact, silent);
-        (self.quiet.0, self.is_resting, self.is_stirred) = (0, false, true);
+        self.note_followers(contact, silent_ticks_max);
+        (self.quiet.0, self.is_coalescing, self.is_dirty) = (0, false, true);
     }
 
-    fn note_followers(&mut self, contact: impl Fn(NodeId) -> Contact, silent: usize) {
+    fn note_followers(&mut self, contact: impl Fn(NodeId) -> LastContact, silent_ticks_max: usize) {
         for index in 0..self.raft.configuration().members.len() {
             let member = self.raft.configuration().members[index];
             if member.replica == self.raft.id {
                 continue;
             }
-            let Contact { silent_ticks, until } = contact(member.node);
-            self.raft.note_heard_until(member.replica, until);
+            let LastContact { silent_ticks, until } = contact(member.node);
+            self.raft.set_alive_until(member.replica, until);
             if let Some(progress) = self.raft.raw.raft.mut_prs().get_mut(member.replica.get()) {
-                progress.recent_active = silent_ticks < silent;
+                progress.recent_active = silent_ticks < silent_ticks_max;
             }
         }
         self.raft.raw.raft.election_elapsed = 0;
     }
 
     /// Wakes this follower. It votes and campaigns as if it had received every heartbeat that its leader's node sent.
-    pub fn wake_as_follower(&mut self, contact: Contact) {
+    pub fn wake_as_follower(&mut self, contact: LastContact) {
         self.raft.gate.note_awake();
         self.leadership.promise_until(contact.until);
         self.raft.raw.raft.election_elapsed = contact.silent_ticks;
-        self.is_stirred = true;
+        self.is_dirty = true;
     }
 }

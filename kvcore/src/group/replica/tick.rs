@@ -7,7 +7,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_INDEX, ProgressState, StateRole};
 
 use super::Replica;
-use crate::group::freshness::Beat;
+use crate::group::freshness::HeartbeatTimes;
 use crate::group::turn::Turn;
 use crate::level::Level;
 use crate::message::GroupHeartbeat;
@@ -15,26 +15,26 @@ use crate::time::Time;
 
 impl<R> Replica<R> {
     /// Returns whether the replica has had any activity since `run_periodic_tasks` last ran.
-    pub fn is_stirred(&self) -> bool {
-        self.is_stirred
+    pub fn is_dirty(&self) -> bool {
+        self.is_dirty
     }
 
     /// Schedules `run_periodic_tasks` for the next tick.
-    pub fn stir(&mut self) {
-        self.is_stirred = true;
+    pub fn mark_dirty(&mut self) {
+        self.is_dirty = true;
     }
 
     /// Advances the replica by one Raft tick.
     pub fn tick(&mut self, turn: &mut Turn<'_, R>) {
-        self.is_stirred |= self.catch_up_on_syncs(turn);
+        self.is_dirty |= self.process_completed_syncs(turn);
         self.proposer.proposals.expire(&self.raft, turn);
         // The election timer pauses while this replica's own vote is waiting for a sync.
         if self.raft.is_set_aside() || (self.vote_sync.is_some() && !self.raft.is_leader()) {
             return;
         }
-        if self.tick_at_rest(turn) {
-            self.freshness.note_led(&self.raft, turn.now);
-            self.freshness.show_complete(&self.raft);
+        if self.tick_coalesced(turn) {
+            self.freshness.note_leadership(&self.raft, turn.now);
+            self.freshness.publish(&self.raft);
             return;
         }
         // raft-rs randomizes the timeout again when a leader loses its quorum or a replica campaigns.
@@ -47,35 +47,35 @@ impl<R> Replica<R> {
             inner.election_elapsed += 1;
             return;
         }
-        self.is_stirred = true;
-        if would_campaign && (self.leadership.promised(turn) || !self.raft.is_log_durable()) {
+        self.is_dirty = true;
+        if would_campaign && (self.leadership.has_promised(turn) || !self.raft.is_log_durable()) {
             return;
         }
         self.raft.raw.tick();
-        self.freshness.note_led(&self.raft, turn.now);
+        self.freshness.note_leadership(&self.raft, turn.now);
     }
 
     /// Runs all periodic work other than the Raft tick. Returns whether the group needs to be driven.
-    pub fn look_after(&mut self, turn: &mut Turn<'_, R>) -> bool {
-        self.catch_up_on_syncs(turn);
+    pub fn run_periodic_tasks(&mut self, turn: &mut Turn<'_, R>) -> bool {
+        self.process_completed_syncs(turn);
         self.raft.request_snapshot_if_damaged();
         self.leadership.end_overdue_transfer(&mut self.raft, turn);
-        self.prefix.tick(turn.now);
+        self.log_matcher.tick(turn.now);
         self.incoming.tick(&self.raft, turn);
         self.transfers.tick(&mut self.raft, &mut self.offers, turn);
-        let wanted = self.transfers.files_wanted(turn.now, turn.settings.copy_keep);
+        let wanted = self.transfers.snapshots_in_use(turn.now, turn.settings.snapshot_retention);
         self.offers.tick(&mut self.raft, &wanted, turn);
         self.verifier.tick(&self.raft, turn);
         self.proposer.propose_truncation(&self.raft, &mut self.transfers, turn);
         self.proposer.propose_time(&self.raft, turn);
         self.retention.tick(&self.raft, &mut self.proposer, turn);
-        self.raft.show_clock(turn);
-        self.is_stirred = self.wants_turn();
-        self.is_stirred
+        self.raft.publish_clock(turn);
+        self.is_dirty = self.wants_turn();
+        self.is_dirty
     }
 
     /// Returns whether this replica leads and its heartbeats would only assert its leadership: all entries are committed and replicated, and no read or transfer is pending.
-    pub(super) fn is_at_rest(&self, turn: &Turn<'_, R>) -> bool {
+    pub(super) fn can_coalesce_heartbeats(&self, turn: &Turn<'_, R>) -> bool {
         let inner = &self.raft.raw.raft;
         let last = inner.raft_log.last_index();
         turn.level >= Level::BATCHED_HEARTBEATS
@@ -93,10 +93,10 @@ impl<R> Replica<R> {
     }
 
     /// Ticks a leader without raft-rs, and queues coalesced heartbeats. Returns `false` if raft-rs must handle the tick instead.
-    pub fn tick_at_rest(&mut self, turn: &mut Turn<'_, R>) -> bool {
-        let is_due = turn.is_pulse || !self.is_resting;
-        if (self.is_stirred || is_due) && !self.is_at_rest(turn) {
-            if std::mem::take(&mut self.is_resting) {
+    pub fn tick_coalesced(&mut self, turn: &mut Turn<'_, R>) -> bool {
+        let is_due = turn.is_heartbeat_tick || !self.is_coalescing;
+        if (self.is_dirty || is_due) && !self.can_coalesce_heartbeats(turn) {
+            if std::mem::take(&mut self.is_coalescing) {
                 // Send a heartbeat now, because raft-rs has not counted the ticks since the last one.
                 self.raft.raw.ping();
             }
@@ -110,11 +110,11 @@ impl<R> Replica<R> {
             check.set_msg_type(MessageType::MsgCheckQuorum);
             inner.step(check).expect("a leader checks its quorum");
             if inner.state != StateRole::Leader {
-                self.is_stirred = true;
+                self.is_dirty = true;
                 return true;
             }
         }
-        self.is_resting = true;
+        self.is_coalescing = true;
         self.note_quiet_tick();
         if is_due {
             self.heartbeats().for_each(|(to, heartbeat)| turn.heartbeats.add(to, heartbeat));
@@ -129,13 +129,13 @@ impl<R> Replica<R> {
         let others = self.raft.configuration().members.iter().filter(move |it| it.replica != from);
         others.map(move |member| {
             let to = member.replica;
-            let returned = self.freshness.proven_of(to, term);
-            (member.node, GroupHeartbeat { group, from, to, term, commit, returned })
+            let echoed = self.freshness.confirmed_time_of(to, term);
+            (member.node, GroupHeartbeat { group, from, to, term, commit, echoed })
         })
     }
 
     /// Returns whether a heartbeat is from this follower's current leader, and the response can be sent immediately.
-    fn expects(&self, heartbeat: &GroupHeartbeat) -> bool {
+    fn is_expected_heartbeat(&self, heartbeat: &GroupHeartbeat) -> bool {
         let inner = &self.raft.raw.raft;
         heartbeat.to == self.raft.id
             && inner.state == StateRole::Follower
@@ -148,47 +148,51 @@ impl<R> Replica<R> {
     /// Adopts a heartbeat's commit index if it commits the last local entry and that entry is from the leader's term. Returns whether the commit index advanced. When writes are rare, followers learn of every commit this way.
     pub fn learn_commit(&mut self, heartbeat: &GroupHeartbeat) -> bool {
         let (log, commit) = (&self.raft.raw.raft.raft_log, heartbeat.commit.get());
-        let is_news = log.committed < commit
+        let is_new_commit = log.committed < commit
             && log.last_index() == commit
             && log.last_term() == heartbeat.term.get()
-            && self.expects(heartbeat);
-        if is_news {
+            && self.is_expected_heartbeat(heartbeat);
+        if is_new_commit {
             self.raft.raw.raft.raft_log.commit_to(commit);
         }
-        is_news
+        is_new_commit
     }
 
     /// Handles a coalesced heartbeat and returns the response, or `None` if raft-rs must handle the heartbeat.
-    pub fn heartbeat(
+    pub fn step_heartbeat(
         &mut self,
         heartbeat: &GroupHeartbeat,
         sent: Time,
         turn: &Turn<'_, R>,
     ) -> Option<GroupHeartbeat> {
-        if !self.expects(heartbeat) || self.raft.committed() != heartbeat.commit {
+        if !self.is_expected_heartbeat(heartbeat) || self.raft.committed() != heartbeat.commit {
             return None;
         }
         self.raft.raw.raft.election_elapsed = 0;
-        self.leadership.heard_from_leader(turn);
-        self.freshness.note_beat(&self.raft, &Beat::of_heartbeat(heartbeat, sent), turn.now);
-        self.freshness.show_complete(&self.raft);
+        self.leadership.note_leader_contact(turn);
+        self.freshness.note_times(
+            &self.raft,
+            &HeartbeatTimes::of_heartbeat(heartbeat, sent),
+            turn.now,
+        );
+        self.freshness.publish(&self.raft);
         let (to, from) = (heartbeat.from, self.raft.id);
-        Some(GroupHeartbeat { from, to, returned: sent, ..*heartbeat })
+        Some(GroupHeartbeat { from, to, echoed: sent, ..*heartbeat })
     }
 
     /// Handles the response to a coalesced heartbeat. Returns `false` if raft-rs must handle the response.
-    pub fn heartbeat_answer(
+    pub fn step_heartbeat_response(
         &mut self,
-        answer: &GroupHeartbeat,
+        response: &GroupHeartbeat,
         sent: Time,
         turn: &Turn<'_, R>,
     ) -> bool {
         let inner = &mut self.raft.raw.raft;
         let last = inner.raft_log.last_index();
-        let is_expected = answer.to == self.raft.id
+        let is_expected = response.to == self.raft.id
             && inner.state == StateRole::Leader
-            && inner.term == answer.term.get();
-        let progress = inner.mut_prs().get_mut(answer.from.get()).filter(|progress| {
+            && inner.term == response.term.get();
+        let progress = inner.mut_prs().get_mut(response.from.get()).filter(|progress| {
             is_expected
                 && progress.state == ProgressState::Replicate
                 && progress.matched == last
@@ -196,11 +200,15 @@ impl<R> Replica<R> {
                 && !progress.ins.full()
         });
         let Some(progress) = progress else { return false };
-        progress.update_committed(answer.commit.get());
+        progress.update_committed(response.commit.get());
         progress.recent_active = true;
         progress.resume();
-        self.raft.note_heard(answer.from, turn);
-        self.freshness.note_beat(&self.raft, &Beat::of_answer(answer, sent), turn.now);
+        self.raft.note_alive(response.from, turn);
+        self.freshness.note_times(
+            &self.raft,
+            &HeartbeatTimes::of_response(response, sent),
+            turn.now,
+        );
         true
     }
 }

@@ -13,26 +13,26 @@ use crate::group::leadership::Leadership;
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::ids::{Generation, LogIndex, ReplicaId};
-use crate::message::{CopyFailure, CopyProgress, PeerMessage};
+use crate::message::{PeerMessage, TransferFailure, TransferProgress};
 use crate::settings::Settings;
 use crate::snapshot::SnapshotManifest;
-use crate::storage::PartialCopy;
+use crate::storage::PartialTransfer;
 use crate::time::Time;
 
 /// The snapshots that a replica is receiving or has partly received.
 #[derive(Debug)]
-pub(crate) struct Incoming {
+pub(crate) struct IncomingSnapshots {
     generation_max: Generation,
     current: Option<Download>,
     partial: Option<Partial>,
 }
 
 /// The result of handling a leader's snapshot offer.
-pub(crate) enum Offered {
+pub(crate) enum OfferResult {
     /// The snapshot or its sender's term is outdated. raft-rs can handle the message without the data.
     Outdated,
     /// A download into this generation has started.
-    Begun(Generation),
+    Started(Generation),
     /// The manifest cannot be decoded, or the current download continues.
     Ignored,
 }
@@ -45,7 +45,7 @@ struct Download {
     generation: Generation,
     bytes: u64,
     /// When progress was last reported, and to which leader.
-    told: (Time, Option<ReplicaId>),
+    last_report: (Time, Option<ReplicaId>),
     /// Whether all data has arrived and the offer was passed to raft-rs. A complete download cannot be superseded.
     complete: bool,
 }
@@ -63,7 +63,7 @@ impl Download {
     /// Returns whether an offer from the current leader supersedes this download.
     ///
     /// A leader makes no offer to a replica that is receiving a usable snapshot, except briefly before it learns of the download. Only a newer snapshot wins, because an offer that was delayed in transit is older than the current one.
-    fn gives_way_to(&self, index: u64, manifest: &SnapshotManifest) -> bool {
+    fn is_superseded_by(&self, index: u64, manifest: &SnapshotManifest) -> bool {
         let newer = index > self.index()
             || index == self.index()
                 && (manifest.source != self.manifest.source || manifest.id > self.manifest.id);
@@ -79,7 +79,7 @@ struct Partial {
     since: Time,
 }
 
-impl Incoming {
+impl IncomingSnapshots {
     pub fn generation_max(&self) -> Generation {
         self.generation_max
     }
@@ -102,22 +102,22 @@ impl Incoming {
     }
 }
 
-impl Incoming {
+impl IncomingSnapshots {
     /// Registers a download that was in progress when the node stopped.
-    pub fn partial_found(&mut self, copy: PartialCopy, now: Time) {
-        let PartialCopy { group: _, generation, manifest } = copy;
+    pub fn recover_partial(&mut self, stored: PartialTransfer, now: Time) {
+        let PartialTransfer { group: _, generation, manifest } = stored;
         self.generation_max = self.generation_max.max(generation);
         self.partial = Some(Partial { manifest, generation, since: now });
     }
 
     /// Handles a leader's offer of a partition snapshot. The message must not reach raft-rs before the data has arrived.
-    pub fn offered<R>(
+    pub fn on_offer<R>(
         &mut self,
         raft: &RaftGroup,
         leadership: &mut Leadership<R>,
         message: &Message,
         turn: &mut Turn<'_, R>,
-    ) -> Offered {
+    ) -> OfferResult {
         let inner = &raft.raw.raft;
         let metadata = message.get_snapshot().get_metadata();
         // A damaged replica needs a snapshot even at the commit index that it already has.
@@ -126,30 +126,30 @@ impl Incoming {
             false => metadata.index <= inner.raft_log.committed,
         };
         if is_known || message.term < inner.term {
-            return Offered::Outdated;
+            return OfferResult::Outdated;
         }
         let Ok(manifest) = codec::decode::<SnapshotManifest>(&message.get_snapshot().data) else {
-            return Offered::Ignored;
+            return OfferResult::Ignored;
         };
         // The offer counts as contact from the leader, although raft-rs does not see it until the download ends.
         if inner.term == message.term && inner.leader_id == message.from {
-            leadership.heard_from_leader(turn);
+            leadership.note_leader_contact(turn);
         }
         if let Some(incoming) = &mut self.current {
             if incoming.manifest == manifest {
                 incoming.offer = message.clone();
                 self.report_progress(raft, turn);
-                return Offered::Ignored;
+                return OfferResult::Ignored;
             }
-            if !incoming.gives_way_to(metadata.index, &manifest) {
+            if !incoming.is_superseded_by(metadata.index, &manifest) {
                 self.report_progress(raft, turn);
-                return Offered::Ignored;
+                return OfferResult::Ignored;
             }
             let generation = incoming.generation;
             self.current = None;
-            raft.sweep(generation, turn);
+            raft.sweep_generation(generation, turn);
         }
-        Offered::Begun(self.begin(raft, message, manifest, turn))
+        OfferResult::Started(self.begin(raft, message, manifest, turn))
     }
 
     fn begin<R>(
@@ -163,7 +163,7 @@ impl Incoming {
             Some(partial) if partial.manifest == manifest => partial.generation,
             partial => {
                 if let Some(partial) = partial {
-                    raft.sweep(partial.generation, turn);
+                    raft.sweep_generation(partial.generation, turn);
                 }
                 self.generation_max = Generation(self.generation_max.get() + 1);
                 self.generation_max
@@ -179,7 +179,7 @@ impl Incoming {
             manifest,
             generation,
             bytes: 0,
-            told: (Time::ZERO, None),
+            last_report: (Time::ZERO, None),
             complete: false,
         });
         self.report_progress(raft, turn);
@@ -187,7 +187,7 @@ impl Incoming {
     }
 
     /// Records how many bytes of the current download have arrived.
-    pub fn progressed(&mut self, generation: Generation, bytes: u64) {
+    pub fn note_progress(&mut self, generation: Generation, bytes: u64) {
         if let Some(incoming) = &mut self.current
             && incoming.generation == generation
         {
@@ -202,29 +202,29 @@ impl Incoming {
         let to: Option<NodeId> = leader.or(offerer).and_then(|replica| raft.node_of(replica));
         let (group, replica) = (raft.group, raft.id);
         let Some(incoming) = &mut self.current else { return };
-        incoming.told = (turn.now, leader);
+        incoming.last_report = (turn.now, leader);
         if let Some(to) = to {
-            let progress = CopyProgress {
+            let progress = TransferProgress {
                 index: LogIndex(incoming.index()),
                 bytes_done: incoming.bytes,
                 bytes_total: incoming.bytes_total(),
             };
-            let message = PeerMessage::SnapshotTaking { group, replica, progress };
+            let message = PeerMessage::ReceivingSnapshot { group, replica, progress };
             turn.effects.push(Effect::Send { to, message });
         }
     }
 
     /// Handles the end of a download. On success, returns the offer to step into raft-rs.
-    pub fn ended<R>(
+    pub fn on_download_ended<R>(
         &mut self,
         raft: &RaftGroup,
         generation: Generation,
-        outcome: Result<(), CopyFailure>,
+        outcome: Result<(), TransferFailure>,
         turn: &mut Turn<'_, R>,
     ) -> Option<Message> {
         let Some(incoming) = self.current.take_if(|incoming| incoming.generation == generation)
         else {
-            raft.sweep(generation, turn);
+            raft.sweep_generation(generation, turn);
             return None;
         };
         if let Err(reason) = outcome {
@@ -236,9 +236,9 @@ impl Incoming {
                     PeerMessage::SnapshotFailed { group, replica, reason: reason.clone() };
                 turn.effects.push(Effect::Send { to, message });
             }
-            if let CopyFailure::Storage(_) = reason {
+            if let TransferFailure::Storage(_) = reason {
                 // After a storage error, the state of the chunks is unknown.
-                raft.sweep(generation, turn);
+                raft.sweep_generation(generation, turn);
                 return None;
             }
             let manifest = incoming.manifest;
@@ -271,7 +271,7 @@ impl Incoming {
     ) {
         if raft.raw.raft.snap().is_none() {
             self.current = None;
-            raft.sweep(generation, turn);
+            raft.sweep_generation(generation, turn);
         }
     }
 
@@ -279,16 +279,16 @@ impl Incoming {
     pub fn tick<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         let leader = raft.leader();
         let due = self.current.as_ref().is_some_and(|incoming| {
-            let (at, told) = incoming.told;
-            told != leader || turn.now.since(at) >= sign_of_life(turn.settings)
+            let (at, reported_to) = incoming.last_report;
+            reported_to != leader || turn.now.since(at) >= progress_interval(turn.settings)
         });
         if due {
             self.report_progress(raft, turn);
         }
-        let keep = turn.settings.copy_keep;
+        let keep = turn.settings.snapshot_retention;
         let old = self.partial.take_if(|partial| turn.now.since(partial.since) >= keep);
         if let Some(partial) = old {
-            raft.sweep(partial.generation, turn);
+            raft.sweep_generation(partial.generation, turn);
         }
     }
 
@@ -297,12 +297,12 @@ impl Incoming {
         let incoming = self.current.take().map(|it| it.generation);
         let partial = self.partial.take().map(|it| it.generation);
         for generation in incoming.into_iter().chain(partial) {
-            raft.sweep(generation, turn);
+            raft.sweep_generation(generation, turn);
         }
     }
 }
 
 /// Returns the interval between progress reports. It is short enough that a few lost messages do not look like a stall.
-fn sign_of_life(settings: &Settings) -> std::time::Duration {
+fn progress_interval(settings: &Settings) -> std::time::Duration {
     settings.snapshot_stall / 4
 }

@@ -4,7 +4,7 @@ mod incoming;
 mod offers;
 mod transfers;
 
-pub(crate) use incoming::{Incoming, Offered};
-pub(crate) use offers::{ClusterSnapshot, Offers, cluster_snapshot};
-pub use transfers::CopyState;
+pub(crate) use incoming::{IncomingSnapshots, OfferResult};
+pub(crate) use offers::{ClusterSnapshot, Offers, decode_cluster_snapshot};
+pub use transfers::TransferState;
 pub(crate) use transfers::Transfers;

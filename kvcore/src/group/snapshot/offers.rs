@@ -13,11 +13,11 @@ use crate::cluster::ClusterState;
 use crate::codec::{self, Since};
 use crate::configuration::Configuration;
 use crate::event::Effect;
-use crate::group::machine::{Machine, StateMachine};
+use crate::group::machine::{MachineKind, StateMachine};
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::ids::{GroupId, LogIndex, LogPosition};
-use crate::outline::Tenure;
+use crate::log_summary::TermRange;
 use crate::settings::Settings;
 use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
 use crate::time::Time;
@@ -26,7 +26,7 @@ use crate::time::Time;
 const OFFER_STALLS_MAX: u32 = 6;
 
 /// A new leader waits this many Raft ticks for progress reports before it builds a snapshot.
-const LISTEN_TICKS: u32 = 3;
+const REPORT_WAIT_TICKS: u32 = 3;
 
 /// The maximum number of snapshots per group. A follower that was added after a snapshot needs a newer one, but each snapshot pins overwritten values on disk.
 const OFFERS_MAX: usize = 3;
@@ -37,7 +37,7 @@ pub(crate) struct ClusterSnapshot {
     pub state: ClusterState,
     pub configuration: Configuration,
     #[serde(with = "Since::<8>")]
-    pub tenures: Vec<Tenure>,
+    pub term_ranges: Vec<TermRange>,
 }
 
 /// The snapshots that a replica offers, oldest first.
@@ -48,10 +48,10 @@ pub(crate) struct Offers {
     build_failures: u32,
     build_not_before: Time,
     /// When this replica became leader, as of the last tick.
-    leads_since: Option<Time>,
-    files: Vec<Offer>,
+    leader_since: Option<Time>,
+    offered: Vec<Offer>,
     /// When group 0's snapshot was last built. That snapshot exists only in memory.
-    cluster_made: Time,
+    cluster_built_at: Time,
 }
 
 #[derive(Debug)]
@@ -59,19 +59,20 @@ struct Offer {
     manifest: SnapshotManifest,
     snapshot: Snapshot,
     /// When the snapshot was last used. `None` once its transfer is complete.
-    used: Option<Time>,
+    last_used: Option<Time>,
 }
 
 impl Offers {
     /// Records whether this replica leads. Called periodically.
     pub fn note_role(&mut self, is_leader: bool, now: Time) {
-        self.leads_since = is_leader.then(|| self.leads_since.unwrap_or(now));
+        self.leader_since = is_leader.then(|| self.leader_since.unwrap_or(now));
     }
 
     /// Returns whether followers have had time to report their downloads to this new leader. Waiting for the reports avoids an expensive build that no follower needs.
-    fn has_listened<R>(&self, turn: &Turn<'_, R>) -> bool {
-        self.leads_since
-            .is_some_and(|since| turn.now.since(since) >= turn.settings.raft_tick() * LISTEN_TICKS)
+    fn has_waited_for_reports<R>(&self, turn: &Turn<'_, R>) -> bool {
+        self.leader_since.is_some_and(|since| {
+            turn.now.since(since) >= turn.settings.raft_tick() * REPORT_WAIT_TICKS
+        })
     }
 }
 
@@ -92,24 +93,24 @@ impl Offers {
         if !raft.log().take_wanted_snapshot()
             || self.building
             || turn.now < self.build_not_before
-            || !self.has_listened(turn)
+            || !self.has_waited_for_reports(turn)
         {
             return;
         }
         match &machine.kind {
-            Machine::Cluster(Some(state)) => {
+            MachineKind::Cluster(Some(state)) => {
                 let data = codec::encode(&ClusterSnapshot {
                     state: ClusterState::clone(state),
                     configuration: raft.configuration().clone(),
-                    tenures: raft.log().record.tenures.clone(),
+                    term_ranges: raft.log().record.term_ranges.clone(),
                 });
                 let position = raft.log().progress.applied;
                 let snapshot = to_raft(position, raft.configuration(), data.into());
-                self.cluster_made = turn.now;
+                self.cluster_built_at = turn.now;
                 raft.raw.mut_store().offer_snapshots(vec![snapshot]);
             }
-            Machine::Cluster(None) => {}
-            Machine::Partition { .. } => {
+            MachineKind::Cluster(None) => {}
+            MachineKind::Partition { .. } => {
                 self.building = true;
                 turn.effects.push(Effect::BuildSnapshot { group: raft.group });
             }
@@ -126,9 +127,9 @@ impl Offers {
     ) {
         self.building = false;
         let Some(built) = built else {
-            let pause = retry_pause(self.build_failures, turn.settings);
+            let backoff = retry_backoff(self.build_failures, turn.settings);
             self.build_failures = self.build_failures.saturating_add(1);
-            self.build_not_before = turn.now + pause;
+            self.build_not_before = turn.now + backoff;
             return;
         };
         self.build_failures = 0;
@@ -141,12 +142,12 @@ impl Offers {
         let BuiltSnapshot { position, manifest } = built;
         let data = codec::encode(&manifest);
         let snapshot = to_raft(position, &manifest.configuration, data.into());
-        self.files.push(Offer { manifest, snapshot, used: Some(now) });
+        self.offered.push(Offer { manifest, snapshot, last_used: Some(now) });
         self.publish(raft);
     }
 
     fn publish(&self, raft: &mut RaftGroup) {
-        let snapshots = self.files.iter().map(|offer| offer.snapshot.clone());
+        let snapshots = self.offered.iter().map(|offer| offer.snapshot.clone());
         let snapshots = snapshots.collect();
         raft.raw.mut_store().offer_snapshots(snapshots);
     }
@@ -167,13 +168,13 @@ impl Offers {
         keep: impl Fn(&Offer) -> bool,
         turn: &mut Turn<'_, R>,
     ) {
-        let files = &mut self.files;
-        let before = files.len();
-        for offer in files.extract_if(.., |offer| !keep(offer)) {
+        let offered = &mut self.offered;
+        let before = offered.len();
+        for offer in offered.extract_if(.., |offer| !keep(offer)) {
             let manifest = offer.manifest;
             turn.effects.push(Effect::DropSnapshot { group: raft.group, manifest });
         }
-        if self.files.len() != before {
+        if self.offered.len() != before {
             self.publish(raft);
         }
     }
@@ -188,47 +189,50 @@ impl Offers {
         self.set_used(index, None);
     }
 
-    fn set_used(&mut self, index: LogIndex, used: Option<Time>) {
-        self.files.iter_mut().filter(|offer| offer.index() == index).for_each(|it| it.used = used);
+    fn set_used(&mut self, index: LogIndex, last_used: Option<Time>) {
+        self.offered
+            .iter_mut()
+            .filter(|offer| offer.index() == index)
+            .for_each(|it| it.last_used = last_used);
     }
 
     /// Returns whether no snapshot is on offer or being built.
     pub fn is_idle(&self) -> bool {
-        self.files.is_empty() && !self.building
+        self.offered.is_empty() && !self.building
     }
 
     /// Returns the size in bytes of the snapshot at `index`.
     pub fn bytes_at(&self, index: LogIndex) -> Option<u64> {
-        let files = &self.files;
-        files.iter().find(|offer| offer.index() == index).map(|offer| offer.manifest.bytes)
+        let offered = &self.offered;
+        offered.iter().find(|offer| offer.index() == index).map(|offer| offer.manifest.bytes)
     }
 
     /// Drops the snapshots that are unused, are older than the start of the log, or exceed `OFFERS_MAX`. The `wanted` snapshots count as used.
     pub fn tick<R>(&mut self, raft: &mut RaftGroup, wanted: &[LogIndex], turn: &mut Turn<'_, R>) {
-        if self.files.is_empty() && raft.group != GroupId::CLUSTER {
+        if self.offered.is_empty() && raft.group != GroupId::CLUSTER {
             return;
         }
         let now = turn.now;
-        let unused = turn.settings.scaled(turn.settings.snapshot_stall) * OFFER_STALLS_MAX;
+        let unused_max = turn.settings.scaled(turn.settings.snapshot_stall) * OFFER_STALLS_MAX;
         for &index in wanted {
             self.note_used(index, now);
         }
         let truncated = raft.log().record.truncated.index;
-        let files = &self.files;
-        let beyond = files.len().saturating_sub(OFFERS_MAX);
-        let oldest_kept = files.get(beyond).map_or(LogIndex(0), Offer::index);
+        let offered = &self.offered;
+        let excess = offered.len().saturating_sub(OFFERS_MAX);
+        let oldest_kept = offered.get(excess).map_or(LogIndex(0), Offer::index);
         self.drop_unless(
             raft,
             |offer| {
-                offer.used.is_some_and(|used| now.since(used) < unused)
+                offer.last_used.is_some_and(|last_used| now.since(last_used) < unused_max)
                     && offer.index() >= truncated
                     && offer.index() >= oldest_kept
             },
             turn,
         );
         // Keep group 0's snapshot for a while. It is sent on the follower's next response, which is more than a tick away.
-        let made = self.cluster_made;
-        if raft.group == GroupId::CLUSTER && now.since(made) >= turn.settings.snapshot_stall {
+        let built_at = self.cluster_built_at;
+        if raft.group == GroupId::CLUSTER && now.since(built_at) >= turn.settings.snapshot_stall {
             raft.raw.mut_store().offer_snapshots(Vec::new());
         }
     }
@@ -260,14 +264,14 @@ fn to_raft(position: LogPosition, configuration: &Configuration, data: Bytes) ->
 }
 
 /// Returns the backoff after a failure, given the number of earlier consecutive `failures`.
-pub(super) fn retry_pause(failures: u32, settings: &Settings) -> Duration {
+pub(super) fn retry_backoff(failures: u32, settings: &Settings) -> Duration {
     /// Large enough to reach any sensible limit, and small enough not to overflow.
     const DOUBLINGS_MAX: u32 = 16;
-    let pause = settings.copy_retry_min * (1 << failures.min(DOUBLINGS_MAX));
-    pause.min(settings.copy_retry_max)
+    let backoff = settings.snapshot_retry_min * (1 << failures.min(DOUBLINGS_MAX));
+    backoff.min(settings.snapshot_retry_max)
 }
 
 /// Decodes and validates a group 0 snapshot from the network.
-pub(crate) fn cluster_snapshot(data: &[u8]) -> Option<ClusterSnapshot> {
-    codec::decode::<ClusterSnapshot>(data).ok().filter(|carried| carried.state.check().is_ok())
+pub(crate) fn decode_cluster_snapshot(data: &[u8]) -> Option<ClusterSnapshot> {
+    codec::decode::<ClusterSnapshot>(data).ok().filter(|decoded| decoded.state.check().is_ok())
 }

@@ -10,25 +10,25 @@ use std::time::Duration;
 use placement::NodeId;
 use raft::{Progress, ProgressState, SnapshotStatus};
 
-use super::offers::{Offers, retry_pause};
-use crate::group::log::SnapshotWish;
+use super::offers::{Offers, retry_backoff};
+use crate::group::log::SnapshotChoice;
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId};
-use crate::message::{CopyFailure, CopyProgress};
+use crate::message::{TransferFailure, TransferProgress};
 use crate::settings::Settings;
 use crate::time::Time;
 
 /// The state of the snapshot transfer to one replica, as seen by its leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CopyState {
+pub struct TransferState {
     /// The bytes of chunks that the replica has received.
     pub bytes_done: u64,
     /// The bytes of all chunks, or 0 until a snapshot is built.
     pub bytes_total: u64,
     /// The number of attempts, including resumptions.
     pub attempts: u32,
-    pub last_failure: Option<CopyFailure>,
+    pub last_failure: Option<TransferFailure>,
     /// When the transfer is retried. `None` while an attempt is in progress.
     pub next_attempt: Option<Time>,
 }
@@ -38,7 +38,7 @@ pub struct CopyState {
 pub(crate) struct Transfers {
     by_replica: BTreeMap<ReplicaId, Transfer>,
     /// The sizes of completed transfers. A short transfer completes before its move has recorded any progress.
-    ended: BTreeMap<ReplicaId, u64>,
+    completed_bytes: BTreeMap<ReplicaId, u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ struct Transfer {
     attempts: u32,
     /// The number of consecutive failed attempts.
     failures: u32,
-    last_failure: Option<CopyFailure>,
+    last_failure: Option<TransferFailure>,
     /// The limit on log bytes that are kept for this transfer.
     log_bytes_max: u64,
     /// The lower limit that disk pressure imposed, if it released the log that this attempt needs.
@@ -59,13 +59,13 @@ struct Transfer {
     /// Whether this attempt has received a chunk. Until then it waits in the receiver's queue.
     is_started: bool,
     /// The time of the transfer's last activity.
-    heard: Time,
+    last_activity: Time,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     /// The replica is receiving a snapshot.
-    Taking,
+    Receiving,
     /// The snapshot is installed. The replica has the log up to `matched`, and is caught up at `through`.
     CatchingUp { matched: LogIndex, through: LogIndex },
     /// The last attempt failed, and the next attempt does not start before `until`.
@@ -74,7 +74,7 @@ enum Phase {
 
 /// raft-rs's progress for one follower.
 #[derive(Clone, Copy)]
-struct Tracked {
+struct FollowerProgress {
     replica: ReplicaId,
     matched: LogIndex,
     /// The index of the snapshot that raft-rs has sent, until it is installed.
@@ -93,51 +93,52 @@ impl Transfers {
         bytes: u64,
         disks_allow: impl Fn(ReplicaId, bool) -> u64,
     ) -> Option<LogIndex> {
-        let kept = self.by_replica.iter_mut().filter_map(|(replica, copy)| {
-            let allowed = disks_allow(*replica, copy.is_started);
-            if allowed < bytes.min(copy.log_bytes_max) {
-                copy.cut_at_bytes = Some(allowed);
+        let kept = self.by_replica.iter_mut().filter_map(|(replica, transfer)| {
+            let allowed = disks_allow(*replica, transfer.is_started);
+            if allowed < bytes.min(transfer.log_bytes_max) {
+                transfer.cut_at_bytes = Some(allowed);
             }
-            (bytes <= allowed.min(copy.log_bytes_max)).then_some(copy)
+            (bytes <= allowed.min(transfer.log_bytes_max)).then_some(transfer)
         });
-        kept.map(|copy| match copy.phase {
-            Phase::Taking | Phase::Waiting { .. } => copy.index,
+        kept.map(|transfer| match transfer.phase {
+            Phase::Receiving | Phase::Waiting { .. } => transfer.index,
             Phase::CatchingUp { matched, .. } => matched,
         })
         .min()
     }
 
     /// Returns the indexes of the snapshots that replicas are receiving or may soon resume.
-    pub fn files_wanted(&self, now: Time, keep: Duration) -> Vec<LogIndex> {
-        let wanted = self.by_replica.values().filter(|copy| match copy.phase {
-            Phase::Taking => true,
-            Phase::Waiting { .. } => now.since(copy.heard) < keep,
+    pub fn snapshots_in_use(&self, now: Time, keep: Duration) -> Vec<LogIndex> {
+        let wanted = self.by_replica.values().filter(|transfer| match transfer.phase {
+            Phase::Receiving => true,
+            Phase::Waiting { .. } => now.since(transfer.last_activity) < keep,
             Phase::CatchingUp { .. } => false,
         });
-        wanted.map(|copy| copy.index).collect()
+        wanted.map(|transfer| transfer.index).collect()
     }
 
     /// Returns the replicas that must not simply be offered the newest snapshot, and the choice for each.
-    pub fn wishes(&self, now: Time) -> BTreeMap<ReplicaId, SnapshotWish> {
-        let wishes = self.by_replica.iter().filter_map(|(replica, copy)| match copy.phase {
-            Phase::Taking => Some((*replica, SnapshotWish::None)),
-            Phase::Waiting { until } if now < until => Some((*replica, SnapshotWish::None)),
-            Phase::Waiting { .. } => Some((*replica, SnapshotWish::At(copy.index))),
-            Phase::CatchingUp { .. } => None,
-        });
-        wishes.collect()
+    pub fn snapshot_choices(&self, now: Time) -> BTreeMap<ReplicaId, SnapshotChoice> {
+        let snapshot_choices =
+            self.by_replica.iter().filter_map(|(replica, transfer)| match transfer.phase {
+                Phase::Receiving => Some((*replica, SnapshotChoice::None)),
+                Phase::Waiting { until } if now < until => Some((*replica, SnapshotChoice::None)),
+                Phase::Waiting { .. } => Some((*replica, SnapshotChoice::At(transfer.index))),
+                Phase::CatchingUp { .. } => None,
+            });
+        snapshot_choices.collect()
     }
 
-    fn state_of(&self, replica: ReplicaId) -> Option<CopyState> {
-        let copy = self.by_replica.get(&replica)?;
-        Some(CopyState {
-            bytes_done: copy.bytes_done,
-            bytes_total: copy.bytes_total,
-            attempts: copy.attempts,
-            last_failure: copy.last_failure.clone(),
-            next_attempt: match copy.phase {
+    fn state_of(&self, replica: ReplicaId) -> Option<TransferState> {
+        let transfer = self.by_replica.get(&replica)?;
+        Some(TransferState {
+            bytes_done: transfer.bytes_done,
+            bytes_total: transfer.bytes_total,
+            attempts: transfer.attempts,
+            last_failure: transfer.last_failure.clone(),
+            next_attempt: match transfer.phase {
                 Phase::Waiting { until } => Some(until),
-                Phase::Taking | Phase::CatchingUp { .. } => None,
+                Phase::Receiving | Phase::CatchingUp { .. } => None,
             },
         })
     }
@@ -154,53 +155,54 @@ impl Transfers {
             log_bytes_max: settings.log_retain_bytes_max.saturating_mul(2),
             cut_at_bytes: None,
             is_started: false,
-            heard: turn_now,
+            last_activity: turn_now,
         })
     }
 }
 
 impl Transfer {
     /// Records the progress of an attempt, which may be a new attempt.
-    fn taking(&mut self, progress: CopyProgress, now: Time) {
-        if self.phase != Phase::Taking || self.index != progress.index {
+    fn note_receiving(&mut self, progress: TransferProgress, now: Time) {
+        if self.phase != Phase::Receiving || self.index != progress.index {
             self.attempts = self.attempts.saturating_add(1);
         }
-        self.phase = Phase::Taking;
+        self.phase = Phase::Receiving;
         self.index = progress.index;
         self.bytes_done = progress.bytes_done;
         self.bytes_total = progress.bytes_total;
         self.is_started |= progress.bytes_done > 0;
-        self.heard = now;
+        self.last_activity = now;
     }
 
-    fn failed(&mut self, mut failure: CopyFailure, now: Time, settings: &Settings) {
-        let mut pause = retry_pause(self.failures, settings);
+    fn failed(&mut self, mut failure: TransferFailure, now: Time, settings: &Settings) {
+        let mut backoff = retry_backoff(self.failures, settings);
         self.failures = self.failures.saturating_add(1);
         self.is_started = false;
         let cut_at_bytes = self.cut_at_bytes.take();
-        if let (CopyFailure::FellOffTheLog { kept_bytes }, Some(bytes)) =
+        if let (TransferFailure::LogOverrun { kept_bytes }, Some(bytes)) =
             (&mut failure, cut_at_bytes)
         {
             // Report the disk's limit. A higher limit for the transfer would not have helped, and the disk may have space again soon.
             *kept_bytes = bytes;
-        } else if let CopyFailure::FellOffTheLog { .. } = failure {
-            if self.log_bytes_max >= settings.log_copy_bytes_max {
-                pause = settings.copy_retry_blocked;
+        } else if let TransferFailure::LogOverrun { .. } = failure {
+            if self.log_bytes_max >= settings.log_transfer_bytes_max {
+                backoff = settings.snapshot_retry_blocked;
             }
             let doubled = self.log_bytes_max.saturating_mul(2);
             // Never lower a limit that started above the configured maximum.
-            self.log_bytes_max = doubled.min(settings.log_copy_bytes_max).max(self.log_bytes_max);
+            self.log_bytes_max =
+                doubled.min(settings.log_transfer_bytes_max).max(self.log_bytes_max);
         }
         self.last_failure = Some(failure.bounded());
-        self.phase = Phase::Waiting { until: now + pause };
-        self.heard = now;
+        self.phase = Phase::Waiting { until: now + backoff };
+        self.last_activity = now;
     }
 }
 
 impl Transfers {
     /// Returns the state of the transfer to a replica, or `None` if there is no transfer or this replica does not lead.
     #[must_use]
-    pub fn to(&self, raft: &RaftGroup, replica: ReplicaId) -> Option<CopyState> {
+    pub fn state_for(&self, raft: &RaftGroup, replica: ReplicaId) -> Option<TransferState> {
         if !raft.is_leader() {
             return None;
         }
@@ -209,37 +211,37 @@ impl Transfers {
 
     /// Returns the size of the last snapshot that a replica has installed under this leader, or 0.
     pub fn bytes_installed(&self, replica: ReplicaId) -> u64 {
-        self.ended.get(&replica).copied().unwrap_or(0)
+        self.completed_bytes.get(&replica).copied().unwrap_or(0)
     }
 
     /// Returns the states of all transfers. The result is empty if this replica does not lead.
     #[must_use]
-    pub fn all(&self, raft: &RaftGroup) -> Vec<(ReplicaId, CopyState)> {
+    pub fn all(&self, raft: &RaftGroup) -> Vec<(ReplicaId, TransferState)> {
         let known = self.by_replica.keys();
-        known.filter_map(|replica| Some((*replica, self.to(raft, *replica)?))).collect()
+        known.filter_map(|replica| Some((*replica, self.state_for(raft, *replica)?))).collect()
     }
 
     /// Resets the backoff of all waiting transfers, because the cause of their failure may be resolved. Their attempt counts and last failures are kept.
     pub fn retry(&mut self, raft: &mut RaftGroup, now: Time) {
-        for copy in self.by_replica.values_mut() {
-            if let Phase::Waiting { until } = &mut copy.phase {
+        for transfer in self.by_replica.values_mut() {
+            if let Phase::Waiting { until } = &mut transfer.phase {
                 *until = now.min(*until);
-                copy.failures = 0;
+                transfer.failures = 0;
             }
         }
-        self.publish_wishes(raft, now);
+        self.publish_snapshot_choices(raft, now);
     }
 
     /// Records that node `to` fetched a chunk from this node. The receiver requests chunks ahead, so only its reports update the progress.
     pub fn chunk_served(&mut self, raft: &RaftGroup, offers: &mut Offers, to: NodeId, now: Time) {
         let members = &raft.configuration().members;
         let replica = members.iter().find(|member| member.node == to).map(|it| it.replica);
-        let copies = &mut self.by_replica;
-        match replica.and_then(|replica| copies.get_mut(&replica)) {
-            Some(copy) if copy.phase == Phase::Taking => {
-                copy.heard = now;
-                copy.is_started = true;
-                let index = copy.index;
+        let transfers = &mut self.by_replica;
+        match replica.and_then(|replica| transfers.get_mut(&replica)) {
+            Some(transfer) if transfer.phase == Phase::Receiving => {
+                transfer.last_activity = now;
+                transfer.is_started = true;
+                let index = transfer.index;
                 offers.note_used(index, now);
             }
             // This node serves a transfer that it does not track, so it keeps all of its snapshots rather than identify the right one.
@@ -256,7 +258,7 @@ impl Transfers {
         &mut self,
         raft: &mut RaftGroup,
         replica: ReplicaId,
-        progress: CopyProgress,
+        progress: TransferProgress,
         turn: &Turn<'_, R>,
     ) {
         let Some(tracked) = raft.raw.raft.prs().get(replica.get()) else { return };
@@ -266,9 +268,9 @@ impl Transfers {
         if !raft.is_leader() || !useful {
             return;
         }
-        let copy = self.entry(replica, turn.now, turn.settings);
-        copy.taking(progress, turn.now);
-        self.publish_wishes(raft, turn.now);
+        let transfer = self.entry(replica, turn.now, turn.settings);
+        transfer.note_receiving(progress, turn.now);
+        self.publish_snapshot_choices(raft, turn.now);
     }
 
     /// Handles a failed transfer. The replica is offered a snapshot again after a backoff.
@@ -277,56 +279,56 @@ impl Transfers {
         raft: &mut RaftGroup,
         offers: &mut Offers,
         replica: ReplicaId,
-        reason: CopyFailure,
+        reason: TransferFailure,
         turn: &mut Turn<'_, R>,
     ) {
         if !raft.is_leader() || raft.raw.raft.prs().get(replica.get()).is_none() {
             return;
         }
         let truncated = raft.log().record.truncated.index;
-        let copy = self.entry(replica, turn.now, turn.settings);
-        let index = copy.index;
+        let transfer = self.entry(replica, turn.now, turn.settings);
+        let index = transfer.index;
         let reason = match reason {
             // The source dropped the snapshot because the log was truncated past it.
-            CopyFailure::SourceGone if index < truncated => {
-                CopyFailure::FellOffTheLog { kept_bytes: copy.log_bytes_max }
+            TransferFailure::SnapshotMissing if index < truncated => {
+                TransferFailure::LogOverrun { kept_bytes: transfer.log_bytes_max }
             }
             reason => reason,
         };
-        let file_is_bad = match &reason {
-            CopyFailure::Damaged { .. } | CopyFailure::SourceGone => true,
-            CopyFailure::DiskFull
-            | CopyFailure::Stalled
-            | CopyFailure::FellOffTheLog { .. }
-            | CopyFailure::Storage(_) => false,
+        let is_snapshot_bad = match &reason {
+            TransferFailure::CorruptChunk { .. } | TransferFailure::SnapshotMissing => true,
+            TransferFailure::DiskFull
+            | TransferFailure::Stalled
+            | TransferFailure::LogOverrun { .. }
+            | TransferFailure::Storage(_) => false,
         };
-        copy.failed(reason, turn.now, turn.settings);
-        if file_is_bad {
+        transfer.failed(reason, turn.now, turn.settings);
+        if is_snapshot_bad {
             offers.drop_at(raft, index, turn);
         }
         raft.raw.report_snapshot(replica.get(), SnapshotStatus::Failure);
-        self.publish_wishes(raft, turn.now);
+        self.publish_snapshot_choices(raft, turn.now);
     }
 
     /// Updates the transfers from raft-rs's progress.
     pub fn tick<R>(&mut self, raft: &mut RaftGroup, offers: &mut Offers, turn: &mut Turn<'_, R>) {
         // Drop the size once the replica is a voter. A rollback may reuse that replica without transferring anything.
-        self.ended.retain(|replica, _| !raft.configuration().voters.contains(replica));
-        let has_copies = !self.by_replica.is_empty();
+        self.completed_bytes.retain(|replica, _| !raft.configuration().voters.contains(replica));
+        let has_transfers = !self.by_replica.is_empty();
         if !raft.is_leader() {
             offers.note_role(false, turn.now);
-            if has_copies {
+            if has_transfers {
                 self.by_replica.clear();
-                self.publish_wishes(raft, turn.now);
+                self.publish_snapshot_choices(raft, turn.now);
             }
             return;
         }
         offers.note_role(true, turn.now);
-        let takes_one = |it: &Progress| it.state == ProgressState::Snapshot;
-        if !has_copies && !raft.raw.raft.prs().iter().any(|(_, it)| takes_one(it)) {
+        let is_receiving = |it: &Progress| it.state == ProgressState::Snapshot;
+        if !has_transfers && !raft.raw.raft.prs().iter().any(|(_, it)| is_receiving(it)) {
             return;
         }
-        let tracked: Vec<Tracked> = tracked(raft);
+        let tracked: Vec<FollowerProgress> = tracked(raft);
         let known = |replica: &ReplicaId| tracked.iter().any(|it| it.replica == *replica);
         self.by_replica.retain(|replica, _| known(replica));
         for tracked in tracked {
@@ -334,7 +336,7 @@ impl Transfers {
                 self.failed(raft, offers, tracked.replica, failure, turn);
             }
         }
-        self.publish_wishes(raft, turn.now);
+        self.publish_snapshot_choices(raft, turn.now);
     }
 
     /// Updates the transfer to one replica. Returns the reason if the transfer has failed.
@@ -342,61 +344,65 @@ impl Transfers {
         &mut self,
         raft: &mut RaftGroup,
         offers: &mut Offers,
-        tracked: Tracked,
+        tracked: FollowerProgress,
         turn: &Turn<'_, R>,
-    ) -> Option<CopyFailure> {
-        let Tracked { replica, matched, pending } = tracked;
+    ) -> Option<TransferFailure> {
+        let FollowerProgress { replica, matched, pending } = tracked;
         let truncated = raft.log().record.truncated.index;
         let last = raft.log().last();
-        let offered = pending.map(|index| CopyProgress {
+        let offered = pending.map(|index| TransferProgress {
             index,
             bytes_done: 0,
             bytes_total: offers.bytes_at(index).unwrap_or(0),
         });
         if let Some(offered) = offered {
-            let copy = self.entry(replica, turn.now, turn.settings);
-            match copy.phase {
-                Phase::Taking => {}
+            let transfer = self.entry(replica, turn.now, turn.settings);
+            match transfer.phase {
+                Phase::Receiving => {}
                 Phase::Waiting { .. } => {
-                    let bytes_done = if copy.index == offered.index { copy.bytes_done } else { 0 };
-                    copy.taking(CopyProgress { bytes_done, ..offered }, turn.now);
+                    let bytes_done =
+                        if transfer.index == offered.index { transfer.bytes_done } else { 0 };
+                    transfer.note_receiving(TransferProgress { bytes_done, ..offered }, turn.now);
                 }
                 Phase::CatchingUp { .. } => {
-                    copy.taking(offered, turn.now);
-                    return Some(CopyFailure::FellOffTheLog { kept_bytes: copy.log_bytes_max });
+                    transfer.note_receiving(offered, turn.now);
+                    return Some(TransferFailure::LogOverrun {
+                        kept_bytes: transfer.log_bytes_max,
+                    });
                 }
             }
         }
-        let copy = self.by_replica.get_mut(&replica)?;
-        match copy.phase {
-            Phase::Taking if matched >= copy.index => {
-                copy.bytes_done = copy.bytes_total;
-                copy.is_started = true;
-                offers.note_installed(copy.index);
-                copy.phase = Phase::CatchingUp { matched, through: last };
+        let transfer = self.by_replica.get_mut(&replica)?;
+        match transfer.phase {
+            Phase::Receiving if matched >= transfer.index => {
+                transfer.bytes_done = transfer.bytes_total;
+                transfer.is_started = true;
+                offers.note_installed(transfer.index);
+                transfer.phase = Phase::CatchingUp { matched, through: last };
                 if pending.is_some_and(|pending| pending > matched) {
                     // The replica installed an older snapshot than raft-rs sent. Reporting a failure makes raft-rs continue from `matched`.
                     raft.raw.report_snapshot(replica.get(), SnapshotStatus::Failure);
                 }
             }
-            Phase::Taking if copy.index < truncated => {
-                return Some(CopyFailure::FellOffTheLog { kept_bytes: copy.log_bytes_max });
+            Phase::Receiving if transfer.index < truncated => {
+                return Some(TransferFailure::LogOverrun { kept_bytes: transfer.log_bytes_max });
             }
-            Phase::Taking
-                if turn.now.since(copy.heard)
+            Phase::Receiving
+                if turn.now.since(transfer.last_activity)
                     >= turn.settings.scaled(turn.settings.snapshot_stall) =>
             {
-                return Some(CopyFailure::Stalled);
+                return Some(TransferFailure::Stalled);
             }
-            Phase::Taking => {}
+            Phase::Receiving => {}
             Phase::CatchingUp { through, .. } if matched >= through => {
                 let members = &raft.configuration().members;
-                self.ended.retain(|ended, _| members.iter().any(|it| it.replica == *ended));
-                self.ended.insert(replica, copy.bytes_total);
+                self.completed_bytes
+                    .retain(|ended, _| members.iter().any(|it| it.replica == *ended));
+                self.completed_bytes.insert(replica, transfer.bytes_total);
                 self.by_replica.remove(&replica);
             }
             Phase::CatchingUp { through, .. } => {
-                copy.phase = Phase::CatchingUp { matched, through };
+                transfer.phase = Phase::CatchingUp { matched, through };
             }
             // The replica caught up from the log after all.
             Phase::Waiting { .. } if matched >= last => {
@@ -408,16 +414,16 @@ impl Transfers {
     }
 
     /// Passes the snapshot choices to the log, where raft-rs requests snapshots.
-    pub fn publish_wishes(&self, raft: &mut RaftGroup, now: Time) {
-        let wishes = self.wishes(now);
-        raft.raw.mut_store().wish_snapshots(wishes);
+    pub fn publish_snapshot_choices(&self, raft: &mut RaftGroup, now: Time) {
+        let snapshot_choices = self.snapshot_choices(now);
+        raft.raw.mut_store().set_snapshot_choices(snapshot_choices);
     }
 }
 
-fn tracked(raft: &RaftGroup) -> Vec<Tracked> {
+fn tracked(raft: &RaftGroup) -> Vec<FollowerProgress> {
     let followers = raft.raw.raft.prs().iter().filter(|(id, _)| **id != raft.id.get());
     followers
-        .map(|(id, progress)| Tracked {
+        .map(|(id, progress)| FollowerProgress {
             replica: ReplicaId(*id),
             matched: LogIndex(progress.matched),
             pending: (progress.state == ProgressState::Snapshot)

@@ -11,37 +11,43 @@ use crate::flow::log_space::{LogPressure, RetainedLogs};
 use crate::flow::{Limit, Load, Pace, Pressure};
 use crate::group::Turn;
 use crate::level::Level;
-use crate::message::{ClockSample, DiskRoom, LedPartitions, NodeHeartbeat, PeerMessage};
+use crate::message::{ClockSample, FreeSpace, LedPartitions, NodeHeartbeat, PeerMessage};
 use crate::shard_message::Change;
 use crate::shards::Shards;
 
 /// How long to wait for a requested view before sending the request to another node.
-const VIEW_PATIENCE: Duration = Duration::from_secs(1);
+const VIEW_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<R> Control<R> {
     /// Handles a peer's heartbeat.
-    pub fn heartbeat(&mut self, from: NodeId, heartbeat: NodeHeartbeat, turn: &mut Turn<'_, R>) {
+    pub fn handle_heartbeat(
+        &mut self,
+        from: NodeId,
+        heartbeat: NodeHeartbeat,
+        turn: &mut Turn<'_, R>,
+    ) {
         let Some(view) = self.host.view.clone().filter(|view| view.nodes.contains_key(&from))
         else {
             return;
         };
-        if view.is_barred(from) {
+        if view.is_evicted(from) {
             // Send the view, so that the node learns of its eviction. Its heartbeat does not count as liveness.
             self.view_requested(from, heartbeat.revision, turn);
             return;
         }
         self.announce(Change::Heartbeat(from, heartbeat), turn);
         let stretch = heartbeat_interval(&view, turn).saturating_sub(turn.settings.node_heartbeat);
-        turn.flow.heard(from, heartbeat.load, turn.now + stretch);
-        turn.flow.log_space.heard(from, heartbeat.log_pressure);
-        turn.clocks.heard(from, &heartbeat.clock, turn.now);
+        turn.flow.record_peer(from, heartbeat.load, turn.now + stretch);
+        turn.flow.log_space.record_peer(from, heartbeat.log_pressure);
+        turn.clocks.record_sample(from, &heartbeat.clock, turn.now);
         if let Some(health) = &mut self.health {
-            health.beat(from, heartbeat.disk_ok, turn.now);
+            health.record_heartbeat(from, heartbeat.disk_ok, turn.now);
         }
-        let is_waiting =
-            self.view_requested_at.is_some_and(|asked| turn.now.since(asked) < VIEW_PATIENCE);
+        let is_waiting = self
+            .view_requested_at
+            .is_some_and(|requested_at| turn.now.since(requested_at) < VIEW_REQUEST_TIMEOUT);
         if !is_waiting {
-            self.ask_again(from, turn);
+            self.request_view_if_newer(from, turn);
         }
     }
 
@@ -67,7 +73,7 @@ impl<R> Control<R> {
 
     /// Records a wall clock reading. Returns whether a step was accepted, which triggers a heartbeat in the next tick.
     pub fn read_clock(&mut self, unix_ms: u64, turn: &mut Turn<'_, R>) -> bool {
-        let has_stepped = turn.clocks.read(unix_ms, turn.now);
+        let has_stepped = turn.clocks.record_wall_clock(unix_ms, turn.now);
         if has_stepped {
             self.next_heartbeat = turn.now;
         }
@@ -77,7 +83,7 @@ impl<R> Control<R> {
     /// Whether heartbeats are due. Group 0's leader announces a new view revision without waiting for the interval.
     pub fn is_heartbeat_due(&self, turn: &Turn<'_, R>) -> bool {
         let Some(view) = &self.host.view else { return false };
-        let now = if turn.is_pulse { turn.now + turn.settings.tick } else { turn.now };
+        let now = if turn.is_heartbeat_tick { turn.now + turn.settings.tick } else { turn.now };
         now >= self.next_heartbeat || (self.leads_group0() && self.announced < view.revision)
     }
 
@@ -85,10 +91,10 @@ impl<R> Control<R> {
     pub fn send_heartbeats(&mut self, led: LedPartitions, turn: &mut Turn<'_, R>) {
         let Some(view) = self.host.view.clone() else { return };
         self.next_heartbeat = turn.now + heartbeat_interval(&view, turn);
-        let tells_more = view.level >= Level::DISK_REPORTS || turn.faults.level_ignored();
+        let sends_level2_fields = view.level >= Level::DISK_REPORTS || turn.faults.level_ignored();
         self.announced = view.revision;
         let disk_ok = !turn.is_disk_stalled;
-        let mut load = turn.flow.here();
+        let mut load = turn.flow.local();
         if self.host.is_handing_over {
             // Otherwise peers would transfer the leaderships back to this node.
             load.pace = Pace::Behind;
@@ -99,30 +105,34 @@ impl<R> Control<R> {
             epoch: view.epoch(),
             led,
             misrouted_per_mille: self.misrouted_per_mille,
-            room: if tells_more { self.host.peers.rooms.here } else { DiskRoom::Enough },
+            free_space: if sends_level2_fields {
+                self.host.peers.free_space.local
+            } else {
+                FreeSpace::Enough
+            },
             clock: ClockSample::default(),
             load: if view.level >= Level::FLOW_CONTROL { load } else { Load::default() },
             is_voteless: view.level >= Level::RECOVERY_HISTORY
-                && self.group0().is_some_and(|it| !it.summary().remnant().can_vote()),
+                && self.group0().is_some_and(|it| !it.summary().surviving_replica().can_vote()),
             shards: if view.level >= Level::SHARDS { self.host.shards() } else { Shards::ONE },
             log_pressure: match view.level >= Level::FAILURE_ISOLATION {
-                true => turn.flow.log_space.here(),
+                true => turn.flow.log_space.local(),
                 false => LogPressure::default(),
             },
         };
-        self.host.peers.note(self.host.node, heartbeat, turn);
+        self.host.peers.record(self.host.node, heartbeat, turn);
         for &to in view.nodes.keys().filter(|&&node| node != self.host.node) {
-            let clock = match tells_more {
+            let clock = match sends_level2_fields {
                 true => turn.clocks.sample_for(to, turn.now),
                 false => ClockSample::default(),
             };
             let message = PeerMessage::Heartbeat(NodeHeartbeat { clock, ..heartbeat });
             turn.effects.push(Effect::Send { to, message });
         }
-        self.judge(disk_ok, turn);
+        self.evaluate_health(disk_ok, turn);
     }
 
-    fn judge(&mut self, disk_ok: bool, turn: &mut Turn<'_, R>) {
+    fn evaluate_health(&mut self, disk_ok: bool, turn: &mut Turn<'_, R>) {
         if !self.leads_group0() {
             self.health = None;
             return;
@@ -136,9 +146,9 @@ impl<R> Control<R> {
         let Some(view) = self.host.view.clone() else { return };
         let health = self.health.get_or_insert_with(|| HealthMonitor::new(settings));
         health.settings = settings;
-        health.beat(node, disk_ok, turn.now);
+        health.record_heartbeat(node, disk_ok, turn.now);
         let recorded = view.nodes.iter().map(|(id, record)| (*id, record.health));
-        let changes = health.judge(recorded, turn.now);
+        let changes = health.evaluate(recorded, turn.now);
         if !changes.is_empty() {
             self.propose(ClusterCommand::SetHealth(changes), turn);
         }
@@ -147,7 +157,7 @@ impl<R> Control<R> {
 
 fn heartbeat_interval<R>(view: &ClusterState, turn: &Turn<'_, R>) -> Duration {
     match view.level >= Level::SLEEPING_PARTITIONS {
-        true => turn.settings.node_heartbeat_among(view.nodes.len()),
+        true => turn.settings.node_heartbeat_for(view.nodes.len()),
         false => turn.settings.node_heartbeat,
     }
 }

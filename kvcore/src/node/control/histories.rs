@@ -8,7 +8,7 @@ use std::sync::Arc;
 use placement::{NodeId, PartitionId};
 
 use super::Control;
-use crate::cluster::{ClusterCommand, ClusterState, Parting, Recovery, Remnant};
+use crate::cluster::{ClusterCommand, ClusterState, Divergence, Recovery, SurvivingReplica};
 use crate::event::Effect;
 use crate::group::Turn;
 use crate::identity::{Fence, Incarnation};
@@ -19,11 +19,11 @@ use crate::time::Time;
 
 impl<R> Control<R> {
     /// Whether the recoveries in a view allow this node to adopt it. Fences the node if they conflict with its data or history. `from` is the node that sent the view.
-    pub(super) fn may_follow(
+    pub(super) fn may_adopt(
         &mut self,
         next: &ClusterState,
         from: Option<NodeId>,
-        remnants: &[(PartitionId, Remnant)],
+        surviving_replicas: &[(PartitionId, SurvivingReplica)],
         turn: &mut Turn<'_, R>,
     ) -> bool {
         let Some(current) = self.host.view.clone().filter(|it| it.cluster == next.cluster) else {
@@ -32,50 +32,51 @@ impl<R> Control<R> {
         if current.recoveries == next.recoveries || turn.faults.recoveries_believed() {
             return true;
         }
-        let parting = Parting::of(&current.refoundings(), &next.refoundings());
+        let divergence = Divergence::of(&current.group0_recoveries(), &next.group0_recoveries());
         let is_later =
-            parting.as_ref().map_or(next.revision > current.revision, |it| it.theirs.is_some());
+            divergence.as_ref().map_or(next.revision > current.revision, |it| it.remote.is_some());
         if !is_later {
             return false;
         }
         let added: Vec<&Recovery> = current.recoveries_added_by(next).collect();
-        if let Some(parting) = parting {
-            let is_overruled = self.provenance.decisions.chosen_ms(&parting) > 0;
-            let by_copy =
-                added.iter().find(|it| self.is_by_copy(it, from, turn.now)).map(|it| it.name());
-            if let Some(ignored) = by_copy.or(parting.theirs.clone().filter(|_| is_overruled)) {
+        if let Some(divergence) = divergence {
+            let is_overruled = self.identity.decisions.chosen_ms(&divergence) > 0;
+            let by_clone =
+                added.iter().find(|it| self.is_by_clone(it, from, turn.now)).map(|it| it.info());
+            if let Some(ignored) = by_clone.or(divergence.remote.clone().filter(|_| is_overruled)) {
                 turn.effects.push(Effect::RecoveryIgnored(ignored));
                 return false;
             }
-            if parting.is_rivalry() {
-                self.fence(Fence::Rival { parting, overruled_ms: 0 }, turn);
+            if divergence.is_rivalry() {
+                self.fence(Fence::Rival { divergence, overruled_ms: 0 }, turn);
                 return false;
             }
-            if let Some(recovery) = parting.theirs.filter(|_| next.is_barred(self.host.node)) {
-                self.fence(Fence::Barred { recovery }, turn);
+            if let Some(recovery) = divergence.remote.filter(|_| next.is_evicted(self.host.node)) {
+                self.fence(Fence::Evicted { recovery }, turn);
                 return false;
             }
         }
         // An evicted node's data is never modified.
-        let added = || added.iter().filter(|_| !next.is_barred(self.host.node));
+        let added = || added.iter().filter(|_| !next.is_evicted(self.host.node));
         // One `kvctl recover` can produce two recoveries that leave out the same replicas.
-        let given_up = added().flat_map(|recovery| {
-            let (id, mut replicas) = (recovery.id(), self.left_out_by(recovery, next, remnants));
-            let decisions = &self.provenance.decisions;
+        let discarded = added().flat_map(|recovery| {
+            let (id, mut replicas) =
+                (recovery.id(), self.left_out_by(recovery, next, surviving_replicas));
+            let decisions = &self.identity.decisions;
             replicas.retain(|&(partition, replica)| decisions.accepts(id, partition, replica));
             replicas
         });
-        let given_up: BTreeSet<_> = given_up.collect();
+        let discarded: BTreeSet<_> = discarded.collect();
         let left_out = added().find_map(|recovery| {
-            let left_out = self.left_out_by(recovery, next, remnants).into_iter();
+            let left_out = self.left_out_by(recovery, next, surviving_replicas).into_iter();
             let (partitions, mut replicas): (Vec<_>, Vec<_>) =
-                left_out.filter(|it| !given_up.contains(it)).unzip();
+                left_out.filter(|it| !discarded.contains(it)).unzip();
             // The fence is persisted and sent to peers, so it must be readable at the current level.
             if current.level < Level::ACCEPTED_LOSSES {
                 replicas.clear();
             }
             (!partitions.is_empty()).then(|| Fence::LeftOut {
-                recovery: recovery.name(),
+                recovery: recovery.info(),
                 partitions,
                 replicas,
             })
@@ -84,11 +85,11 @@ impl<R> Control<R> {
     }
 
     /// Whether a recovery of group 0 was made by a clone of a node, rather than by the incarnation that this node has admitted.
-    fn is_by_copy(&self, recovery: &Recovery, from: Option<NodeId>, now: Time) -> bool {
+    fn is_by_clone(&self, recovery: &Recovery, from: Option<NodeId>, now: Time) -> bool {
         let made_by = recovery.origin.as_ref().and_then(|origin| origin.incarnation);
         let Some((survivor, incarnation)) = recovery.group0.zip(made_by) else { return false };
         // The real survivor's view would contain the recovery from the time that the recovery was made.
-        let runs_without_it = self.host.peers.is_fit(survivor, now)
+        let runs_without_it = self.host.peers.is_healthy(survivor, now)
             && self
                 .host
                 .peers
@@ -99,7 +100,7 @@ impl<R> Control<R> {
         };
         survivor == self.host.node
             || (from != Some(survivor)
-                && self.provenance.admitted.get(&survivor).is_some_and(is_other))
+                && self.identity.admitted.get(&survivor).is_some_and(is_other))
     }
 
     /// Returns the local replicas that may have writes that a recovery lacks.
@@ -107,16 +108,17 @@ impl<R> Control<R> {
         &self,
         recovery: &Recovery,
         next: &ClusterState,
-        remnants: &[(PartitionId, Remnant)],
+        surviving_replicas: &[(PartitionId, SurvivingReplica)],
     ) -> Vec<(PartitionId, ReplicaId)> {
         // This check needs no record of what the recovery knew, so it works at any feature level.
-        let is_stranger = recovery.group0.is_some()
+        let is_unknown_node = recovery.group0.is_some()
             && !next.nodes.contains_key(&self.host.node)
             && !next.departed.contains_key(&self.host.node);
-        let is_left_out = |(partition, remnant): &&(PartitionId, Remnant)| {
-            remnant.rank().is_some() && (is_stranger || recovery.leaves_out(*partition, remnant))
+        let is_left_out = |(partition, replica): &&(PartitionId, SurvivingReplica)| {
+            replica.rank().is_some()
+                && (is_unknown_node || recovery.leaves_out(*partition, replica))
         };
-        remnants
+        surviving_replicas
             .iter()
             .filter(is_left_out)
             .map(|(partition, it)| (*partition, it.replica))
@@ -134,7 +136,7 @@ impl<R> Control<R> {
     }
 
     /// Records that the driver has fenced the node.
-    pub fn fenced_by_shell(&mut self) {
+    pub fn fenced_by_driver(&mut self) {
         self.is_fenced = true;
     }
 
@@ -145,8 +147,7 @@ impl<R> Control<R> {
         incarnation: Incarnation,
         turn: &mut Turn<'_, R>,
     ) {
-        if let Some(change) = Change::of_admission(&mut self.provenance.admitted, node, incarnation)
-        {
+        if let Some(change) = Change::of_admission(&mut self.identity.admitted, node, incarnation) {
             self.announce(change, turn);
         }
     }
@@ -156,7 +157,7 @@ impl<R> Control<R> {
     /// Group 0's leader raises its revision until every node sees the real state as newer. If a lost view has spread with a later ring, groups may already have moved, so the state adopts that ring.
     pub(super) fn overtake_lost_views(&mut self, turn: &mut Turn<'_, R>) {
         let Some(replica) = self.group0() else { return };
-        let is_idle = replica.raft.leads_with_authority()
+        let is_idle = replica.raft.is_established_leader()
             && replica.raft.log().progress.applied.index == replica.raft.log().last();
         let Some(state) = replica
             .machine
@@ -172,8 +173,8 @@ impl<R> Control<R> {
             let command = ClusterCommand::KeepLaterRing(Box::new(ClusterState::clone(lost)));
             return self.propose(command, turn);
         }
-        let heard = state.nodes.keys().filter(|node| self.host.peers.is_fit(**node, turn.now));
-        let heard = heard.filter_map(|node| self.host.peers.last_heartbeat(*node));
+        let peers = state.nodes.keys().filter(|node| self.host.peers.is_healthy(**node, turn.now));
+        let peers = peers.filter_map(|node| self.host.peers.last_heartbeat(*node));
         let own = self.host.view.iter().map(|view| (view.revision, view.epoch()));
         let is_lost = |(revision, epoch)| {
             state.is_same_era(revision)
@@ -182,12 +183,12 @@ impl<R> Control<R> {
         };
         // Nodes adopt only a higher revision, so matching the revision of a lost view is not enough.
         let marks = |it: &ClusterState| (it.overtaken_at, it.directory_revision);
-        let is_level = self
+        let is_tied = self
             .host
             .view
             .as_ref()
             .is_some_and(|view| view.revision == state.revision && marks(view) != marks(state));
-        if is_level || heard.map(|it| (it.revision, it.epoch)).chain(own).any(is_lost) {
+        if is_tied || peers.map(|it| (it.revision, it.epoch)).chain(own).any(is_lost) {
             self.propose(ClusterCommand::Overtake, turn);
         }
     }

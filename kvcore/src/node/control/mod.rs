@@ -16,10 +16,10 @@ use self::plans::PlanController;
 use self::view_record::ViewRecord;
 use super::host::Host;
 use crate::clocks::{Clocks, ClusterClock};
-use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, Remnant, ViewChange};
+use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, SurvivingReplica, ViewChange};
 use crate::event::Effect;
-use crate::group::{Replica, Turn, Work};
-use crate::identity::Provenance;
+use crate::group::{GroupCommand, Replica, Turn};
+use crate::identity::IdentityState;
 use crate::ids::{GroupId, Revision};
 use crate::level::Level;
 use crate::message::{GroupReport, PeerMessage};
@@ -31,7 +31,7 @@ pub(super) struct Control<R> {
     pub host: Host<R>,
     /// The share of requests that reached this node by an outdated route.
     pub misrouted_per_mille: u32,
-    provenance: Provenance,
+    identity: IdentityState,
     is_fenced: bool,
     clock: Arc<ClusterClock>,
     view_record: ViewRecord,
@@ -50,7 +50,7 @@ pub(super) struct Control<R> {
 /// Views with different recoveries, which wait until every shard has listed the replicas that they might discard.
 struct RecoveryCheck {
     views: Vec<OfferedView>,
-    replicas: Vec<(PartitionId, Remnant)>,
+    replicas: Vec<(PartitionId, SurvivingReplica)>,
     /// The number of shards that have yet to respond.
     shards_missing: usize,
 }
@@ -65,13 +65,18 @@ struct OfferedView {
 }
 
 impl<R> Control<R> {
-    pub fn new(host: Host<R>, provenance: Provenance, clock: Arc<ClusterClock>, now: Time) -> Self {
+    pub fn new(
+        host: Host<R>,
+        identity: IdentityState,
+        clock: Arc<ClusterClock>,
+        now: Time,
+    ) -> Self {
         let mut view_record = ViewRecord::default();
-        host.view.iter().for_each(|view| view_record.read(view));
+        host.view.iter().for_each(|view| view_record.loaded(view));
         Self {
             host,
             misrouted_per_mille: 0,
-            provenance,
+            identity,
             is_fenced: false,
             clock,
             view_record,
@@ -104,7 +109,7 @@ impl<R> Control<R> {
 
     /// Applies a change to group 0's host, and queues it for the shards.
     pub fn announce(&mut self, change: Change, turn: &mut Turn<'_, R>) {
-        self.host.follow(change.clone(), turn);
+        self.host.apply_change(change.clone(), turn);
         self.to_shards.push_back(ControlMessage::Changed(change));
     }
 
@@ -112,7 +117,7 @@ impl<R> Control<R> {
     pub fn begin_tick(&mut self, turn: &mut Turn<'_, R>) {
         let cluster_ms = self.cluster_ms(turn.clocks, turn.now);
         self.clock.set(cluster_ms, turn.now);
-        self.record_view(turn);
+        self.persist_view(turn);
         self.host.tick_leaderships(turn);
         self.host.reconcile(turn);
     }
@@ -169,7 +174,7 @@ impl<R> Control<R> {
     /// Proposes a command to group 0, without a reply.
     fn propose(&mut self, command: ClusterCommand, turn: &mut Turn<'_, R>) {
         if let Some(replica) = self.host.touch(GroupId::CLUSTER) {
-            replica.submit(Work::Cluster(command), None, turn);
+            replica.submit(GroupCommand::Cluster(command), None, turn);
         }
     }
 }

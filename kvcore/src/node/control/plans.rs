@@ -12,8 +12,8 @@ use migration::{
 use placement::{NodeId, PartitionId};
 
 use crate::cluster::{
-    ClusterCommand, ClusterState, Health, NextAdvance, advances, are_copies_close, end_of_repair,
-    leads_nowhere, stuck_moves,
+    ClusterCommand, ClusterState, Health, NextAdvance, abort_obsolete_repair, advances,
+    are_replicas_caught_up, has_only_evicted_nodes, stuck_moves,
 };
 use crate::faults::Hold;
 use crate::group::Turn;
@@ -29,19 +29,19 @@ const ADVANCES_MAX: usize = 512;
 /// How often the signals of published plans are evaluated.
 const SIGNALS_EVERY: Duration = Duration::from_secs(1);
 /// A command that has not changed the state after this long is proposed again.
-const COMMAND_PATIENCE: Duration = Duration::from_secs(1);
+const COMMAND_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The plan controller's in-memory state.
 #[derive(Debug, Default)]
 pub(super) struct PlanController {
-    reports: BTreeMap<PartitionId, Heard>,
+    reports: BTreeMap<PartitionId, ReceivedReport>,
     /// The state's revision when the last command was proposed, and the time of the proposal.
     proposed: Option<(Revision, Time)>,
     signals_due: Time,
 }
 
 #[derive(Debug)]
-struct Heard {
+struct ReceivedReport {
     at: Time,
     term: Term,
     report: GroupReport,
@@ -53,8 +53,8 @@ impl PlanController {
         for report in reports {
             let known = self.reports.get(&report.partition);
             if known.is_none_or(|known| known.term <= report.term) {
-                let heard = Heard { at: now, term: report.term, report };
-                self.reports.insert(heard.report.partition, heard);
+                let received = ReceivedReport { at: now, term: report.term, report };
+                self.reports.insert(received.report.partition, received);
             }
         }
     }
@@ -68,7 +68,7 @@ impl PlanController {
     ) -> Vec<ClusterCommand> {
         // A leader's state is current only once it has applied everything that earlier leaders committed.
         let leader =
-            host.replicas.get(GroupId::CLUSTER).filter(|it| it.raft.leads_with_authority());
+            host.replicas.get(GroupId::CLUSTER).filter(|it| it.raft.is_established_leader());
         let has_work = |state: &&Arc<ClusterState>| {
             !state.plans.iter().all(Plan::is_over) || !state.group0_former.is_empty()
         };
@@ -78,14 +78,14 @@ impl PlanController {
         };
         if let Some((revision, at)) = self.proposed
             && revision == state.revision
-            && turn.now.since(at) < COMMAND_PATIENCE
+            && turn.now.since(at) < COMMAND_RETRY_AFTER
         {
             return Vec::new();
         }
-        let review = Review { plans: self, host };
-        let mut commands = review.plan_commands(state, at_ms, turn);
+        let evaluation = Evaluation { plans: self, host };
+        let mut commands = evaluation.plan_commands(state, at_ms, turn);
         if turn.now >= self.signals_due {
-            commands.extend(review.signal_commands(state, at_ms));
+            commands.extend(evaluation.signal_commands(state, at_ms));
             self.signals_due = turn.now + SIGNALS_EVERY;
         }
         if !commands.is_empty() {
@@ -95,33 +95,33 @@ impl PlanController {
     }
 
     fn fresh(&self, partition: PartitionId, now: Time, within: Duration) -> Option<&GroupReport> {
-        let heard = self.reports.get(&partition)?;
-        (now.since(heard.at) < within).then_some(&heard.report)
+        let received = self.reports.get(&partition)?;
+        (now.since(received.at) < within).then_some(&received.report)
     }
 }
 
 type Advances = Vec<NextAdvance>;
 
 /// The inputs of one evaluation of the plans.
-struct Review<'a, R> {
+struct Evaluation<'a, R> {
     plans: &'a PlanController,
     host: &'a Host<R>,
 }
 
-impl<R> Review<'_, R> {
+impl<R> Evaluation<'_, R> {
     fn plan_commands(
         &self,
         state: &ClusterState,
         at_ms: u64,
         turn: &Turn<'_, R>,
     ) -> Vec<ClusterCommand> {
-        let down = state.down_or_lost();
+        let down = state.down_or_evicted();
         let stuck = state.without_majority();
         let mut commands = Vec::new();
         let mut moves: Advances = Vec::new();
         for plan in state.plans.iter().filter(|plan| !plan.is_over()) {
-            if let Some(given_up) = end_of_repair(state, plan) {
-                moves.insert(0, given_up);
+            if let Some(abort) = abort_obsolete_repair(state, plan) {
+                moves.insert(0, abort);
                 continue;
             }
             moves.extend(self.admissions(state, plan));
@@ -145,12 +145,13 @@ impl<R> Review<'_, R> {
     }
 
     fn admissions(&self, state: &ClusterState, plan: &Plan) -> Advances {
-        let is_paused = state.settings.copy_rate(&plan.changes) == 0;
+        let is_paused = state.settings.transfer_rate(&plan.changes) == 0;
         if self.host.hold == Some(Hold::At(Step::Pending)) || is_paused {
             return Vec::new();
         }
-        let budget = Budget { moves_per_node: state.settings.copy.moves_per_node };
-        let budget = if state.settings.copy.is_throttled() { budget } else { budget.shared(plan) };
+        let budget = Budget { moves_per_node: state.settings.transfer.moves_per_node };
+        let budget =
+            if state.settings.transfer.is_throttled() { budget } else { budget.shared(plan) };
         let holders = |it: &Move| {
             let nodes = state.replicas_of(it.partition).iter().map(|member| member.node);
             nodes.filter(|node| !state.is_down(*node)).collect()
@@ -172,14 +173,14 @@ impl<R> Review<'_, R> {
     ) -> Advances {
         let reports = |partition| self.fresh_report(partition, turn);
         let open = advances(state, plan, down, now_ms, reports);
-        let told = open.filter_map(|(id, moved, mut advance)| {
-            self.commit_faults(moved, &mut advance, turn);
+        let reported = open.filter_map(|(id, moved, mut advance)| {
+            self.inject_faults(moved, &mut advance, turn);
             if self.is_step_held(moved, &advance) {
                 advance.transition = None;
             }
-            (!advance.is_nothing()).then(|| (id, moved.stage.step(), advance))
+            (!advance.is_empty()).then(|| (id, moved.stage.step(), advance))
         });
-        told.collect()
+        reported.collect()
     }
 
     fn fresh_report(&self, partition: PartitionId, turn: &Turn<'_, R>) -> Option<&Observed> {
@@ -199,7 +200,7 @@ impl<R> Review<'_, R> {
     }
 
     /// Applies the faults that tests inject.
-    fn commit_faults(&self, moved: &Move, advance: &mut Advance, turn: &Turn<'_, R>) {
+    fn inject_faults(&self, moved: &Move, advance: &mut Advance, turn: &Turn<'_, R>) {
         let step = moved.stage.step();
         if turn.faults.publish_unverified() {
             match step {
@@ -229,11 +230,13 @@ impl<R> Review<'_, R> {
         turn: &Turn<'_, R>,
     ) -> bool {
         let is_held = self.host.hold == Some(Hold::At(Step::Verified));
-        if is_held || may_publish(plan).is_err() || leads_nowhere(state, plan) {
+        if is_held || may_publish(plan).is_err() || has_only_evicted_nodes(state, plan) {
             return false;
         }
         turn.faults.publish_unverified()
-            || are_copies_close(state, plan, down, |partition| self.fresh_report(partition, turn))
+            || are_replicas_caught_up(state, plan, down, |partition| {
+                self.fresh_report(partition, turn)
+            })
     }
 
     fn signal_commands(&self, state: &ClusterState, at_ms: u64) -> Vec<ClusterCommand> {
@@ -244,9 +247,10 @@ impl<R> Review<'_, R> {
             let partitions = state.ring.partition_bits().count();
             let finishes = signals.pass(partitions) && plan.moves.iter().all(Move::is_over);
             // The backlog fluctuates with the load, so a change in the backlog alone is not recorded.
-            let told = plan.signals.map(|told| Signals { backlog: signals.backlog, ..told });
-            if finishes || told != Some(signals) {
-                commands.push(ClusterCommand::NoteSignals { plan: plan.id, signals, at_ms });
+            let reported =
+                plan.signals.map(|reported| Signals { backlog: signals.backlog, ..reported });
+            if finishes || reported != Some(signals) {
+                commands.push(ClusterCommand::RecordSignals { plan: plan.id, signals, at_ms });
             }
         }
         commands

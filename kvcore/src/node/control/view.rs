@@ -5,7 +5,9 @@ use std::sync::Arc;
 use placement::{NodeId, PartitionId, SnapshotError};
 
 use super::{Control, OfferedView, RecoveryCheck};
-use crate::cluster::{ClusterState, Remnant, ViewChange, ViewError, changed, check_successor};
+use crate::cluster::{
+    ClusterState, SurvivingReplica, ViewChange, ViewError, apply_changes, check_successor,
+};
 use crate::event::{Alarm, Effect};
 use crate::group::Turn;
 use crate::ids::Revision;
@@ -46,7 +48,7 @@ impl<R> Control<R> {
     /// Records a shard's replicas. After the last shard, decides on the waiting views and resumes the shards.
     pub(super) fn replicas_listed(
         &mut self,
-        replicas: Vec<(PartitionId, Remnant)>,
+        replicas: Vec<(PartitionId, SurvivingReplica)>,
         turn: &mut Turn<'_, R>,
     ) {
         if let Some(check) = &mut self.recovery_check {
@@ -67,16 +69,16 @@ impl<R> Control<R> {
     fn consider_view(
         &mut self,
         offered: OfferedView,
-        remnants: &[(PartitionId, Remnant)],
+        surviving_replicas: &[(PartitionId, SurvivingReplica)],
         turn: &mut Turn<'_, R>,
     ) {
         let OfferedView { view, from, changes } = offered;
         let (before, revision) = (self.host.view_revision(), view.revision);
-        if self.may_follow(&view, from, remnants, turn) {
+        if self.may_adopt(&view, from, surviving_replicas, turn) {
             self.adopt_view(view, turn);
         }
         if let Some(from) = from.filter(|_| self.host.view_revision() >= revision) {
-            self.ask_again(from, turn);
+            self.request_view_if_newer(from, turn);
         }
         if self.host.view_revision() > before {
             changes.into_iter().for_each(|change| turn.view_changes.push(change));
@@ -89,7 +91,7 @@ impl<R> Control<R> {
             Some(current) => check_successor(current, &next),
         };
         match verdict {
-            Ok(true) => self.view_in_force(next, turn),
+            Ok(true) => self.install_view(next, turn),
             Ok(false) => {}
             Err(ViewError::Ring(SnapshotError::EpochConflict { epoch, .. })) => {
                 turn.effects.push(Effect::Alarm(Alarm::ForkedEpoch { epoch }));
@@ -102,7 +104,7 @@ impl<R> Control<R> {
     }
 
     /// Applies a delta to the current view. If the delta does not apply, requests the full view.
-    pub fn follow_changes(
+    pub fn apply_view_changes(
         &mut self,
         from: NodeId,
         changes: Vec<ViewChange>,
@@ -113,7 +115,7 @@ impl<R> Control<R> {
         if changes.last().is_none_or(|last| last.to <= view.revision) {
             return;
         }
-        match changed(&view, &changes, checksum) {
+        match apply_changes(&view, &changes, checksum) {
             Some(next) => self.view_arrived(from, Arc::new(next), changes, turn),
             None => {
                 let message = PeerMessage::ViewRequest { known: Revision(0) };
@@ -123,7 +125,7 @@ impl<R> Control<R> {
     }
 
     /// Offers the local state of group 0 as the new view, after that state may have advanced.
-    pub fn cluster_moved(&mut self, turn: &mut Turn<'_, R>) {
+    pub fn group0_advanced(&mut self, turn: &mut Turn<'_, R>) {
         let replica = self.group0().filter(|it| !it.raft.is_set_aside());
         let Some(state) = replica.and_then(|it| it.machine.cluster_state()).cloned() else {
             return;
@@ -133,7 +135,7 @@ impl<R> Control<R> {
         }
     }
 
-    pub fn view_in_force(&mut self, next: Arc<ClusterState>, turn: &mut Turn<'_, R>) {
+    pub fn install_view(&mut self, next: Arc<ClusterState>, turn: &mut Turn<'_, R>) {
         assert!(
             next.revision > self.host.view_revision(),
             "an older view must not replace a newer view"
@@ -146,7 +148,7 @@ impl<R> Control<R> {
     }
 
     /// Writes the current view to disk, if a deferred write is due.
-    pub fn record_view(&mut self, turn: &mut Turn<'_, R>) {
+    pub fn persist_view(&mut self, turn: &mut Turn<'_, R>) {
         if let Some(view) =
             self.host.view.as_ref().filter(|view| self.view_record.is_due(view, turn.now))
         {
@@ -155,12 +157,12 @@ impl<R> Control<R> {
     }
 
     /// Requests a peer's view if the peer's last heartbeat had a newer revision. Only one request is outstanding at a time, however many peers are ahead.
-    pub fn ask_again(&mut self, node: NodeId, turn: &mut Turn<'_, R>) {
+    pub fn request_view_if_newer(&mut self, node: NodeId, turn: &mut Turn<'_, R>) {
         let known = self.host.view_revision();
-        let heard = self.host.peers.last_heartbeat(node);
-        let has_news = heard.is_some_and(|heard| heard.revision > known);
-        self.view_requested_at = has_news.then_some(turn.now);
-        if has_news {
+        let heartbeat = self.host.peers.last_heartbeat(node);
+        let is_newer = heartbeat.is_some_and(|heartbeat| heartbeat.revision > known);
+        self.view_requested_at = is_newer.then_some(turn.now);
+        if is_newer {
             let message = PeerMessage::ViewRequest { known };
             turn.effects.push(Effect::Send { to: node, message });
         }

@@ -21,7 +21,7 @@ pub(super) struct ViewRecord {
 
 impl ViewRecord {
     /// Records the view that was loaded from disk.
-    pub fn read(&mut self, view: &Arc<ClusterState>) {
+    pub fn loaded(&mut self, view: &Arc<ClusterState>) {
         self.written = Some((Arc::clone(view), Time::ZERO));
     }
 
@@ -29,7 +29,7 @@ impl ViewRecord {
     pub fn is_due(&self, view: &ClusterState, now: Time) -> bool {
         self.written.as_ref().is_none_or(|(written, at)| {
             written.revision < view.revision
-                && (now.since(*at) >= WRITE_EVERY || !written.may_stand_for(view))
+                && (now.since(*at) >= WRITE_EVERY || !written.can_substitute_for(view))
         })
     }
 

@@ -6,7 +6,7 @@ use super::Host;
 use crate::cluster::{ClusterState, Recovery};
 use crate::configuration::Configuration;
 use crate::event::Effect;
-use crate::group::{BIRTH, Birth, Machine, Origin, Replica, Turn};
+use crate::group::{BOOTSTRAP_POSITION, BootContext, MachineKind, Replica, ReplicaInit, Turn};
 use crate::ids::{Generation, GroupId, ReplicaId};
 use crate::read_gate::ReadGate;
 use crate::storage::{BootReplica, Progress, WriteOp};
@@ -15,7 +15,7 @@ impl<R> Host<R> {
     /// Creates this node's replicas from the bootstrap view. Called once. The replicas are durable before they send any message, because their messages wait for this turn's sync.
     ///
     /// A node that finds the view on disk must also find all of these replicas. The first shard shares the control's batch, so it also writes the records of the other shards' replicas.
-    pub fn found_replicas(&mut self, view: &Arc<ClusterState>, turn: &mut Turn<'_, R>) {
+    pub fn bootstrap_replicas(&mut self, view: &Arc<ClusterState>, turn: &mut Turn<'_, R>) {
         let scope = self.scope;
         let is_written =
             |group| scope.has(group) || (scope.shard == Some(0) && group != GroupId::CLUSTER);
@@ -25,15 +25,16 @@ impl<R> Host<R> {
                 continue;
             };
             let replica = members[rank].replica;
-            let birth = Birth::Founder(BIRTH, Configuration::of_voters(members));
+            let init =
+                ReplicaInit::Bootstrap(BOOTSTRAP_POSITION, Configuration::of_voters(members));
             if group == GroupId::CLUSTER {
                 turn.write(WriteOp::Cluster { state: Arc::clone(view) });
             }
             let rank = u8::try_from(rank).expect("a group has a handful of members");
             if scope.has(group) {
-                self.create_replica(group, replica, rank, birth, turn);
+                self.create_replica(group, replica, rank, init, turn);
             } else {
-                let (record, progress) = birth.records(replica, rank, Generation(1));
+                let (record, progress) = init.records(replica, rank, Generation(1));
                 turn.write(WriteOp::Replica { group, record });
                 turn.write(WriteOp::Progress { group, progress });
             }
@@ -45,33 +46,38 @@ impl<R> Host<R> {
         group: GroupId,
         id: ReplicaId,
         rank: u8,
-        birth: Birth,
+        init: ReplicaInit,
         turn: &mut Turn<'_, R>,
     ) {
         if self.replicas.get(group).is_some() || self.tombstones.contains(&(group, id)) {
             return;
         }
-        let founder = !matches!(birth, Birth::Later);
+        let is_initial = !matches!(init, ReplicaInit::Uninitialized);
         let used = self.generations.get(&group).map_or(0, |used| used.get());
         let generation = Generation(used + 1);
-        let (record, progress) = birth.records(id, rank, generation);
+        let (record, progress) = init.records(id, rank, generation);
         turn.write(WriteOp::Replica { group, record: record.clone() });
         turn.write(WriteOp::Progress { group, progress });
         turn.sync_needed = true;
-        let machine = match (group == GroupId::CLUSTER, founder) {
-            (true, true) => Machine::Cluster(self.view.clone()),
-            (true, false) => Machine::Cluster(None),
-            (false, _) => Machine::partition(),
+        let machine = match (group == GroupId::CLUSTER, is_initial) {
+            (true, true) => MachineKind::Cluster(self.view.clone()),
+            (true, false) => MachineKind::Cluster(None),
+            (false, _) => MachineKind::partition(),
         };
         let boot =
             BootReplica { group, record, progress, tail: Vec::new(), generation_max: generation };
-        self.begin(boot, machine, turn);
+        self.start_replica(boot, machine, turn);
     }
 
     /// Starts a replica whose records are written in this turn. Its messages are held until those records are durable.
-    pub fn begin(&mut self, boot: BootReplica, machine: Machine, turn: &mut Turn<'_, R>) {
+    pub fn start_replica(
+        &mut self,
+        boot: BootReplica,
+        machine: MachineKind,
+        turn: &mut Turn<'_, R>,
+    ) {
         let gate = ReadGate::new(turn.faults.no_lease_check());
-        let origin = Origin { now: turn.now, settings: turn.settings, logger: &self.logger };
+        let origin = BootContext { now: turn.now, settings: turn.settings, logger: &self.logger };
         let mut replica = Replica::boot(boot, machine, gate, &origin);
         replica.hold_until(turn.sync);
         self.add(replica, turn.effects);
@@ -86,21 +92,21 @@ impl<R> Host<R> {
     }
 
     /// Tombstones a removed replica, even if the replica has not applied its removal or never existed on this node. Returns `false` if the replica is set aside, because only an operator may discard such a replica.
-    pub fn bar_replica(
+    pub fn tombstone_replica(
         &mut self,
         group: GroupId,
         replica: ReplicaId,
         turn: &mut Turn<'_, R>,
     ) -> bool {
         match self.replicas.get(group) {
-            Some(here)
-                if here.raft.id == replica
-                    && here.raft.is_set_aside()
-                    && !self.is_given_up(here) =>
+            Some(local)
+                if local.raft.id == replica
+                    && local.raft.is_set_aside()
+                    && !self.is_discarded(local) =>
             {
                 return false;
             }
-            Some(here) if here.raft.id == replica => self.end_replica(group, turn),
+            Some(local) if local.raft.id == replica => self.remove_replica(group, turn),
             // The replica's successor exists here, which prevents any other replica of the group from being created.
             Some(_) => {}
             None => {
@@ -119,10 +125,10 @@ impl<R> Host<R> {
     }
 
     /// Whether a replica may be deleted regardless of its contents, because the operator discarded it for a recovery in the view. Any other replica may belong to another history even if it seems merely behind, so its log must be compared first.
-    pub fn is_given_up(&self, replica: &Replica<R>) -> bool {
+    pub fn is_discarded(&self, replica: &Replica<R>) -> bool {
         let Some(partition) = replica.raft.group.partition() else { return true };
         self.recoveries().any(|recovery| match recovery.origin {
-            Some(_) => self.decisions.gives_up(recovery, partition, replica.raft.id),
+            Some(_) => self.decisions.may_discard(recovery, partition, replica.raft.id),
             // Below feature level 8, logs cannot be compared.
             None => recovery.supersedes(partition, replica.raft.id),
         })
@@ -133,9 +139,9 @@ impl<R> Host<R> {
     }
 
     /// Removes a replica permanently: writes its tombstone, and deletes its data once the tombstone is durable.
-    pub fn end_replica(&mut self, group: GroupId, turn: &mut Turn<'_, R>) {
+    pub fn remove_replica(&mut self, group: GroupId, turn: &mut Turn<'_, R>) {
         let Some(mut replica) = self.take_replica(group) else { return };
-        self.desired.replica_ended();
+        self.desired.replica_removed();
         replica.abandon(turn);
         self.tombstones.insert((group, replica.raft.id));
         self.generations.insert(group, replica.incoming.generation_max());
@@ -148,11 +154,12 @@ impl<R> Host<R> {
     }
 
     /// Deletes the log and data of a replica that was set aside. The replica then needs a snapshot, and cannot vote until it has installed one.
-    pub fn empty_replica(&mut self, group: GroupId, turn: &mut Turn<'_, R>) {
+    pub fn wipe_replica(&mut self, group: GroupId, turn: &mut Turn<'_, R>) {
         let Some(old) = self.take_replica(group) else { return };
         let (log, generation) =
             (old.raft.log(), Generation(old.incoming.generation_max().get() + 1));
-        let (record, empty) = Birth::Later.records(old.raft.id, log.record.rank, generation);
+        let (record, empty) =
+            ReplicaInit::Uninitialized.records(old.raft.id, log.record.rank, generation);
         let progress = Progress { term: log.progress.term, vote: log.progress.vote, ..empty };
         turn.write(WriteOp::DropEntries {
             group,
@@ -166,12 +173,12 @@ impl<R> Host<R> {
             Some(partition) => {
                 let generation = log.record.generation;
                 turn.after_sync.push(Effect::SweepGeneration { partition, generation });
-                Machine::partition()
+                MachineKind::partition()
             }
-            None => Machine::Cluster(None),
+            None => MachineKind::Cluster(None),
         };
         let boot =
             BootReplica { group, record, progress, tail: Vec::new(), generation_max: generation };
-        self.begin(boot, machine, turn);
+        self.start_replica(boot, machine, turn);
     }
 }

@@ -57,7 +57,7 @@ impl LogUsage {
         self.memory_bytes += log.memory_bytes();
         let bytes = log.progress.log_bytes;
         if bytes > settings.short_log_bytes() {
-            self.retained = self.retained.and(RetainedLogs { bytes, longest_bytes: bytes });
+            self.retained = self.retained.merge(RetainedLogs { bytes, longest_bytes: bytes });
         }
         replica.counted_backlog = replica.raft.backlog_bytes();
         self.backlog_bytes += replica.counted_backlog;

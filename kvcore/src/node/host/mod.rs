@@ -22,12 +22,12 @@ use self::log_usage::LogUsage;
 use self::peers::Peers;
 use self::sleep::Sleep;
 use self::table::Replicas;
-use super::disk::DiskWatch;
-use crate::cluster::{ClusterState, FOUNDING_REVISION};
+use super::disk::DiskMonitor;
+use crate::cluster::{BOOTSTRAP_REVISION, ClusterState};
 use crate::event::Effect;
 use crate::faults::{Faults, Hold};
-use crate::group::{LogFetches, Machine, Origin, Replica, Turn};
-use crate::identity::Decisions;
+use crate::group::{BootContext, LogFetches, MachineKind, Replica, Turn};
+use crate::identity::OperatorDecisions;
 use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Revision};
 use crate::level::Level;
 use crate::message::GroupHeartbeat;
@@ -38,7 +38,7 @@ use crate::storage::{Boot, Store, StoreError};
 use crate::time::Time;
 
 /// An idle group gets its periodic check once in this many ticks.
-const TICKS_PER_LOOK: u32 = 5;
+const TICKS_PER_IDLE_CHECK: u32 = 5;
 
 /// The groups that a host is responsible for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub(super) struct Host<R> {
     pub log_usage: LogUsage,
     fetches: LogFetches,
     scope: Scope,
-    decisions: Decisions,
+    decisions: OperatorDecisions,
     desired: DesiredReplicas,
     sleep: Sleep<R>,
     tombstones: BTreeSet<(GroupId, ReplicaId)>,
@@ -81,16 +81,16 @@ pub(super) struct Host<R> {
     driven: Vec<GroupId>,
     ticks: u32,
     /// Groups that got their periodic check in this tick.
-    looked_after: Vec<GroupId>,
+    checked: Vec<GroupId>,
     logger: slog::Logger,
 }
 
 impl<R> Host<R> {
     /// Starts the replicas in `scope` from their state on disk, and removes them from `boot`.
     pub fn boot(
-        (node, scope, decisions): (NodeId, Scope, Decisions),
+        (node, scope, decisions): (NodeId, Scope, OperatorDecisions),
         boot: &mut Boot,
-        (origin, faults): (&Origin<'_>, Faults),
+        (origin, faults): (&BootContext<'_>, Faults),
         effects: &mut Vec<Effect<R>>,
     ) -> Self {
         let mut host = Self {
@@ -118,53 +118,54 @@ impl<R> Host<R> {
             dirty: BTreeSet::new(),
             driven: Vec::new(),
             ticks: 0,
-            looked_after: Vec::new(),
+            checked: Vec::new(),
             logger: origin.logger.clone(),
         };
         for replica in boot.replicas.extract_if(.., |replica| scope.has(replica.group)) {
             let machine = match scope.shard {
                 // A wiped replica's old cluster state stays on disk until a snapshot replaces it, and must be ignored.
-                None => Machine::Cluster(
+                None => MachineKind::Cluster(
                     boot.cluster.clone().filter(|_| replica.progress.applied.index.get() > 0),
                 ),
-                Some(_) => Machine::partition(),
+                Some(_) => MachineKind::partition(),
             };
             let gate = ReadGate::new(faults.no_lease_check());
             host.add(Replica::boot(replica, machine, gate, origin), effects);
         }
-        for copy in boot.partial_copies.extract_if(.., |copy| scope.has(copy.group)) {
-            if let Some(replica) = host.replicas.get_mut(copy.group) {
-                replica.incoming.partial_found(copy, origin.now);
+        for transfer in boot.partial_transfers.extract_if(.., |transfer| scope.has(transfer.group))
+        {
+            if let Some(replica) = host.replicas.get_mut(transfer.group) {
+                replica.incoming.recover_partial(transfer, origin.now);
             }
         }
-        host.follow_view(origin.settings);
+        host.apply_view(origin.settings);
         host
     }
 
     /// Applies a change in the state of the node or the cluster.
-    pub fn follow(&mut self, change: Change, turn: &mut Turn<'_, R>) {
+    pub fn apply_change(&mut self, change: Change, turn: &mut Turn<'_, R>) {
         match change {
             Change::View(view) => {
                 // An initial node creates its replicas directly from the bootstrap view, which it has durably accepted. A spare's first view is a later revision, and its replicas receive snapshots.
-                let is_founding = self.view.is_none() && view.revision == FOUNDING_REVISION;
+                let is_bootstrap = self.view.is_none() && view.revision == BOOTSTRAP_REVISION;
                 self.view = Some(Arc::clone(&view));
-                self.follow_view(turn.settings);
-                if is_founding {
-                    self.found_replicas(&view, turn);
+                self.apply_view(turn.settings);
+                if is_bootstrap {
+                    self.bootstrap_replicas(&view, turn);
                 }
             }
             Change::Heartbeat(node, heartbeat) => {
-                self.peers.note(node, heartbeat, turn);
-                if heartbeat.room < self.peers.rooms.of(node) {
+                self.peers.record(node, heartbeat, turn);
+                if heartbeat.free_space < self.peers.free_space.of(node) {
                     // The node has freed disk space, so transfers that did not fit can skip their backoff.
                     self.retry_transfers(turn.now);
                 }
-                self.peers.rooms.note(node, heartbeat.room);
+                self.peers.free_space.note(node, heartbeat.free_space);
             }
             Change::PeerReplaced { node, is_chosen } => self.peer_replaced(node, is_chosen),
-            Change::DiskRoom(room) => {
-                self.peers.rooms.here = room;
-                self.peers.rooms.note(self.node, room);
+            Change::FreeSpace(free_space) => {
+                self.peers.free_space.local = free_space;
+                self.peers.free_space.note(self.node, free_space);
             }
             Change::HandOver => self.is_handing_over = true,
             Change::Hold(hold) => self.hold = hold,
@@ -175,10 +176,10 @@ impl<R> Host<R> {
         self.wake_shared(node);
         for replica in self.replicas.iter_mut() {
             if is_chosen {
-                replica.raft.forget_acknowledged(node);
+                replica.raft.reset_progress(node);
             }
             let was_led = replica.raft.leader().is_some();
-            replica.prefix.peer_replaced(&mut replica.raft, node);
+            replica.log_matcher.peer_replaced(&mut replica.raft, node);
             if was_led && replica.raft.leader().is_none() {
                 self.dirty.insert(replica.raft.group);
             }
@@ -230,12 +231,12 @@ impl<R> Host<R> {
     }
 
     /// Whether this node accepts group messages from a peer, which requires that neither node is evicted.
-    pub fn may_speak(&self, from: NodeId) -> bool {
-        !self.is_barred(from) && !self.is_barred(self.node)
+    pub fn may_communicate(&self, from: NodeId) -> bool {
+        !self.is_evicted(from) && !self.is_evicted(self.node)
     }
 
-    pub fn is_barred(&self, node: NodeId) -> bool {
-        self.view.as_ref().is_some_and(|view| view.is_barred(node))
+    pub fn is_evicted(&self, node: NodeId) -> bool {
+        self.view.as_ref().is_some_and(|view| view.is_evicted(node))
     }
 
     /// Whether any group needs to be driven.
@@ -297,52 +298,55 @@ impl<R> Host<R> {
     ) -> Option<GroupHeartbeat> {
         self.wake(heartbeat.group);
         let replica = self.replicas.get_mut(heartbeat.group)?;
-        if replica.catch_up_on_syncs(turn) && replica.wants_turn() {
+        if replica.process_completed_syncs(turn) && replica.wants_turn() {
             self.dirty.insert(heartbeat.group);
         }
-        let is_theirs = replica.raft.may_speak_for(from, heartbeat.from);
-        if is_theirs && replica.learn_commit(&heartbeat) {
+        let is_valid_sender = replica.raft.may_send_as(from, heartbeat.from);
+        if is_valid_sender && replica.learn_commit(&heartbeat) {
             self.dirty.insert(heartbeat.group);
         }
-        let answer = is_theirs.then(|| replica.heartbeat(&heartbeat, sent, turn)).flatten();
-        if answer.is_none() {
-            replica.step(from, heartbeat.request(sent), turn);
+        let response =
+            is_valid_sender.then(|| replica.step_heartbeat(&heartbeat, sent, turn)).flatten();
+        if response.is_none() {
+            replica.step(from, heartbeat.to_request(sent), turn);
             self.dirty.insert(heartbeat.group);
         }
-        answer
+        response
     }
 
     /// Handles the response to an idle group's heartbeat.
-    pub fn group_heartbeat_answer(
+    pub fn group_heartbeat_response(
         &mut self,
         from: NodeId,
-        (answer, sent): (GroupHeartbeat, Time),
+        (response, sent): (GroupHeartbeat, Time),
         turn: &mut Turn<'_, R>,
     ) {
-        let Some(replica) = self.replicas.get_mut(answer.group) else { return };
-        let is_theirs = replica.raft.may_speak_for(from, answer.from);
-        let is_handled = is_theirs && replica.heartbeat_answer(&answer, sent, turn);
-        if !is_handled && let Some(replica) = self.touch(answer.group) {
-            replica.step(from, answer.answer(sent), turn);
+        let Some(replica) = self.replicas.get_mut(response.group) else { return };
+        let is_valid_sender = replica.raft.may_send_as(from, response.from);
+        let is_handled = is_valid_sender && replica.step_heartbeat_response(&response, sent, turn);
+        if !is_handled && let Some(replica) = self.touch(response.group) {
+            replica.step(from, response.to_response(sent), turn);
         }
     }
 
     /// Advances the awake replicas by `ticks` Raft ticks, and runs the periodic checks that are due.
     pub fn tick_replicas(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
         // An evicted node must not campaign, and stops soon.
-        let ticks = if self.is_barred(self.node) { 0 } else { ticks };
+        let ticks = if self.is_evicted(self.node) { 0 } else { ticks };
         self.ticks = self.ticks.wrapping_add(1);
-        self.looked_after.clear();
+        self.checked.clear();
         self.log_usage.begin_tick();
         for replica in self.replicas.awake_mut() {
             let group = replica.raft.group;
             (0..ticks).for_each(|_| replica.tick(turn));
             self.log_usage.add(replica, turn.settings);
-            if replica.is_stirred() || group.get() % TICKS_PER_LOOK == self.ticks % TICKS_PER_LOOK {
-                if replica.look_after(turn) {
+            if replica.is_dirty()
+                || group.get() % TICKS_PER_IDLE_CHECK == self.ticks % TICKS_PER_IDLE_CHECK
+            {
+                if replica.run_periodic_tasks(turn) {
                     self.dirty.insert(group);
                 }
-                self.looked_after.push(group);
+                self.checked.push(group);
             }
         }
     }
@@ -371,14 +375,14 @@ impl<R> Host<R> {
         for position in 0..self.driven.len() {
             let group = self.driven[position];
             let Some(replica) = self.replicas.get_mut(group) else { continue };
-            if replica.has_ended() {
-                self.end_replica(group, turn);
+            if replica.is_removed() {
+                self.remove_replica(group, turn);
                 continue;
             }
             let leader = replica.raft.leader_node();
             if replica.reported_leader.replace(leader) != Some(leader) {
-                let here = replica.raft.is_leader();
-                turn.effects.push(Effect::LeaderChanged { group, leader, here });
+                let is_local = replica.raft.is_leader();
+                turn.effects.push(Effect::LeaderChanged { group, leader, is_local });
             }
         }
         self.fetches.start(|group| self.replicas.get(group).map(|it| &it.raft), turn);
@@ -395,12 +399,12 @@ impl<R> Host<R> {
     }
 
     /// Runs after the turn's batch is written. Makes the new applied indexes visible to readers, and registers the groups that wait for a sync.
-    pub fn written(&mut self, disk: &mut DiskWatch<R>, effects: &mut Vec<Effect<R>>) {
+    pub fn batch_written(&mut self, disk: &mut DiskMonitor<R>, effects: &mut Vec<Effect<R>>) {
         self.log_usage.end_turn();
         for group in self.driven.drain(..) {
             let mut replica = self.replicas.get_mut(group);
             if let Some(replica) = &mut replica {
-                if replica.show_applied() {
+                if replica.publish_applied() {
                     effects
                         .extend(group.partition().map(|partition| Effect::Applied { partition }));
                 }
@@ -418,7 +422,7 @@ impl<R> Host<R> {
     }
 
     /// Closes all read gates and drops pending work, because the node is fenced.
-    pub fn fall_silent(&mut self) {
+    pub fn stop_serving(&mut self) {
         self.replicas.iter().for_each(|replica| replica.raft.gate().close());
         self.dirty.clear();
         self.transferring.clear();

@@ -17,14 +17,14 @@ use crate::cluster::{ClusterState, is_comparison_wanted};
 use crate::configuration::Member;
 use crate::event::Effect;
 use crate::faults::Hold;
-use crate::group::{Birth, ConfigurationChange, RANK_MAX, Replica, Turn};
+use crate::group::{ConfigurationChange, RANK_MAX, Replica, ReplicaInit, Turn};
 use crate::ids::{GroupId, LogIndex, ReplicaId};
 use crate::level::Level;
 use crate::message::{GroupReport, PeerMessage};
 use crate::settings::Settings;
 
 /// `Destroy` and `Orphan` messages are resent once in this many heartbeat intervals. A response takes only a round trip, and nothing urgent waits for it.
-const REMINDERS_EVERY_HEARTBEATS: u32 = 1;
+const RESEND_EVERY_HEARTBEATS: u32 = 1;
 /// The maximum number of concurrent digest comparisons that a node starts. Each scans a partition on every owner.
 const VERIFICATIONS_MAX: usize = 16;
 /// How long a checksum gate waits for an old replica that is behind.
@@ -32,10 +32,10 @@ const OLD_REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<R> Host<R> {
     /// Applies a new view: updates each replica's election rank, and finds the replicas that the view does not include.
-    pub fn follow_view(&mut self, settings: &Settings) {
+    pub fn apply_view(&mut self, settings: &Settings) {
         let Some(view) = self.view.clone() else { return };
         self.desired.view_changed(&view, self.node, |group| self.scope.has(group));
-        self.desired.without_place.clear();
+        self.desired.orphans.clear();
         self.wake_where(|host, replica| !host.is_settled(replica));
         for replica in self.replicas.iter_mut() {
             let group = replica.raft.group;
@@ -43,11 +43,11 @@ impl<R> Host<R> {
             let rank = rank.and_then(|rank| u8::try_from(rank).ok()).unwrap_or(RANK_MAX);
             replica.leadership.set_rank(&mut replica.raft, rank.min(RANK_MAX), settings);
             let moves = self.desired.moves_of(group).iter().map(|open| &open.moved);
-            if !view.has_place_by(moves, group, replica.raft.id) {
-                self.desired.without_place.push(group);
+            if !view.may_be_member_given(moves, group, replica.raft.id) {
+                self.desired.orphans.push(group);
             }
             if self.desired.is_unsettled(&view, replica) {
-                replica.stir();
+                replica.mark_dirty();
             }
         }
     }
@@ -56,19 +56,19 @@ impl<R> Host<R> {
     pub fn reconcile(&mut self, turn: &mut Turn<'_, R>) -> Vec<GroupReport> {
         let Some(view) = self.view.clone() else { return Vec::new() };
         self.create_wanted(&view, turn);
-        let remind = turn.now >= self.desired.next_reminder;
-        if remind {
-            let pause = turn.settings.node_heartbeat * REMINDERS_EVERY_HEARTBEATS;
-            self.desired.next_reminder = turn.now + pause;
-            self.ask_about_places(&view, turn);
+        let resend = turn.now >= self.desired.next_resend;
+        if resend {
+            let pause = turn.settings.node_heartbeat * RESEND_EVERY_HEARTBEATS;
+            self.desired.next_resend = turn.now + pause;
+            self.query_orphans(&view, turn);
         }
         let mut reports = Vec::new();
-        for group in std::mem::take(&mut self.looked_after) {
+        for group in std::mem::take(&mut self.checked) {
             let Some(replica) = self.replicas.get_mut(group) else { continue };
             if self.desired.is_unsettled(&view, replica) {
-                replica.stir();
+                replica.mark_dirty();
                 if replica.raft.is_leader() && replica.raft.may_serve(turn) {
-                    reports.extend(self.drive_group(&view, group, remind, turn));
+                    reports.extend(self.reconcile_group(&view, group, resend, turn));
                 }
             }
         }
@@ -76,34 +76,40 @@ impl<R> Host<R> {
     }
 
     fn create_wanted(&mut self, view: &ClusterState, turn: &mut Turn<'_, R>) {
-        if !std::mem::take(&mut self.desired.lacks_some) {
+        if !std::mem::take(&mut self.desired.may_be_missing) {
             return;
         }
-        for place in 0..self.desired.wanted_here.len() {
-            let (group, replica) = self.desired.wanted_here[place];
+        for index in 0..self.desired.wanted.len() {
+            let (group, replica) = self.desired.wanted[index];
             if self.replicas.get(group).is_some() {
                 continue;
             }
             let members = view.members(group);
             let rank = members.iter().position(|it| it.replica == replica);
             let rank = rank.and_then(|rank| u8::try_from(rank).ok()).unwrap_or(RANK_MAX);
-            self.create_replica(group, replica, rank.min(RANK_MAX), Birth::Later, turn);
+            self.create_replica(
+                group,
+                replica,
+                rank.min(RANK_MAX),
+                ReplicaInit::Uninitialized,
+                turn,
+            );
         }
     }
 
     /// Compares one group with the view and takes the next step. Returns a report for group 0, if one is due.
-    fn drive_group(
+    fn reconcile_group(
         &mut self,
         view: &Arc<ClusterState>,
         group: GroupId,
-        remind: bool,
+        resend: bool,
         turn: &mut Turn<'_, R>,
     ) -> Option<GroupReport> {
         let moves: Vec<OpenMove> = self.desired.moves_of(group).to_vec();
         let observed = self.observed(group, turn)?;
-        let at_leisure = moves.iter().all(|open| is_at_leisure(&open.moved));
+        let is_deferrable = moves.iter().all(|open| may_defer_learners(&open.moved));
         let replica = self.replicas.get_mut(group)?;
-        replica.set_leisure(at_leisure, turn);
+        replica.set_defer_learner_appends(is_deferrable, turn);
         let is_current = view.revision >= replica.raft.configuration().revision;
         let term = replica.raft.term();
         if is_current {
@@ -112,11 +118,11 @@ impl<R> Host<R> {
                 Some(_) => Desired::of(view.members(group), moves.iter().map(|open| &open.moved)),
                 None => view.desired(group),
             };
-            let desired = desired.beside(&replica.raft.configuration().members);
+            let desired = desired.without_conflicts(&replica.raft.configuration().members);
             let step = match reconcile(&desired, &observed) {
                 Next::Step(step) => Some(step),
                 Next::Wait(_) if turn.faults.publish_unverified() => {
-                    careless_swap(&desired, &observed)
+                    unchecked_swap(&desired, &observed)
                 }
                 Next::Wait(_) | Next::Steady => None,
             };
@@ -124,31 +130,31 @@ impl<R> Host<R> {
                 self.take_step(group, step, turn);
             }
             self.verify_if_wanted(view, group, &observed, &moves, turn);
-            if remind {
-                self.order_destruction(view, group, &moves, turn);
+            if resend {
+                self.destroy_condemned(view, group, &moves, turn);
             }
         }
         let partition = group.partition()?;
         // Every write changes some log index. Such changes are reported immediately only if a move waits for them.
-        let is_news = self.desired.told.get(&partition).is_none_or(|(told, at)| {
-            (!at_leisure && *told != observed)
+        let is_report_due = self.desired.reported.get(&partition).is_none_or(|(reported, at)| {
+            (!is_deferrable && *reported != observed)
                 || turn.now.since(*at) >= turn.settings.node_heartbeat
         });
-        if moves.is_empty() || !is_news {
+        if moves.is_empty() || !is_report_due {
             return None;
         }
-        self.desired.told.insert(partition, (observed.clone(), turn.now));
+        self.desired.reported.insert(partition, (observed.clone(), turn.now));
         Some(GroupReport { partition, term, observed })
     }
 
     /// Returns the observed state of a group that this node leads.
     fn observed(&self, group: GroupId, turn: &Turn<'_, R>) -> Option<Observed> {
         let none = BTreeSet::new();
-        let gone = self.desired.gone.get(&group).unwrap_or(&none);
+        let destroyed = self.desired.destroyed.get(&group).unwrap_or(&none);
         let replica = self.replicas.get(group)?;
         Some(replica.observed(
-            |node| node == self.node || self.peers.is_fit(node, turn.now),
-            gone,
+            |node| node == self.node || self.peers.is_healthy(node, turn.now),
+            destroyed,
             turn,
         ))
     }
@@ -163,7 +169,7 @@ impl<R> Host<R> {
                 let voters = replica.raft.configuration().voters.iter().copied().filter(stays);
                 let voters: Vec<ReplicaId> = voters.chain(promote.iter().copied()).collect();
                 if demote.len() > promote.len()
-                    && !replica.changes.have_just_answered(
+                    && !replica.changes.confirm_liveness(
                         &mut replica.raft,
                         &mut replica.proposer,
                         &voters,
@@ -176,7 +182,7 @@ impl<R> Host<R> {
             }
             GroupStep::LeaveJoint => ConfigurationChange::LeaveJoint,
             GroupStep::Remove(replica) => ConfigurationChange::Remove(replica),
-            GroupStep::HandOver(to) => {
+            GroupStep::TransferLeader(to) => {
                 replica.leadership.transfer(&mut replica.raft, to, None, turn);
                 return;
             }
@@ -196,7 +202,7 @@ impl<R> Host<R> {
         let at = |wanted: Step| moves.iter().any(|open| open.moved.stage.step() == Some(wanted));
         match (self.held_at(), step) {
             (Some(Hold::At(Step::Swapping)), GroupStep::Swap { .. }) => true,
-            (Some(Hold::Joint), GroupStep::LeaveJoint | GroupStep::HandOver(_)) => true,
+            (Some(Hold::Joint), GroupStep::LeaveJoint | GroupStep::TransferLeader(_)) => true,
             (Some(Hold::At(Step::Retiring)), GroupStep::Remove(_)) => at(Step::Retiring),
             (Some(Hold::At(_) | Hold::Joint) | None, _) => false,
         }
@@ -229,14 +235,15 @@ impl<R> Host<R> {
         let Some(replica) = self.touch(group) else { return };
         let close = |member: &&Member| {
             member.replica != observed.leader
-                && observed.is_close(member.replica, migration::LAG_MAX)
+                && observed.is_caught_up(member.replica, migration::LAG_MAX)
         };
-        let asked = replica.raft.configuration().members.iter().filter(close).copied().collect();
+        let participants =
+            replica.raft.configuration().members.iter().filter(close).copied().collect();
         replica.verifier.start(
             &mut replica.raft,
             &replica.leadership,
             &mut replica.proposer,
-            asked,
+            participants,
             turn,
         );
     }
@@ -254,8 +261,8 @@ impl<R> Host<R> {
         let mut old = moves.iter().map(|open| &open.moved).filter(at_gate).filter_map(|it| it.lose);
         let is_late = old.any(|it| {
             observed.contains(it.replica)
-                && !observed.is_close(it.replica, migration::LAG_MAX)
-                && self.peers.was_fit_within(it.node, timeout, turn.now)
+                && !observed.is_caught_up(it.replica, migration::LAG_MAX)
+                && self.peers.was_healthy_within(it.node, timeout, turn.now)
         });
         is_late
             && turn.now.since(*self.desired.gates_delayed.entry(group).or_insert(turn.now))
@@ -263,27 +270,30 @@ impl<R> Host<R> {
     }
 
     /// Requests the destruction of condemned replicas. The request is repeated until their nodes confirm it.
-    fn order_destruction(
+    fn destroy_condemned(
         &mut self,
         view: &ClusterState,
         group: GroupId,
         moves: &[OpenMove],
         turn: &mut Turn<'_, R>,
     ) {
-        let condemned = moves.iter().filter_map(|open| open.moved.condemned());
-        for member in condemned.filter(|member| !view.is_barred(member.node)) {
-            let gone =
-                self.desired.gone.get(&group).is_some_and(|gone| gone.contains(&member.replica));
-            if gone {
+        let condemned = moves.iter().filter_map(|open| open.moved.replica_to_destroy());
+        for member in condemned.filter(|member| !view.is_evicted(member.node)) {
+            let destroyed = self
+                .desired
+                .destroyed
+                .get(&group)
+                .is_some_and(|destroyed| destroyed.contains(&member.replica));
+            if destroyed {
                 continue;
             }
             if let Some(index) = self.proof_of_removal(view, group, member.replica) {
-                self.order(group, member.node, member.replica, index, turn);
+                self.request_destroy(group, member.node, member.replica, index, turn);
             }
         }
     }
 
-    fn order(
+    fn request_destroy(
         &mut self,
         group: GroupId,
         node: NodeId,
@@ -296,14 +306,14 @@ impl<R> Host<R> {
         };
         assert!(!self.view.as_ref().is_some_and(owns), "the data of an owner is never destroyed");
         if node == self.node {
-            if self.bar_replica(group, replica, turn) {
+            if self.tombstone_replica(group, replica, turn) {
                 self.replica_destroyed(group, replica);
             }
         } else {
             if let Some(leader) =
                 self.replicas.get(group).filter(|_| turn.level >= Level::LOG_COMPARISON)
             {
-                leader.outline_requested(node, replica, turn);
+                leader.log_summary_requested(node, replica, turn);
             }
             let message = PeerMessage::Destroy { group, replica, index };
             turn.effects.push(Effect::Send { to: node, message });
@@ -320,21 +330,21 @@ impl<R> Host<R> {
         subject: ReplicaId,
     ) -> Option<LogIndex> {
         let replica = self.replicas.get(group)?;
-        let now = replica.raft.configuration();
-        let proven = replica.raft.leads_with_authority()
+        let configuration = replica.raft.configuration();
+        let proven = replica.raft.is_established_leader()
             && !replica.raft.has_pending_change()
-            && view.has_removed(group, now, subject);
-        proven.then_some(now.changed_at)
+            && view.has_removed(group, configuration, subject);
+        proven.then_some(configuration.changed_at)
     }
 
     /// For each local replica that the view does not include, queries its group whether the replica was removed.
-    fn ask_about_places(&mut self, view: &ClusterState, turn: &mut Turn<'_, R>) {
-        for group in self.desired.without_place.clone() {
+    fn query_orphans(&mut self, view: &ClusterState, turn: &mut Turn<'_, R>) {
+        for group in self.desired.orphans.clone() {
             let Some(replica) = self.replicas.get(group).map(|it| it.raft.id) else { continue };
             // If a partition was recovered from a replica that is about to be removed, that replica leads until another can.
             let moves = self.desired.moves_of(group).iter();
-            let going = moves.filter_map(|open| open.moved.condemned());
-            let others = view.participants(group).into_iter().chain(going);
+            let condemned = moves.filter_map(|open| open.moved.replica_to_destroy());
+            let others = view.participants(group).into_iter().chain(condemned);
             for member in others.filter(|it| it.node != self.node) {
                 let message = PeerMessage::Orphan { group, replica };
                 turn.effects.push(Effect::Send { to: member.node, message });
@@ -343,21 +353,21 @@ impl<R> Host<R> {
     }
 
     /// Handles a peer's query whether its replica was removed.
-    pub fn orphan(
+    pub fn handle_orphan(
         &mut self,
         from: NodeId,
         group: GroupId,
         replica: ReplicaId,
         turn: &mut Turn<'_, R>,
     ) {
-        let Some(view) = self.view.clone().filter(|view| !view.is_barred(from)) else { return };
+        let Some(view) = self.view.clone().filter(|view| !view.is_evicted(from)) else { return };
         if let Some(index) = self.proof_of_removal(&view, group, replica) {
-            self.order(group, from, replica, index, turn);
+            self.request_destroy(group, from, replica, index, turn);
         }
     }
 
     /// Handles a leader's request to destroy a local replica that a committed change has removed.
-    pub fn destroy(
+    pub fn handle_destroy(
         &mut self,
         from: NodeId,
         group: GroupId,
@@ -365,15 +375,15 @@ impl<R> Host<R> {
         turn: &mut Turn<'_, R>,
     ) {
         // After a restore from disk snapshots, the replica may have writes that its group has lost.
-        let is_unchecked = |here: &Replica<R>| {
-            here.raft.id == replica
-                && !self.is_given_up(here)
-                && !here.prefix.agrees_with(&here.raft, from, turn)
+        let is_unchecked = |local: &Replica<R>| {
+            local.raft.id == replica
+                && !self.is_discarded(local)
+                && !local.log_matcher.agrees_with(&local.raft, from, turn)
         };
         // Ignoring a valid request is safe, because the leader repeats it until it is confirmed.
-        if self.view.as_ref().is_some_and(|view| view.has_place(group, replica))
+        if self.view.as_ref().is_some_and(|view| view.may_be_member(group, replica))
             || self.replicas.get(group).is_some_and(is_unchecked)
-            || !self.bar_replica(group, replica, turn)
+            || !self.tombstone_replica(group, replica, turn)
         {
             return;
         }
@@ -384,12 +394,12 @@ impl<R> Host<R> {
 
     /// Records a node's confirmation that a replica is tombstoned and its data destroyed.
     pub fn replica_destroyed(&mut self, group: GroupId, replica: ReplicaId) {
-        self.desired.gone.entry(group).or_default().insert(replica);
+        self.desired.destroyed.entry(group).or_default().insert(replica);
     }
 }
 
 /// Whether a move does not depend on the current log positions of its replicas, because it only waits for the rest of its plan or for the end of the grace period.
-fn is_at_leisure(moved: &Move) -> bool {
+fn may_defer_learners(moved: &Move) -> bool {
     match moved.stage {
         Stage::Running(Step::Verified) => true,
         Stage::Running(Step::Serving) => moved.after_swap.is_some(),
@@ -398,7 +408,7 @@ fn is_at_leisure(moved: &Move) -> bool {
 }
 
 /// Returns the voter swap without its safety checks. Only for the `publish_unverified` fault.
-fn careless_swap(desired: &Desired, observed: &Observed) -> Option<GroupStep> {
+fn unchecked_swap(desired: &Desired, observed: &Observed) -> Option<GroupStep> {
     let promote = desired.voters.iter().map(|it| it.replica);
     let promote = promote.filter(|it| observed.learners.contains(it)).collect();
     let stays = |id: &ReplicaId| desired.voters.iter().any(|it| it.replica == *id);

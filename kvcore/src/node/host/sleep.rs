@@ -16,11 +16,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::Host;
 use crate::codec;
 use crate::event::{Effect, Reply};
-use crate::group::{Contact, HEARD_WITHIN, Replica, Turn};
+use crate::group::{LIVENESS_WINDOW, LastContact, Replica, Turn};
 use crate::ids::GroupId;
 use crate::level::Level;
 use crate::message::{GroupHeartbeat, PeerMessage, ShardPair, SleepHeartbeat, SleepResponse};
-use crate::read_gate::SharedMoments;
+use crate::read_gate::SharedFreshness;
 use crate::shards::ShardId;
 use crate::time::Time;
 
@@ -30,7 +30,7 @@ const SILENT_TICKS: usize = 5;
 const LED_SLOT: usize = 0;
 const SLOTS: usize = 1024;
 /// The maximum number of a follower's timestamps that wait to be proven.
-const ASKED_MAX: usize = 4;
+const UNPROVEN_MAX: usize = 4;
 
 /// A shard of another node.
 type Peer = (NodeId, ShardId);
@@ -40,10 +40,10 @@ type Peer = (NodeId, ShardId);
 pub(super) struct Sleep<R> {
     /// The sleeping groups that this shard leads, each with its wake-up time.
     led: BTreeMap<GroupId, Time>,
-    alarms: BTreeSet<(Time, GroupId)>,
+    wake_times: BTreeSet<(Time, GroupId)>,
     followers: BTreeMap<Peer, Follower>,
     leaders: BTreeMap<Peer, Leader>,
-    moments: SharedMoments,
+    freshness: SharedFreshness,
     /// Reads that wait until the proven time reaches their arrival time.
     reads: VecDeque<(Time, R)>,
     /// The value of `Clocks::shifts` at the last tick.
@@ -52,7 +52,7 @@ pub(super) struct Sleep<R> {
 
 /// The sleeping groups that one shard leads and another follows.
 #[derive(Debug, Default)]
-struct Set {
+struct SleepSet {
     hashes: BTreeMap<GroupId, u64>,
     checksum: u64,
 }
@@ -60,45 +60,45 @@ struct Set {
 /// A peer that follows sleeping groups that this shard leads.
 #[derive(Debug, Default)]
 struct Follower {
-    set: Set,
+    set: SleepSet,
     /// The changes to send in the next heartbeat.
     woken: Vec<GroupId>,
     asleep: Vec<GroupHeartbeat>,
-    contact: Contact,
+    contact: LastContact,
     /// The send time of the last heartbeat that the follower has confirmed.
     confirmed: Time,
     /// The follower's timestamps that wait to be proven, each with its local arrival time. The latest proven timestamp moves to `proven`.
-    asked: VecDeque<(Time, Time)>,
+    unproven: VecDeque<(Time, Time)>,
     proven: Time,
 }
 
 /// A peer that leads sleeping groups that this shard follows.
 #[derive(Debug, Default)]
 struct Leader {
-    set: Set,
+    set: SleepSet,
     /// The groups in the set that are awake on this shard.
     awake: BTreeSet<GroupId>,
-    contact: Contact,
+    contact: LastContact,
     slot: usize,
     /// The send time of the leader's last heartbeat, until the response is sent.
-    unanswered: Option<Time>,
+    pending_response: Option<Time>,
 }
 
 impl<R> Default for Sleep<R> {
     fn default() -> Self {
         Self {
             led: BTreeMap::new(),
-            alarms: BTreeSet::new(),
+            wake_times: BTreeSet::new(),
             followers: BTreeMap::new(),
             leaders: BTreeMap::new(),
-            moments: SharedMoments::new(SLOTS),
+            freshness: SharedFreshness::new(SLOTS),
             reads: VecDeque::new(),
             clock_shifts: 0,
         }
     }
 }
 
-impl Set {
+impl SleepSet {
     /// Adds a group. The hash includes `sent`, to distinguish successive sleeps of the same group.
     fn insert(&mut self, heartbeat: &GroupHeartbeat, sent: Time) {
         let hash = xxh3_64_with_seed(&codec::encode(heartbeat), sent.as_nanos());
@@ -125,15 +125,11 @@ impl Leader {
     }
 
     fn respond<R>(&mut self, (to, leader): Peer, follower: ShardId, turn: &mut Turn<'_, R>) {
-        if let Some(returned) = self.unanswered.take() {
+        if let Some(echoed) = self.pending_response.take() {
             let awake = Some(self.awake.iter().copied().collect());
             let shards = ShardPair { leader, follower };
-            let message = PeerMessage::SleepResponse(SleepResponse {
-                sent: turn.now,
-                returned,
-                awake,
-                shards,
-            });
+            let message =
+                PeerMessage::SleepResponse(SleepResponse { sent: turn.now, echoed, awake, shards });
             turn.effects.push(Effect::Send { to, message });
         }
     }
@@ -145,12 +141,13 @@ impl<R> Sleep<R> {
         let sharing = self.followers.values().filter(|it| !it.set.hashes.is_empty());
         let confirmed = sharing.map(|it| it.confirmed).min();
         let confirmed = confirmed.unwrap_or(before_turn(turn));
-        self.moments.note(LED_SLOT, confirmed);
+        self.freshness.note(LED_SLOT, confirmed);
         while let Some((_, reply)) = self.reads.pop_front_if(|(arrived, _)| *arrived <= confirmed) {
             turn.reply(reply, Reply::Done);
         }
         for follower in self.followers.values_mut() {
-            while let Some((time, _)) = follower.asked.pop_front_if(|(_, came)| *came <= confirmed)
+            while let Some((time, _)) =
+                follower.unproven.pop_front_if(|(_, received)| *received <= confirmed)
             {
                 follower.proven = time;
             }
@@ -161,7 +158,7 @@ impl<R> Sleep<R> {
         for (&(to, shard), follower) in &mut self.followers {
             let message = PeerMessage::SleepHeartbeat(SleepHeartbeat {
                 sent,
-                returned: follower.proven,
+                echoed: follower.proven,
                 woken: std::mem::take(&mut follower.woken),
                 asleep: std::mem::take(&mut follower.asleep),
                 checksum: follower.set.checksum,
@@ -193,7 +190,7 @@ impl<R> Host<R> {
         let (Some(replica), sleep) = (self.replicas.get_mut(group), &mut self.sleep) else {
             return;
         };
-        let Some(alarm) = sleep.led.remove(&group) else {
+        let Some(wake_at) = sleep.led.remove(&group) else {
             let sets =
                 replica.raft.leader_node().map(|node| sleep.leaders.range_mut(shards_of(node)));
             let leader = sets.into_iter().flatten().find(|(_, it)| it.has_asleep(group));
@@ -201,7 +198,7 @@ impl<R> Host<R> {
             leader.awake.insert(group);
             return replica.wake_as_follower(leader.contact);
         };
-        sleep.alarms.remove(&(alarm, group));
+        sleep.wake_times.remove(&(wake_at, group));
         let contact = |node| {
             let follower = sleep.followers.range(shards_of(node)).find(|(_, it)| it.set.has(group));
             follower.map(|(_, it)| it.contact).unwrap_or_default()
@@ -217,9 +214,10 @@ impl<R> Host<R> {
     }
 
     /// Wakes the replicas that match a predicate.
-    pub(super) fn wake_where(&mut self, holds: impl Fn(&Self, &Replica<R>) -> bool) {
+    pub(super) fn wake_where(&mut self, predicate: impl Fn(&Self, &Replica<R>) -> bool) {
         let asleep = self.replicas.iter().filter(|it| self.replicas.is_asleep(it.raft.group));
-        let groups: Vec<_> = asleep.filter(|it| holds(self, it)).map(|it| it.raft.group).collect();
+        let groups: Vec<_> =
+            asleep.filter(|it| predicate(self, it)).map(|it| it.raft.group).collect();
         groups.into_iter().for_each(|group| self.wake(group));
     }
 
@@ -238,12 +236,12 @@ impl<R> Host<R> {
 
     fn wake_led_by(&mut self, peer: Peer) {
         let groups = self.sleep.leaders.get(&peer).map(|it| it.set.groups());
-        groups.into_iter().flatten().for_each(|group| self.wake_under(peer, group));
+        groups.into_iter().flatten().for_each(|group| self.wake_if_led_by(peer, group));
         self.sleep.leaders.remove(&peer);
     }
 
     /// Wakes a group only if it sleeps in this peer's set. The group may have moved to another leader's set.
-    fn wake_under(&mut self, peer: Peer, group: GroupId) {
+    fn wake_if_led_by(&mut self, peer: Peer, group: GroupId) {
         if self.sleep.leaders.get(&peer).is_some_and(|it| it.has_asleep(group)) {
             self.wake(group);
         }
@@ -251,23 +249,26 @@ impl<R> Host<R> {
 
     /// Wakes the groups that are due, puts idle groups to sleep, and sends sleep heartbeats. Runs before the awake replicas are ticked.
     pub fn tick_sleep(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
-        let here = self.shard();
-        if turn.level < if here == 0 { Level::SLEEPING_PARTITIONS } else { Level::SHARDS } {
+        let own_shard = self.shard();
+        if turn.level < if own_shard == 0 { Level::SLEEPING_PARTITIONS } else { Level::SHARDS } {
             return;
         }
-        let ticks = usize::from(ticks > 0 && !self.is_barred(self.node));
+        let ticks = usize::from(ticks > 0 && !self.is_evicted(self.node));
         self.wake_due(ticks, turn);
-        if !turn.is_pulse || ticks == 0 {
+        if !turn.is_heartbeat_tick || ticks == 0 {
             return;
         }
-        self.sleep.leaders.iter_mut().for_each(|(peer, leader)| leader.respond(*peer, here, turn));
-        let drowsy = self.replicas.awake().filter(|replica| replica.is_drowsy());
+        self.sleep
+            .leaders
+            .iter_mut()
+            .for_each(|(peer, leader)| leader.respond(*peer, own_shard, turn));
+        let idle = self.replicas.awake().filter(|replica| replica.is_quiet());
         let due = |it: &Replica<R>| Some((it.raft.group, self.may_sleep_until(it, turn)?));
-        for (group, alarm) in drowsy.filter_map(due).collect::<Vec<_>>() {
-            self.fall_asleep(group, alarm, turn);
+        for (group, wake_at) in idle.filter_map(due).collect::<Vec<_>>() {
+            self.fall_asleep(group, wake_at, turn);
         }
         self.sleep.prove(turn);
-        self.sleep.send_heartbeats(here, turn.now, turn);
+        self.sleep.send_heartbeats(own_shard, turn.now, turn);
     }
 
     /// Replies once each sleeping group that this shard leads has been confirmed by a quorum or has woken.
@@ -283,7 +284,7 @@ impl<R> Host<R> {
     }
 
     fn wake_due(&mut self, ticks: usize, turn: &mut Turn<'_, R>) {
-        let is_silent = |contact: &mut Contact| {
+        let is_silent = |contact: &mut LastContact| {
             // Groups that wake up count this tick themselves.
             let is_silent = contact.silent_ticks >= SILENT_TICKS;
             contact.silent_ticks += if is_silent { 0 } else { ticks };
@@ -294,10 +295,11 @@ impl<R> Host<R> {
         silent.collect::<Vec<_>>().into_iter().for_each(|peer| self.wake_led_by(peer));
         let followers = self.sleep.followers.iter_mut();
         let lost = followers.filter_map(|(peer, it)| {
-            (is_silent(&mut it.contact) || !self.peers.is_fit(peer.0, turn.now)).then_some(*peer)
+            (is_silent(&mut it.contact) || !self.peers.is_healthy(peer.0, turn.now))
+                .then_some(*peer)
         });
         lost.collect::<Vec<_>>().into_iter().for_each(|peer| self.wake_followed_by(peer));
-        while let Some(&(at, group)) = self.sleep.alarms.first()
+        while let Some(&(at, group)) = self.sleep.wake_times.first()
             && at <= turn.now
         {
             self.wake(group);
@@ -310,16 +312,16 @@ impl<R> Host<R> {
         if std::mem::replace(&mut self.sleep.clock_shifts, turn.clocks.shifts())
             != turn.clocks.shifts()
         {
-            self.wake_where(|_, replica| replica.watches_clock());
+            self.wake_where(|_, replica| replica.depends_on_clock());
         }
     }
 
     /// Returns until when a leader may sleep. Its group must match the view, and all members must be healthy.
     fn may_sleep_until(&self, replica: &Replica<R>, turn: &Turn<'_, R>) -> Option<Time> {
-        let is_well = |node| node == self.node || self.peers.is_fit(node, turn.now);
+        let is_healthy = |node| node == self.node || self.peers.is_healthy(node, turn.now);
         let is_settled = self.is_settled(replica)
             && !self.dirty.contains(&replica.raft.group)
-            && replica.raft.configuration().members.iter().all(|member| is_well(member.node));
+            && replica.raft.configuration().members.iter().all(|member| is_healthy(member.node));
         is_settled.then(|| replica.may_sleep_until(turn)).flatten()
     }
 
@@ -331,12 +333,12 @@ impl<R> Host<R> {
         })
     }
 
-    fn fall_asleep(&mut self, group: GroupId, alarm: Time, turn: &Turn<'_, R>) {
+    fn fall_asleep(&mut self, group: GroupId, wake_at: Time, turn: &Turn<'_, R>) {
         let Some(replica) = self.replicas.get_mut(group) else { return };
         replica.sleep_as_leader();
-        replica.raft.gate().note_asleep(&self.sleep.moments, LED_SLOT, turn.now);
+        replica.raft.gate().note_asleep(&self.sleep.freshness, LED_SLOT, turn.now);
         for (node, heartbeat) in replica.heartbeats() {
-            let contact = Contact { silent_ticks: 0, until: turn.now };
+            let contact = LastContact { silent_ticks: 0, until: turn.now };
             let new = || Follower { contact, ..Follower::default() };
             let shards = self.peers.last_heartbeat(node).map(|it| it.shards).unwrap_or_default();
             let follower = self.sleep.followers.entry((node, shards.of(group))).or_insert_with(new);
@@ -344,25 +346,24 @@ impl<R> Host<R> {
             follower.asleep.push(heartbeat);
         }
         self.replicas.set_asleep(group, true);
-        self.sleep.led.insert(group, alarm);
-        self.sleep.alarms.insert((alarm, group));
+        self.sleep.led.insert(group, wake_at);
+        self.sleep.wake_times.insert((wake_at, group));
     }
 
     /// Handles the heartbeat of the sleeping groups that a peer leads.
     pub fn sleep_heartbeat(&mut self, from: NodeId, beat: &SleepHeartbeat, turn: &mut Turn<'_, R>) {
         let (peer, shards) = ((from, beat.shards.leader), beat.shards);
-        if !self.may_speak(from) || shards.follower != self.shard() {
+        if !self.may_communicate(from) || shards.follower != self.shard() {
             return;
         }
-        let Some(leader) = self.follow_set(peer, beat, turn) else {
+        let Some(leader) = self.apply_set_changes(peer, beat, turn) else {
             self.wake_led_by(peer);
-            let response =
-                SleepResponse { sent: turn.now, returned: beat.sent, awake: None, shards };
+            let response = SleepResponse { sent: turn.now, echoed: beat.sent, awake: None, shards };
             let message = PeerMessage::SleepResponse(response);
             return turn.effects.push(Effect::Send { to: from, message });
         };
         // The leader's pulse may be faster than this node's, so respond now if the previous response is still pending.
-        let is_overdue = leader.unanswered.replace(beat.sent).is_some();
+        let is_overdue = leader.pending_response.replace(beat.sent).is_some();
         if beat.is_urgent || is_overdue {
             leader.respond(peer, shards.follower, turn);
         }
@@ -372,7 +373,7 @@ impl<R> Host<R> {
     }
 
     /// Applies the changes in a heartbeat to a peer's set. Returns that peer's state, or `None` if the checksum differs or no slot is free.
-    fn follow_set(
+    fn apply_set_changes(
         &mut self,
         from: Peer,
         beat: &SleepHeartbeat,
@@ -384,7 +385,7 @@ impl<R> Host<R> {
             self.sleep.leaders.insert(from, Leader { slot, ..Leader::default() });
         }
         for group in beat.woken.iter().copied().chain(beat.asleep.iter().map(|it| it.group)) {
-            self.wake_under(from, group);
+            self.wake_if_led_by(from, group);
             let leader = self.sleep.leaders.get_mut(&from)?;
             leader.set.remove(group);
             leader.awake.remove(&group);
@@ -395,9 +396,9 @@ impl<R> Host<R> {
         let leader =
             self.sleep.leaders.get_mut(&from).filter(|it| it.set.checksum == beat.checksum)?;
         leader.contact =
-            Contact { silent_ticks: 0, until: turn.now + turn.settings.vote_refusal() };
-        if beat.returned < turn.now {
-            self.sleep.moments.note(leader.slot, beat.returned);
+            LastContact { silent_ticks: 0, until: turn.now + turn.settings.no_vote_period() };
+        if beat.echoed < turn.now {
+            self.sleep.freshness.note(leader.slot, beat.echoed);
         }
         Some(leader)
     }
@@ -419,10 +420,10 @@ impl<R> Host<R> {
                 && !self.dirty.contains(&group)
         });
         let gate =
-            replica.and_then(|it| it.heartbeat(heartbeat, sent, turn).map(|_| it.raft.gate()));
+            replica.and_then(|it| it.step_heartbeat(heartbeat, sent, turn).map(|_| it.raft.gate()));
         match gate {
             Some(gate) => {
-                gate.note_asleep(&self.sleep.moments, leader.slot, turn.now);
+                gate.note_asleep(&self.sleep.freshness, leader.slot, turn.now);
                 leader.awake.remove(&group);
                 self.replicas.set_asleep(group, true);
             }
@@ -437,17 +438,17 @@ impl<R> Host<R> {
         response: SleepResponse,
         turn: &mut Turn<'_, R>,
     ) {
-        if !self.may_speak(from) || response.shards.leader != self.shard() {
+        if !self.may_communicate(from) || response.shards.leader != self.shard() {
             return;
         }
         let peer = (from, response.shards.follower);
         let Some(awake) = response.awake else { return self.wake_followed_by(peer) };
         let Some(follower) = self.sleep.followers.get_mut(&peer) else { return };
-        let until = turn.now + turn.settings.scaled(HEARD_WITHIN);
-        follower.contact = Contact { silent_ticks: 0, until };
-        follower.confirmed = follower.confirmed.max(response.returned.min(turn.now));
-        if follower.asked.len() < ASKED_MAX {
-            follower.asked.push_back((response.sent, turn.now));
+        let until = turn.now + turn.settings.scaled(LIVENESS_WINDOW);
+        follower.contact = LastContact { silent_ticks: 0, until };
+        follower.confirmed = follower.confirmed.max(response.echoed.min(turn.now));
+        if follower.unproven.len() < UNPROVEN_MAX {
+            follower.unproven.push_back((response.sent, turn.now));
         }
         // Wake these groups first, because the proof does not apply to them.
         awake.into_iter().for_each(|group| self.wake(group));

@@ -10,7 +10,7 @@ use crate::shards::Shards;
 /// The replicas, in group order.
 pub(in crate::node) struct Replicas<R> {
     /// Boxed, because a replica takes several kilobytes.
-    places: Vec<Option<Box<Replica<R>>>>,
+    slots: Vec<Option<Box<Replica<R>>>>,
     /// Stored separately, so that iterating over awake replicas does not touch the memory of sleeping replicas.
     asleep: Vec<bool>,
     count: usize,
@@ -19,36 +19,33 @@ pub(in crate::node) struct Replicas<R> {
 
 impl<R> Replicas<R> {
     pub fn new(shards: Shards) -> Self {
-        Self { places: Vec::new(), asleep: Vec::new(), count: 0, shards: u8::from(shards).into() }
+        Self { slots: Vec::new(), asleep: Vec::new(), count: 0, shards: u8::from(shards).into() }
     }
 
     pub fn get(&self, group: GroupId) -> Option<&Replica<R>> {
         // A peer may name another shard's group that maps to the same slot.
-        self.places.get(self.place(group))?.as_deref().filter(|it| it.raft.group == group)
+        self.slots.get(self.slot(group))?.as_deref().filter(|it| it.raft.group == group)
     }
 
     pub fn get_mut(&mut self, group: GroupId) -> Option<&mut Replica<R>> {
-        let place = self.place(group);
-        self.places.get_mut(place)?.as_deref_mut().filter(|it| it.raft.group == group)
+        let slot = self.slot(group);
+        self.slots.get_mut(slot)?.as_deref_mut().filter(|it| it.raft.group == group)
     }
 
     /// Inserts a replica, replacing any other replica of its group.
     pub fn insert(&mut self, replica: Replica<R>) {
-        let place = self.place(replica.raft.group);
-        if self.places.len() <= place {
-            self.places.resize_with(place + 1, || None);
-            self.asleep.resize(place + 1, false);
+        let slot = self.slot(replica.raft.group);
+        if self.slots.len() <= slot {
+            self.slots.resize_with(slot + 1, || None);
+            self.asleep.resize(slot + 1, false);
         }
-        self.count += usize::from(self.places[place].replace(Box::new(replica)).is_none());
+        self.count += usize::from(self.slots[slot].replace(Box::new(replica)).is_none());
     }
 
     /// Removes a replica, which must be awake.
     pub(super) fn remove(&mut self, group: GroupId) -> Option<Box<Replica<R>>> {
-        let place = self.place(group);
-        self.places
-            .get_mut(place)?
-            .take_if(|it| it.raft.group == group)
-            .inspect(|_| self.count -= 1)
+        let slot = self.slot(group);
+        self.slots.get_mut(slot)?.take_if(|it| it.raft.group == group).inspect(|_| self.count -= 1)
     }
 
     pub fn count(&self) -> usize {
@@ -56,50 +53,50 @@ impl<R> Replicas<R> {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Replica<R>> {
-        self.places.iter().filter_map(|replica| replica.as_deref())
+        self.slots.iter().filter_map(|replica| replica.as_deref())
     }
 
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Replica<R>> {
-        self.places.iter_mut().filter_map(|replica| replica.as_deref_mut())
+        self.slots.iter_mut().filter_map(|replica| replica.as_deref_mut())
     }
 
     /// Iterates over all replicas, starting after `last` and wrapping around, for round-robin work.
     pub fn iter_after(&self, last: GroupId) -> impl Iterator<Item = &Replica<R>> {
-        self.places_after(last).filter_map(|place| self.places[place].as_deref())
+        self.slots_after(last).filter_map(|slot| self.slots[slot].as_deref())
     }
 
     pub fn is_asleep(&self, group: GroupId) -> bool {
-        self.asleep.get(self.place(group)).is_some_and(|is_asleep| *is_asleep)
+        self.asleep.get(self.slot(group)).is_some_and(|is_asleep| *is_asleep)
             && self.get(group).is_some()
     }
 
     pub(super) fn set_asleep(&mut self, group: GroupId, is_asleep: bool) {
-        let place = self.place(group);
-        self.asleep[place] = is_asleep;
+        let slot = self.slot(group);
+        self.asleep[slot] = is_asleep;
     }
 
     pub fn awake(&self) -> impl Iterator<Item = &Replica<R>> {
-        let awake = self.places.iter().zip(&self.asleep).filter(|(_, is_asleep)| !**is_asleep);
+        let awake = self.slots.iter().zip(&self.asleep).filter(|(_, is_asleep)| !**is_asleep);
         awake.filter_map(|(replica, _)| replica.as_deref())
     }
 
     pub fn awake_mut(&mut self) -> impl Iterator<Item = &mut Replica<R>> {
-        let awake = self.places.iter_mut().zip(&self.asleep).filter(|(_, is_asleep)| !**is_asleep);
+        let awake = self.slots.iter_mut().zip(&self.asleep).filter(|(_, is_asleep)| !**is_asleep);
         awake.filter_map(|(replica, _)| replica.as_deref_mut())
     }
 
     /// Iterates over the awake replicas, in the order of [`Replicas::iter_after`].
     pub fn awake_after(&self, last: GroupId) -> impl Iterator<Item = &Replica<R>> {
-        let awake = self.places_after(last).filter(|place| !self.asleep[*place]);
-        awake.filter_map(|place| self.places[place].as_deref())
+        let awake = self.slots_after(last).filter(|slot| !self.asleep[*slot]);
+        awake.filter_map(|slot| self.slots[slot].as_deref())
     }
 
-    fn places_after(&self, last: GroupId) -> impl Iterator<Item = usize> + use<R> {
-        let middle = self.places.len().min(self.place(last) + 1);
-        (middle..self.places.len()).chain(0..middle)
+    fn slots_after(&self, last: GroupId) -> impl Iterator<Item = usize> + use<R> {
+        let middle = self.slots.len().min(self.slot(last) + 1);
+        (middle..self.slots.len()).chain(0..middle)
     }
 
-    fn place(&self, group: GroupId) -> usize {
+    fn slot(&self, group: GroupId) -> usize {
         usize::try_from(group.get() / self.shards).expect("usize has at least 32 bits")
     }
 }

@@ -6,9 +6,9 @@ use crate::level::Level;
 use crate::node::host::Host;
 
 /// The number of partitions searched per tick. Expired keys are already invisible to readers, so removing them must not delay other work.
-const LOOKS_PER_TICK: usize = 4;
+const SEARCHES_PER_TICK: usize = 4;
 /// The higher limit for when removal has fallen behind in some partitions.
-const LATE_LOOKS_PER_TICK: usize = 16;
+const LATE_SEARCHES_PER_TICK: usize = 16;
 
 /// A round-robin cursor over the partitions.
 #[derive(Debug)]
@@ -30,14 +30,14 @@ impl ExpiryRound {
             return;
         }
         let all = host.replicas.awake_after(self.last);
-        let [looks, late_looks] =
-            [LOOKS_PER_TICK, LATE_LOOKS_PER_TICK].map(|it| host.shards().share(it));
+        let [searches, late_searches] =
+            [SEARCHES_PER_TICK, LATE_SEARCHES_PER_TICK].map(|it| host.shards().share(it));
         let mut due: Vec<GroupId> = Vec::new();
         for replica in all.filter(|replica| replica.expiry.has_expired(&replica.raft, turn)) {
-            if due.len() < looks || replica.expiry.is_late_to_remove(&replica.raft, turn) {
+            if due.len() < searches || replica.expiry.is_removal_late(&replica.raft, turn) {
                 due.push(replica.raft.group);
             }
-            if due.len() == late_looks {
+            if due.len() == late_searches {
                 break;
             }
         }

@@ -47,7 +47,7 @@ impl<R> Shard<R> {
                 if let Change::View(view) = &change {
                     self.survivors = Survivors::of(view, &self.host);
                 }
-                self.host.follow(change, turn);
+                self.host.apply_change(change, turn);
             }
             ControlMessage::ListReplicas => self.state = State::ListRequested,
             ControlMessage::Resume => self.state = State::Running,
@@ -60,8 +60,8 @@ impl<R> Shard<R> {
             return None;
         }
         self.state = State::Paused;
-        let remnant = |it: &Replica<R>| Some((it.raft.group.partition()?, it.remnant()));
-        Some(ShardReport::Replicas(self.host.replicas.iter().filter_map(remnant).collect()))
+        let survivor = |it: &Replica<R>| Some((it.raft.group.partition()?, it.surviving_replica()));
+        Some(ShardReport::Replicas(self.host.replicas.iter().filter_map(survivor).collect()))
     }
 
     pub fn is_paused(&self) -> bool {
@@ -78,16 +78,16 @@ impl<R> Shard<R> {
     pub fn tick_replicas(&mut self, ticks: u128, turn: &mut Turn<'_, R>) -> u64 {
         self.host.tick_sleep(ticks, turn);
         self.host.tick_replicas(ticks, turn);
-        self.gauges.show_retained(self.host.log_usage.retained);
-        turn.heartbeats.release(turn.now, turn.effects);
+        self.gauges.set_retained(self.host.log_usage.retained);
+        turn.heartbeats.flush(turn.now, turn.effects);
         if turn.muted {
-            turn.learner_mail.clear();
+            turn.learner_batches.clear();
         }
-        turn.learner_mail.note_commits(|group, term| {
+        turn.learner_batches.note_commits(|group, term| {
             let raft = &self.host.replicas.get(group)?.raft;
             (raft.is_leader() && raft.term() == term).then(|| raft.committed())
         });
-        turn.learner_mail.release_due(turn.now, turn.effects);
+        turn.learner_batches.release_due(turn.now, turn.effects);
         self.host.unapplied_bytes()
     }
 
@@ -107,8 +107,8 @@ impl<R> Shard<R> {
         let mut led = LedPartitions { count, ..LedPartitions::default() };
         let Some(view) = &self.host.view else { return led };
         for replica in self.host.replicas.awake().filter(|replica| replica.raft.is_leader()) {
-            let is_fit = |node| node == self.host.node || self.host.peers.is_fit(node, now);
-            let voters = replica.raft.voters_at_a_glance(is_fit, now);
+            let is_healthy = |node| node == self.host.node || self.host.peers.is_healthy(node, now);
+            let voters = replica.raft.voter_stats(is_healthy, now);
             led.count += 1;
             led.backlog += voters.backlog;
             let short = voters.healthy < view.members(replica.raft.group).len();

@@ -13,16 +13,16 @@ use crate::shards::Shards;
 use crate::time::Time;
 
 /// How long to wait before checking again when no partition is due. An operator's scrub command ends the wait.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// A shard's progress in scrubbing the partitions that it leads.
 #[derive(Debug, Default)]
 pub(super) struct Scrubber {
     /// The partition that is being scrubbed, or was scrubbed last.
     last: Option<GroupId>,
-    next_look: Time,
+    next_check: Time,
     /// The time of the last scrub command seen, in unix milliseconds.
-    ordered_ms: u64,
+    requested_ms: u64,
     /// Whether this shard holds the node's scrub permit.
     has_permit: bool,
 }
@@ -39,9 +39,9 @@ impl Scrubber {
         let Some(view) = host.view.clone().filter(|view| view.level >= Level::SCRUBS) else {
             return;
         };
-        let ordered_ms = view.scrub_ordered_ms;
-        if ordered_ms != self.ordered_ms {
-            (self.ordered_ms, self.next_look) = (ordered_ms, turn.now);
+        let requested_ms = view.scrub_requested_ms;
+        if requested_ms != self.requested_ms {
+            (self.requested_ms, self.next_check) = (requested_ms, turn.now);
             // The running scrub may be waiting for a lost digest, and must not block the requested scrub.
             if let Some(replica) = self.last.and_then(|last| host.replicas.get_mut(last)) {
                 replica.verifier.abandon_scrub();
@@ -61,7 +61,7 @@ impl Scrubber {
                 return;
             }
         }
-        if turn.now < self.next_look || !gauges.begin_scrub() {
+        if turn.now < self.next_check || !gauges.begin_scrub() {
             return;
         }
         let every = view
@@ -72,14 +72,14 @@ impl Scrubber {
         let first = view.history.first().filter(|first| first.epoch.get() == 1);
         let created_ms = first.map_or(0, |first| first.activated_at_ms);
         let scheduled_ms = Some(now_ms.saturating_sub(every)).filter(|due| *due > created_ms);
-        let due_ms = scheduled_ms.unwrap_or(0).max(ordered_ms);
+        let due_ms = scheduled_ms.unwrap_or(0).max(requested_ms);
         // Go round-robin, so that a partition that cannot be scrubbed does not starve the others.
         let last = last.unwrap_or(GroupId::CLUSTER);
-        let is_fit = |node| node == host.node || host.peers.is_fit(node, turn.now);
+        let is_healthy = |node| node == host.node || host.peers.is_healthy(node, turn.now);
         let next = host.replicas.iter_after(last).find(|replica| {
             replica.raft.group.partition().is_some()
                 && replica.raft.is_leader()
-                && replica.verifier.is_scrub_due(&replica.raft, due_ms, is_fit, turn)
+                && replica.verifier.is_scrub_due(&replica.raft, due_ms, is_healthy, turn)
         });
         match next.map(|it| it.raft.group) {
             Some(group) => {
@@ -96,7 +96,7 @@ impl Scrubber {
             }
             None => {
                 gauges.end_scrub();
-                self.next_look = turn.now + LOOK_EVERY;
+                self.next_check = turn.now + CHECK_EVERY;
             }
         }
     }

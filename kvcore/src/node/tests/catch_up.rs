@@ -24,7 +24,7 @@ fn partitions() -> impl Iterator<Item = PartitionId> {
 fn after_an_outage(settings: Settings) -> Trio {
     let settings =
         Settings { append_bytes_max: VALUE_BYTES as u64, log_cache_bytes: 0, ..settings };
-    let mut trio = Trio::found_with(settings, Level::NEWEST, PARTITION_BITS);
+    let mut trio = Trio::bootstrap_with(settings, Level::NEWEST, PARTITION_BITS);
     trio.run_for(Duration::from_secs(3));
     trio.stop(AWAY);
     trio.run_for(Duration::from_secs(4));
@@ -35,7 +35,7 @@ fn after_an_outage(settings: Settings) -> Trio {
             let (key, value) = (key.to_string().into(), vec![0; VALUE_BYTES].into());
             let command =
                 Command::Put { key, value, content_type: None, condition: Condition::Absent };
-            let reply = trio.ask(leader, |reply| Event::Write { partition, command, reply });
+            let reply = trio.request(leader, |reply| Event::Write { partition, command, reply });
             assert!(matches!(reply, Reply::Written(_)), "{reply:?}");
         }
     }
@@ -63,10 +63,10 @@ fn leaders_send_a_returning_node_no_more_at_a_time_than_its_credits() {
 }
 
 #[test]
-fn a_follower_that_cannot_apply_takes_entries_only_up_to_its_memory() {
+fn a_follower_that_cannot_apply_accepts_entries_only_up_to_its_memory_limit() {
     let log_memory_bytes = 512 << 10;
     let mut trio = after_an_outage(Settings { log_memory_bytes, ..Settings::default() });
-    trio.evict(AWAY);
+    trio.disable_cache(AWAY);
     trio.slow_reads = Some(Vec::new());
     trio.run_for(Duration::from_secs(3));
     let held = trio.log_memory_bytes(AWAY);

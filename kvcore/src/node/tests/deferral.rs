@@ -9,13 +9,13 @@ use crate::message::PeerMessage;
 use crate::partition::Command;
 
 /// A cluster whose clock is frozen, so that no heartbeat is sent.
-struct Still {
+struct Frozen {
     trio: Trio,
     leader: usize,
     follower: usize,
 }
 
-impl Still {
+impl Frozen {
     fn new() -> Self {
         let (mut trio, leader) = with_leader(0);
         trio.run_for(Duration::from_millis(650));
@@ -29,7 +29,7 @@ impl Still {
             reply,
         });
         (0..6).for_each(|_| self.trio.step_by(Duration::ZERO));
-        assert!(self.trio.answer(request).is_some());
+        assert!(self.trio.reply(request).is_some());
     }
 
     /// Writes `writes` values, and returns the follower's largest apply lag after any of them.
@@ -49,46 +49,46 @@ impl Still {
 
 #[test]
 fn a_follower_applies_writes_with_the_next_heartbeat() {
-    let mut still = Still::new();
-    assert_eq!(still.lag_after(8, "v"), 8);
-    still.trio.run_for(Duration::from_millis(250));
-    assert_eq!(still.lag(), 0);
+    let mut frozen = Frozen::new();
+    assert_eq!(frozen.lag_after(8, "v"), 8);
+    frozen.trio.run_for(Duration::from_millis(250));
+    assert_eq!(frozen.lag(), 0);
 }
 
 #[test]
-fn few_entries_and_bytes_wait() {
-    assert_eq!(Still::new().lag_after(50, "v"), 16);
-    assert_eq!(Still::new().lag_after(10, &"v".repeat(10 << 10)), 4);
+fn deferred_entries_are_bounded_in_count_and_bytes() {
+    assert_eq!(Frozen::new().lag_after(50, "v"), 16);
+    assert_eq!(Frozen::new().lag_after(10, &"v".repeat(10 << 10)), 4);
 }
 
 #[test]
 fn a_follower_that_is_read_from_defers_nothing() {
-    let mut still = Still::new();
-    still.trio.gate(still.follower, group()).note_reader();
+    let mut frozen = Frozen::new();
+    frozen.trio.gate(frozen.follower, group()).note_reader();
     // The follower learns of each commit with the next entry.
-    assert_eq!(still.lag_after(8, "v"), 1);
+    assert_eq!(frozen.lag_after(8, "v"), 1);
 }
 
 #[test]
-fn other_commands_than_writes_are_applied_as_soon_as_they_are_known_to_be_committed() {
-    let mut still = Still::new();
-    still.lag_after(4, "v");
-    still.commit(Command::Tick);
-    assert_eq!(still.lag_after(1, "v"), 1);
+fn commands_other_than_writes_are_applied_without_deferral() {
+    let mut frozen = Frozen::new();
+    frozen.lag_after(4, "v");
+    frozen.commit(Command::Tick);
+    assert_eq!(frozen.lag_after(1, "v"), 1);
 }
 
 #[test]
 fn a_completed_sync_releases_the_acknowledgement_without_driving_the_group() {
-    let Still { mut trio, leader, follower } = Still::new();
+    let Frozen { mut trio, leader, follower } = Frozen::new();
     let command = put("k", "v");
     trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
     trio.step_by(Duration::ZERO);
-    let [Effect::Sync { sync }] = trio.lone_turn(follower)[..] else {
+    let [Effect::Sync { sync }] = trio.isolated_turn(follower)[..] else {
         panic!("nothing is sent before the sync")
     };
     let driven = trio.busy_turns(follower);
-    trio.tell(follower, Event::Synced { sync });
-    let effects = trio.lone_turn(follower);
+    trio.inject(follower, Event::Synced { sync });
+    let effects = trio.isolated_turn(follower);
     assert!(
         matches!(effects[..], [Effect::Send { message: PeerMessage::Raft { .. }, .. }]),
         "{effects:?}"

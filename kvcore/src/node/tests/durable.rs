@@ -8,14 +8,14 @@ use raft::eraftpb::{
 };
 
 use super::harness::{Trio, node_id};
-use super::refused::{entry, message};
+use super::invalid_messages::{entry, message};
 use super::{group, with_leader};
 use crate::cluster::{AccessToken, AccessTokenId, Scopes};
 use crate::event::{Effect, Event};
 use crate::group::{GroupSummary, Role};
 use crate::ids::{Revision, Term};
+use crate::log_summary::LogSummary;
 use crate::message::PeerMessage;
-use crate::outline::Outline;
 
 /// A follower that receives only the events that the test injects.
 struct Follower {
@@ -23,7 +23,7 @@ struct Follower {
     number: usize,
     leader: usize,
     /// The follower's state at the start of the test.
-    was: GroupSummary,
+    initial: GroupSummary,
 }
 
 impl Follower {
@@ -31,47 +31,48 @@ impl Follower {
         let (mut trio, leader) = with_leader(0);
         (0..50).for_each(|_| trio.step());
         let number = (leader + 1) % 3;
-        trio.lone_turn(number);
-        let was = trio.summary(number, group()).expect("it runs");
-        Self { trio, number, leader, was }
+        trio.isolated_turn(number);
+        let initial = trio.summary(number, group()).expect("it runs");
+        Self { trio, number, leader, initial }
     }
 
     fn summary(&self) -> Option<GroupSummary> {
         self.trio.summary(self.number, group())
     }
 
-    fn tell(&mut self, event: Event<u64>) -> Vec<Effect<u64>> {
-        self.trio.tell(self.number, event);
-        self.trio.lone_turn(self.number)
+    fn inject(&mut self, event: Event<u64>) -> Vec<Effect<u64>> {
+        self.trio.inject(self.number, event);
+        self.trio.isolated_turn(self.number)
     }
 
     /// Delivers a message from the leader that continues from the follower's initial last entry.
-    fn hear(&mut self, mut message: Message) -> Vec<Effect<u64>> {
+    fn receive(&mut self, mut message: Message) -> Vec<Effect<u64>> {
         let leader = self.trio.summary(self.leader, group()).expect("it runs");
-        (message.from, message.to) = (leader.replica.get(), self.was.replica.get());
-        (message.index, message.log_term) = (self.was.last.get(), self.was.last_term.get());
-        message.term = message.term.max(self.was.term.get());
-        let outline = Outline { term: Term(message.term), ..Outline::default() };
-        let outline = PeerMessage::Outline {
+        (message.from, message.to) = (leader.replica.get(), self.initial.replica.get());
+        (message.index, message.log_term) = (self.initial.last.get(), self.initial.last_term.get());
+        message.term = message.term.max(self.initial.term.get());
+        let log_summary = LogSummary { term: Term(message.term), ..LogSummary::default() };
+        let log_summary = PeerMessage::LogSummary {
             group: group(),
             from: leader.replica,
-            to: self.was.replica,
-            outline,
+            to: self.initial.replica,
+            log_summary,
         };
-        let messages = vec![outline, PeerMessage::Raft { group: group(), message }];
-        self.tell(Event::Peer { from: node_id(self.leader), messages })
+        let messages = vec![log_summary, PeerMessage::Raft { group: group(), message }];
+        self.inject(Event::Peer { from: node_id(self.leader), messages })
     }
 
     /// Appends `count` empty entries of `term`.
     fn append(&mut self, count: u64, term: u64) -> Vec<Effect<u64>> {
-        let entries = (1..=count).map(|it| entry(self.was.last.get() + it, term, b"")).collect();
-        self.hear(message(MessageType::MsgAppend, |it| (it.term, it.entries) = (term, entries)))
+        let entries =
+            (1..=count).map(|it| entry(self.initial.last.get() + it, term, b"")).collect();
+        self.receive(message(MessageType::MsgAppend, |it| (it.term, it.entries) = (term, entries)))
     }
 
     fn ticks(&mut self, count: usize) -> Vec<Effect<u64>> {
         let tick = |_| {
             self.trio.now = self.trio.now + self.trio.settings.tick;
-            self.trio.lone_turn(self.number)
+            self.trio.isolated_turn(self.number)
         };
         (0..count).flat_map(tick).collect()
     }
@@ -80,7 +81,7 @@ impl Follower {
     fn sync(&mut self, effects: &[Effect<u64>]) -> Vec<Effect<u64>> {
         let last = effects.iter().rfind(|it| matches!(it, Effect::Sync { .. }));
         let Some(&Effect::Sync { sync }) = last else { panic!("no sync was requested") };
-        self.tell(Event::Synced { sync })
+        self.inject(Event::Synced { sync })
     }
 
     fn restart(&mut self) {
@@ -102,7 +103,7 @@ fn a_sole_voter_sends_its_learners_nothing_before_its_vote_is_durable() {
     let mut voter = Follower::new();
     let configuration = &mut voter.trio.record_mut(voter.number, group()).configuration;
     (configuration.voters, configuration.learners) =
-        configuration.voters.iter().partition(|it| **it == voter.was.replica);
+        configuration.voters.iter().partition(|it| **it == voter.initial.replica);
     voter.restart();
     let effects = voter.ticks(20);
     assert_eq!(voter.summary().unwrap().role, Role::Leader);
@@ -113,24 +114,24 @@ fn a_sole_voter_sends_its_learners_nothing_before_its_vote_is_durable() {
 }
 
 #[test]
-fn entries_that_were_overwritten_do_not_come_back_with_a_restart() {
+fn overwritten_entries_do_not_return_after_a_restart() {
     let mut follower = Follower::new();
     follower.append(3, 8);
     follower.append(1, 9);
     follower.restart();
-    assert_eq!(follower.summary().unwrap().last, follower.was.last.next());
+    assert_eq!(follower.summary().unwrap().last, follower.initial.last.next());
 }
 
 #[test]
-fn a_replica_that_was_removed_stays_so_although_the_view_still_names_it() {
+fn a_removed_replica_stays_removed_although_the_view_still_includes_it() {
     let mut follower = Follower::new();
-    let GroupSummary { replica, last, term, .. } = follower.was;
+    let GroupSummary { replica, last, term, .. } = follower.initial;
     let mut remove = ConfChangeSingle { node_id: replica.get(), ..ConfChangeSingle::default() };
     remove.set_change_type(ConfChangeType::RemoveNode);
     let change = ConfChangeV2 { changes: vec![remove].into(), ..ConfChangeV2::default() };
     let change = entry(last.get() + 1, term.get(), &change.write_to_bytes().unwrap());
     let change = Entry { entry_type: EntryType::EntryConfChangeV2, ..change };
-    let effects = follower.hear(message(MessageType::MsgAppend, |it| {
+    let effects = follower.receive(message(MessageType::MsgAppend, |it| {
         (it.commit, it.entries) = (change.index, vec![change].into());
     }));
     follower.sync(&effects);
@@ -153,7 +154,7 @@ fn a_token_that_was_just_revoked_is_not_valid_again_after_a_restart() {
     granted.access_tokens.by_id.insert(AccessTokenId(1), token);
     (granted.revision, revoked.revision) = (Revision(1000), Revision(1001));
     for view in [granted, revoked] {
-        follower.tell(Event::AdoptView(Arc::new(view)));
+        follower.inject(Event::AdoptView(Arc::new(view)));
     }
     follower.restart();
     assert_eq!(follower.trio.view(follower.number).revision, Revision(1001));

@@ -9,23 +9,24 @@ use super::{PARTITION, group, with_leader};
 use crate::event::{Event, Reply};
 use crate::ids::Version;
 use crate::partition::{
-    Action, Command, Condition, Lifetime, Once, Settled, Write, WriteOutcome, WriteResult,
+    Action, Command, Condition, IdempotencyKey, Lifetime, StoredResult, Write, WriteOutcome,
+    WriteResult,
 };
 
-fn put(key: &str, millis: u64, once: Option<Once>) -> Command {
+fn put(key: &str, millis: u64, idempotency_key: Option<IdempotencyKey>) -> Command {
     let lifetime = Lifetime::Millis(millis);
     let action = Action::Put { value: Bytes::from_static(b"v"), content_type: None, lifetime };
     let key = Bytes::copy_from_slice(key.as_bytes());
-    Command::Write(Write { key, action, condition: Condition::Always, once })
+    Command::Write(Write { key, action, condition: Condition::Always, idempotency_key })
 }
 
 fn write(trio: &mut Trio, number: usize, command: Command) -> Reply {
-    trio.ask(number, |reply| Event::Write { partition: PARTITION, command, reply })
+    trio.request(number, |reply| Event::Write { partition: PARTITION, command, reply })
 }
 
 fn state(trio: &Trio, number: usize) -> (u64, u64) {
     let state = trio.summary(number, group()).expect("it is there").state;
-    (state.expiring, state.remembered)
+    (state.expiring, state.idempotency_records)
 }
 
 fn until_empty(trio: &mut Trio, nodes: &[usize]) {
@@ -38,17 +39,17 @@ fn until_empty(trio: &mut Trio, nodes: &[usize]) {
 }
 
 #[test]
-fn what_has_expired_leaves_every_replica_and_readers_know_before() {
+fn expired_keys_are_hidden_from_readers_and_then_removed_from_every_replica() {
     let (mut trio, leader) = with_leader(0);
-    let taken_ms = trio.cluster_ms(leader);
+    let received_ms = trio.cluster_ms(leader);
     let mut last = 0;
-    for number in 0..crate::group::DUE_ROWS_MAX + 10 {
-        let name = format!("w{number}");
-        let once = Once { name, place: 0, taken_ms, window_ms: 19_000 };
-        let command = put(&number.to_string(), 20_000, Some(once));
+    for number in 0..crate::group::EXPIRED_ROWS_MAX + 10 {
+        let text = format!("w{number}");
+        let idempotency_key = IdempotencyKey { text, position: 0, received_ms, window_ms: 19_000 };
+        let command = put(&number.to_string(), 20_000, Some(idempotency_key));
         last = trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
     }
-    trio.run_until("the last reply", |trio| trio.answer(last));
+    trio.run_until("the last reply", |trio| trio.reply(last));
     let record = trio.value(leader, PARTITION, b"0").expect("it has not expired yet");
     let expires_ms = record.expires_at_ms.expect("it expires");
     let gate = |trio: &Trio| trio.gate(leader, group()).clock_ms(trio.now);
@@ -60,18 +61,22 @@ fn what_has_expired_leaves_every_replica_and_readers_know_before() {
 }
 
 #[test]
-fn a_new_leader_removes_what_expires_and_knows_what_was_written_before() {
+fn a_new_leader_removes_expired_keys_and_keeps_idempotency_records() {
     let (mut trio, leader) = with_leader(0);
-    let taken_ms = trio.cluster_ms(leader);
-    let once = Once { name: "w".to_owned(), place: 0, taken_ms, window_ms: 3000 };
-    let told = |is_repeat| {
-        let settled = Settled::One(WriteResult::Put(Version(1)));
-        Reply::Written(WriteOutcome::Settled { settled, is_repeat })
+    let received_ms = trio.cluster_ms(leader);
+    let idempotency_key =
+        IdempotencyKey { text: "w".to_owned(), position: 0, received_ms, window_ms: 3000 };
+    let expected = |is_repeat| {
+        let result = StoredResult::Single(WriteResult::Put(Version(1)));
+        Reply::Written(WriteOutcome::Completed { stored_result: result, is_repeat })
     };
-    assert_eq!(write(&mut trio, leader, put("0", 1500, Some(once.clone()))), told(false));
+    assert_eq!(
+        write(&mut trio, leader, put("0", 1500, Some(idempotency_key.clone()))),
+        expected(false)
+    );
     trio.stop(leader);
     let next = trio.run_until("another leader", |trio| trio.leader(group()));
-    assert_eq!(write(&mut trio, next, put("0", 1500, Some(once))), told(true));
+    assert_eq!(write(&mut trio, next, put("0", 1500, Some(idempotency_key))), expected(true));
     let others: Vec<usize> = (0..3).filter(|&number| number != leader).collect();
     until_empty(&mut trio, &others);
 }
@@ -81,14 +86,14 @@ const HOUR_MS: u64 = 3_600_000;
 /// Runs for `seconds` with all wall clocks `ahead_ms` ahead.
 fn set_clocks(trio: &mut Trio, ahead_ms: u64, seconds: u64) {
     for _ in 0..seconds {
-        let unix_ms = right_ms(trio) + ahead_ms;
-        (0..3).for_each(|number| trio.tell(number, Event::WallClock { unix_ms }));
+        let unix_ms = true_ms(trio) + ahead_ms;
+        (0..3).for_each(|number| trio.inject(number, Event::WallClock { unix_ms }));
         trio.run_for(Duration::from_secs(1));
     }
 }
 
 /// Returns the correct wall clock time.
-fn right_ms(trio: &Trio) -> u64 {
+fn true_ms(trio: &Trio) -> u64 {
     trio.now.as_nanos() / 1_000_000 - 1000
 }
 
@@ -103,7 +108,7 @@ fn after_clocks_were_ahead() -> (Trio, usize) {
 }
 
 #[test]
-fn a_short_leap_of_all_clocks_makes_nothing_expire_early_or_late() {
+fn a_brief_step_of_all_clocks_makes_nothing_expire_early_or_late() {
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, put("1", 60_000, None));
     set_clocks(&mut trio, HOUR_MS, 3);
@@ -114,44 +119,52 @@ fn a_short_leap_of_all_clocks_makes_nothing_expire_early_or_late() {
 }
 
 #[test]
-fn a_partition_whose_time_is_ahead_runs_on_and_translates_absolute_times() {
+fn a_partition_whose_time_is_ahead_keeps_advancing_and_translates_absolute_times() {
     let (mut trio, mut leader) = after_clocks_were_ahead();
     for _ in ["the same leader", "a new one"] {
-        let at_ms = right_ms(&trio) + 8000;
+        let at_ms = true_ms(&trio) + 8000;
         let action =
             Action::Put { value: "v".into(), content_type: None, lifetime: Lifetime::Until(at_ms) };
-        let until = Write { key: "1".into(), action, condition: Condition::Always, once: None };
+        let until =
+            Write { key: "1".into(), action, condition: Condition::Always, idempotency_key: None };
         write(&mut trio, leader, Command::Write(until));
         write(&mut trio, leader, put("0", 2000, None));
         trio.run_for(Duration::from_secs(5));
         assert_eq!(trio.value(leader, PARTITION, b"0"), None);
         let stored = trio.value(leader, PARTITION, b"1").expect("it has three seconds left");
-        assert_eq!(trio.gate(leader, group()).offset().show(stored).expires_at_ms, Some(at_ms));
+        assert_eq!(
+            trio.gate(leader, group()).offset().record_to_wall(stored).expires_at_ms,
+            Some(at_ms)
+        );
         trio.run_for(Duration::from_secs(6));
         assert_eq!(trio.value(leader, PARTITION, b"1"), None);
         trio.stop(leader);
         let old =
             std::mem::replace(&mut leader, trio.run_until("a leader", |it| it.leader(group())));
-        trio.boot_ms = right_ms(&trio);
+        trio.boot_ms = true_ms(&trio);
         trio.start(old);
     }
 }
 
 #[test]
-fn after_most_clocks_were_ahead_writes_are_still_taken_once() {
+fn after_most_clocks_were_ahead_writes_are_still_deduplicated() {
     let (mut trio, leader) = after_clocks_were_ahead();
-    let taken_ms = trio.cluster_ms(leader);
-    assert!(taken_ms < HOUR_MS);
-    let once = Once { name: "w".to_owned(), place: 0, taken_ms, window_ms: 3000 };
+    let received_ms = trio.cluster_ms(leader);
+    assert!(received_ms < HOUR_MS);
+    let idempotency_key =
+        IdempotencyKey { text: "w".to_owned(), position: 0, received_ms, window_ms: 3000 };
     for is_repeat in [false, true] {
-        let settled = Settled::One(WriteResult::Put(Version(3)));
-        let told = Reply::Written(WriteOutcome::Settled { settled, is_repeat });
-        assert_eq!(write(&mut trio, leader, put("1", 60_000, Some(once.clone()))), told);
+        let result = StoredResult::Single(WriteResult::Put(Version(3)));
+        let expected = Reply::Written(WriteOutcome::Completed { stored_result: result, is_repeat });
+        assert_eq!(
+            write(&mut trio, leader, put("1", 60_000, Some(idempotency_key.clone()))),
+            expected
+        );
     }
 }
 
 #[test]
-fn a_tick_brings_the_clock_of_an_idle_partition_forward() {
+fn a_tick_advances_the_clock_of_an_idle_partition() {
     let (mut trio, leader) = with_leader(0);
     let clock = |trio: &Trio| trio.gate(leader, group()).applied_clock_ms();
     write(&mut trio, leader, put("0", 60_000, None));
@@ -164,19 +177,20 @@ fn a_tick_brings_the_clock_of_an_idle_partition_forward() {
 }
 
 #[test]
-fn a_value_that_ends_before_what_was_removed_last_is_removed_too() {
+fn a_value_that_expires_before_the_last_removed_value_is_removed_too() {
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, put("0", 100, None));
     until_empty(&mut trio, &[leader]);
     let action =
         Action::Put { value: "v".into(), content_type: None, lifetime: Lifetime::Until(1) };
-    let past = Write { key: "0".into(), action, condition: Condition::Always, once: None };
+    let past =
+        Write { key: "0".into(), action, condition: Condition::Always, idempotency_key: None };
     write(&mut trio, leader, Command::Write(past));
     until_empty(&mut trio, &[0, 1, 2]);
 }
 
 #[test]
-fn a_new_leader_decides_no_condition_before_it_knows_the_time() {
+fn a_new_leader_evaluates_no_condition_before_it_knows_the_time() {
     let (mut trio, leader) = with_leader(0);
     write(&mut trio, leader, put("0", 60_000, None));
     // The other nodes wait for this node's clock sample for a while.

@@ -12,15 +12,15 @@ use crate::rejection::Rejection;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a cluster that is led by its primary, the leader, and the two followers.
-fn settled(level: Level) -> (Trio, usize, [usize; 2]) {
-    let mut trio = Trio::found_at(level, 0);
+fn stable_cluster(level: Level) -> (Trio, usize, [usize; 2]) {
+    let mut trio = Trio::bootstrap_at(level, 0);
     trio.run_for(5 * SECOND);
     let leader = trio.leader(group()).expect("there was time for an election");
     (trio, leader, [(leader + 1) % 3, (leader + 2) % 3])
 }
 
-fn press(trio: &mut Trio, node: usize, per_mille: u16) {
-    trio.tell(node, Event::StorePressure(Pressure { per_mille, limit: Limit::Level0 }));
+fn set_pressure(trio: &mut Trio, node: usize, per_mille: u16) {
+    trio.inject(node, Event::StorePressure(Pressure { per_mille, limit: Limit::Level0 }));
     trio.run_for(SECOND / 4);
 }
 
@@ -29,9 +29,9 @@ fn is_written(trio: &mut Trio, node: usize, key: &str) -> bool {
 }
 
 #[test]
-fn a_follower_in_trouble_is_left_behind_is_sent_nothing_and_catches_up_later() {
-    let (mut trio, leader, [slow, _]) = settled(Level::NEWEST);
-    press(&mut trio, slow, 1200);
+fn an_overloaded_follower_is_sent_nothing_and_catches_up_later() {
+    let (mut trio, leader, [slow, _]) = stable_cluster(Level::NEWEST);
+    set_pressure(&mut trio, slow, 1200);
     assert!(is_written(&mut trio, leader, "first"));
     trio.run_for(SECOND);
     let sent = trio.entries_sent[slow];
@@ -40,31 +40,31 @@ fn a_follower_in_trouble_is_left_behind_is_sent_nothing_and_catches_up_later() {
     }
     assert_eq!(trio.entries_sent[slow], sent);
     assert_eq!(trio.value(slow, PARTITION, b"first"), None);
-    press(&mut trio, slow, 0);
+    set_pressure(&mut trio, slow, 0);
     trio.run_until("catching up", |trio| trio.value(slow, PARTITION, b"later"));
     assert_eq!(trio.leader(group()), Some(leader));
 }
 
 #[test]
 fn without_a_majority_that_keeps_up_writes_are_rejected_by_the_limit_and_the_leader_stays() {
-    let (mut trio, leader, followers) = settled(Level::NEWEST);
+    let (mut trio, leader, followers) = stable_cluster(Level::NEWEST);
     let term = |trio: &Trio| trio.summary(leader, group()).map(|it| it.term);
     let before = term(&trio);
-    followers.into_iter().for_each(|node| press(&mut trio, node, 1000));
+    followers.into_iter().for_each(|node| set_pressure(&mut trio, node, 1000));
     trio.run_for(20 * SECOND);
-    let throttled = Reply::Refused(Rejection::Throttled(Limit::Level0));
+    let throttled = Reply::Rejected(Rejection::Throttled(Limit::Level0));
     assert_eq!(write(&mut trio, leader, "k", "v"), throttled);
-    let read = trio.ask(leader, |reply| Event::Read { partition: PARTITION, reply });
+    let read = trio.request(leader, |reply| Event::Read { partition: PARTITION, reply });
     assert_eq!(read, Reply::Readable);
-    followers.into_iter().for_each(|node| press(&mut trio, node, 900));
+    followers.into_iter().for_each(|node| set_pressure(&mut trio, node, 900));
     assert!(is_written(&mut trio, leader, "k"));
     assert_eq!(term(&trio), before);
 }
 
 #[test]
-fn under_pressure_writes_wait_for_their_turn_before_any_is_rejected() {
-    let (mut trio, leader, followers) = settled(Level::NEWEST);
-    followers.into_iter().for_each(|node| press(&mut trio, node, 900));
+fn under_pressure_writes_are_delayed_before_any_is_rejected() {
+    let (mut trio, leader, followers) = stable_cluster(Level::NEWEST);
+    followers.into_iter().for_each(|node| set_pressure(&mut trio, node, 900));
     let (began, value) = (trio.now, "x".repeat(1 << 20));
     for _ in 0..9 {
         assert!(matches!(write(&mut trio, leader, "k", &value), Reply::Written(_)));
@@ -74,15 +74,15 @@ fn under_pressure_writes_wait_for_their_turn_before_any_is_rejected() {
 }
 
 #[test]
-fn a_leader_in_trouble_hands_over_and_leads_again_when_it_has_recovered() {
+fn an_overloaded_leader_hands_over_and_leads_again_when_it_has_recovered() {
     for pressure in [Pressure { per_mille: 1200, limit: Limit::Memtables }, Pressure::STALLED] {
-        let (mut trio, leader, _) = settled(Level::NEWEST);
-        trio.tell(leader, Event::StorePressure(pressure));
+        let (mut trio, leader, _) = stable_cluster(Level::NEWEST);
+        trio.inject(leader, Event::StorePressure(pressure));
         let next =
             trio.run_until("another", |trio| trio.leader(group()).filter(|it| *it != leader));
         trio.run_for(5 * SECOND);
         assert!(is_written(&mut trio, next, "k"));
-        press(&mut trio, leader, 0);
+        set_pressure(&mut trio, leader, 0);
         trio.run_for(12 * SECOND);
         assert_eq!(trio.leader(group()), Some(leader));
     }
@@ -90,15 +90,15 @@ fn a_leader_in_trouble_hands_over_and_leads_again_when_it_has_recovered() {
 
 #[test]
 fn a_leader_whose_pressure_rises_fast_hands_over_before_it_rejects_a_write() {
-    let (mut trio, leader, _) = settled(Level::NEWEST);
-    press(&mut trio, leader, 1500);
+    let (mut trio, leader, _) = stable_cluster(Level::NEWEST);
+    set_pressure(&mut trio, leader, 1500);
     let next = trio.leader(group()).expect("a transfer takes a few messages");
     assert!(next != leader && is_written(&mut trio, next, "k"));
 }
 
 #[test]
-fn before_the_upgrade_is_finished_a_leader_goes_by_its_own_pressure_and_names_no_limit() {
-    let (mut trio, leader, _) = settled(Level::OVERLAPPING_PLAN_RECOVERY);
-    press(&mut trio, leader, 1000);
-    assert_eq!(write(&mut trio, leader, "k", "v"), Reply::Refused(Rejection::Overloaded));
+fn before_the_upgrade_is_finished_a_leader_uses_its_own_pressure_and_reports_no_limit() {
+    let (mut trio, leader, _) = stable_cluster(Level::OVERLAPPING_PLAN_RECOVERY);
+    set_pressure(&mut trio, leader, 1000);
+    assert_eq!(write(&mut trio, leader, "k", "v"), Reply::Rejected(Rejection::Overloaded));
 }

@@ -10,12 +10,12 @@ use placement::{
 };
 
 use crate::Faults;
-use crate::cluster::{ClusterState, Founding, Registration, found};
+use crate::cluster::{BootstrapSpec, ClusterState, Registration};
 use crate::event::{Alarm, Effect, Event, Reply};
 use crate::group::{GroupSummary, Role};
 use crate::ids::{ClusterId, GroupId, LogIndex};
 use crate::level::Level;
-use crate::message::{CopyFailure, Implausible, PeerMessage, entries_memory};
+use crate::message::{InvalidMessage, PeerMessage, TransferFailure, entries_memory};
 use crate::node::{Core, CoreConfig};
 use crate::partition::Record;
 use crate::read_gate::ReadGate;
@@ -45,7 +45,7 @@ pub struct Trio {
     /// Raft messages sent so far.
     pub raft_messages: usize,
     /// The messages that failed validation, with their senders.
-    pub refused: Vec<(NodeId, GroupId, Implausible)>,
+    pub rejected: Vec<(NodeId, GroupId, InvalidMessage)>,
     /// All prefetch requests so far, each with its node.
     pub prefetches: Vec<(usize, Prefetch)>,
     /// The number of rows in `Effect::Warm` so far.
@@ -62,8 +62,8 @@ pub fn node_id(number: usize) -> NodeId {
     NodeId::from_u128(1 + number as u128)
 }
 
-pub fn founding_state(bits: u8, level: Level) -> Arc<ClusterState> {
-    let founders = (0..3).map(|number| Registration {
+pub fn bootstrap_state(bits: u8, level: Level) -> Arc<ClusterState> {
+    let initial_nodes = (0..3).map(|number| Registration {
         id: node_id(number),
         name: NodeName::parse(&format!("n{number}")).expect("a legal name"),
         zone: Zone::parse(&format!("z{number}")).expect("a legal zone"),
@@ -71,9 +71,9 @@ pub fn founding_state(bits: u8, level: Level) -> Arc<ClusterState> {
         client_address: format!("n{number}:7400"),
         peer_address: format!("n{number}:7401"),
     });
-    let founding = Founding {
+    let spec = BootstrapSpec {
         cluster: ClusterId(7),
-        founders: founders.collect(),
+        initial_nodes: initial_nodes.collect(),
         partition_bits: PartitionBits::new(bits).expect("few bits"),
         replication_factor: ReplicationFactor::new(3).expect("three replicas"),
         vnodes_per_node: 8,
@@ -81,20 +81,20 @@ pub fn founding_state(bits: u8, level: Level) -> Arc<ClusterState> {
         now_ms: 0,
         level,
     };
-    Arc::new(found(&founding).expect("three nodes can bootstrap a cluster"))
+    Arc::new(crate::cluster::bootstrap_state(&spec).expect("three nodes can bootstrap a cluster"))
 }
 
 impl Trio {
-    pub fn found(bits: u8) -> Self {
-        Self::found_at(Level::NEWEST, bits)
+    pub fn bootstrap(bits: u8) -> Self {
+        Self::bootstrap_at(Level::NEWEST, bits)
     }
 
     /// Bootstraps a cluster at a feature level. A level below the newest simulates an unfinished upgrade.
-    pub fn found_at(level: Level, bits: u8) -> Self {
-        Self::found_with(Settings::default(), level, bits)
+    pub fn bootstrap_at(level: Level, bits: u8) -> Self {
+        Self::bootstrap_with(Settings::default(), level, bits)
     }
 
-    pub fn found_with(settings: Settings, level: Level, bits: u8) -> Self {
+    pub fn bootstrap_with(settings: Settings, level: Level, bits: u8) -> Self {
         let mut trio = Self {
             nodes: Vec::new(),
             stopped: BTreeMap::new(),
@@ -104,14 +104,14 @@ impl Trio {
             settings,
             boot_ms: 0,
             raft_messages: 0,
-            refused: Vec::new(),
+            rejected: Vec::new(),
             prefetches: Vec::new(),
             rows_warmed: 0,
             slow_reads: None,
             entries_sent: [0; 3],
             bytes_sent: [0; 3],
         };
-        let state = founding_state(bits, level);
+        let state = bootstrap_state(bits, level);
         for number in 0..3 {
             let mut node = trio.boot(number, MemoryStore::default());
             node.inbox.push(Event::AdoptView(Arc::clone(&state)));
@@ -122,7 +122,7 @@ impl Trio {
 
     fn boot(&self, number: usize, store: MemoryStore) -> Node {
         let config = CoreConfig {
-            provenance: crate::identity::Provenance::default(),
+            identity: crate::identity::IdentityState::default(),
             node: node_id(number),
             settings: self.settings.clone(),
             faults: Faults::NONE,
@@ -159,14 +159,14 @@ impl Trio {
     }
 
     /// Makes every later read on a node miss the cache.
-    pub fn evict(&mut self, number: usize) {
+    pub fn disable_cache(&mut self, number: usize) {
         self.nodes[number].store.is_cold = true;
     }
 
     /// Delivers the prefetch results that were held back. Later reads complete immediately.
     pub fn end_slow_reads(&mut self) {
         for (number, event) in self.slow_reads.take().unwrap_or_default() {
-            self.tell(number, event);
+            self.inject(number, event);
         }
     }
 
@@ -199,7 +199,7 @@ impl Trio {
     /// Advances the clock by `time`, and runs one turn on each node.
     pub fn step_by(&mut self, time: Duration) {
         self.now = self.now + time;
-        let mut mail: VecDeque<(usize, Event<u64>)> = VecDeque::new();
+        let mut in_flight: VecDeque<(usize, Event<u64>)> = VecDeque::new();
         for number in 0..self.nodes.len() {
             if self.stopped.contains_key(&number) {
                 self.nodes[number].inbox.clear();
@@ -211,16 +211,16 @@ impl Trio {
                 .turn(self.now, &mut node.inbox, &mut node.store, &mut effects)
                 .expect("memory does not fail");
             for effect in effects {
-                self.carry_out(number, effect, &mut mail);
+                self.execute(number, effect, &mut in_flight);
             }
         }
-        for (number, event) in mail {
+        for (number, event) in in_flight {
             self.nodes[number].inbox.push(event);
         }
     }
 
     /// Runs a turn on one node without executing its effects: its messages are lost, and its sync never completes.
-    pub fn lone_turn(&mut self, number: usize) -> Vec<Effect<u64>> {
+    pub fn isolated_turn(&mut self, number: usize) -> Vec<Effect<u64>> {
         let (node, mut effects) = (&mut self.nodes[number], Vec::new());
         let turn = node.core.turn(self.now, &mut node.inbox, &mut node.store, &mut effects);
         turn.expect("memory does not fail");
@@ -233,17 +233,17 @@ impl Trio {
     }
 
     /// Runs a turn that must fail, and returns its error.
-    pub fn last_turn(&mut self, number: usize) -> StoreError {
+    pub fn failing_turn(&mut self, number: usize) -> StoreError {
         let (node, mut effects) = (&mut self.nodes[number], Vec::new());
         let ended = node.core.turn(self.now, &mut node.inbox, &mut node.store, &mut effects);
         ended.expect_err("the turn must fail")
     }
 
-    fn carry_out(
+    fn execute(
         &mut self,
         number: usize,
         effect: Effect<u64>,
-        mail: &mut VecDeque<(usize, Event<u64>)>,
+        in_flight: &mut VecDeque<(usize, Event<u64>)>,
     ) {
         let node = &mut self.nodes[number];
         match effect {
@@ -257,9 +257,9 @@ impl Trio {
                     self.bytes_sent[to] += entries_memory(message);
                 }
                 let from = node_id(number);
-                mail.push_back((to, Event::Peer { from, messages: vec![message] }));
+                in_flight.push_back((to, Event::Peer { from, messages: vec![message] }));
             }
-            Effect::Reply { to, reply, steps: _ } => {
+            Effect::Reply { to, reply, commit_times: _ } => {
                 let twice = self.replies.insert(to, reply);
                 assert!(twice.is_none(), "request {to} got two replies: {twice:?}");
             }
@@ -267,7 +267,7 @@ impl Trio {
             | Effect::FetchEntries { .. }
             | Effect::FindExpired { .. }
             | Effect::ComputeDigest { .. }) => {
-                mail.extend(node.store.execute(effect).map(|event| (number, event)));
+                in_flight.extend(node.store.execute(effect).map(|event| (number, event)));
             }
             Effect::Prefetch(request) => {
                 self.prefetches.push((number, request.clone()));
@@ -276,21 +276,21 @@ impl Trio {
                     let key = (ticket.partition, generation, Bytes::copy_from_slice(key));
                     Ok(node.store.records.get(&key).cloned())
                 });
-                let answer = (number, Event::Prefetched { ticket, rows });
+                let reply = (number, Event::Prefetched { ticket, rows });
                 match &mut self.slow_reads {
-                    Some(held) => held.push(answer),
-                    None => mail.push_back(answer),
+                    Some(held) => held.push(reply),
+                    None => in_flight.push_back(reply),
                 }
             }
             Effect::ShardMessage { .. } => unreachable!("there is one shard"),
             Effect::Warm { rows, .. } => self.rows_warmed += rows.len(),
             Effect::BuildSnapshot { group } => {
-                mail.push_back((number, Event::SnapshotBuilt { group, snapshot: None }));
+                in_flight.push_back((number, Event::SnapshotBuilt { group, snapshot: None }));
             }
             Effect::ReceiveSnapshot { group, generation, .. } => {
-                let outcome = Err(CopyFailure::SourceGone);
+                let outcome = Err(TransferFailure::SnapshotMissing);
                 let event = Event::SnapshotReceived { group, generation, outcome };
-                mail.push_back((number, event));
+                in_flight.push_back((number, event));
             }
             Effect::ReplicaCreated { group, gate } => {
                 node.gates.insert(group, gate);
@@ -299,12 +299,14 @@ impl Trio {
                 node.gates.remove(&group);
             }
             Effect::Applied { .. } => {}
-            Effect::Alarm(Alarm::ReplicasDiffer { .. }) | Effect::DifferenceOver { .. } => {}
+            Effect::Alarm(Alarm::ReplicasDiffer { .. }) | Effect::DifferenceCleared { .. } => {}
             effect @ (Effect::SetAside { .. } | Effect::RecoveryIgnored(_) | Effect::Fenced(_)) => {
                 panic!("{effect:?}")
             }
             Effect::Alarm(alarm) => panic!("{alarm}"),
-            Effect::MessageRefused { from, group, why } => self.refused.push((from, group, why)),
+            Effect::MessageRejected { from, group, reason } => {
+                self.rejected.push((from, group, reason))
+            }
             Effect::DropSnapshot { .. }
             | Effect::SweepGeneration { .. }
             | Effect::LoadChanged(_)
@@ -368,12 +370,12 @@ impl Trio {
     }
 
     /// Returns the record bytes in the largest batch that a node has written.
-    pub fn most_written(&self, number: usize) -> usize {
+    pub fn largest_batch_bytes(&self, number: usize) -> usize {
         self.nodes[number].store.most_written
     }
 
     /// Silently removes a record from a node's disk.
-    pub fn lose(&mut self, number: usize, partition: PartitionId, key: &[u8]) {
+    pub fn drop_record(&mut self, number: usize, partition: PartitionId, key: &[u8]) {
         let generation = self.gate(number, GroupId::of_partition(partition)).generation();
         let key = (partition, generation, Bytes::copy_from_slice(key));
         assert!(self.nodes[number].store.records.remove(&key).is_some(), "it has no such record");
@@ -387,18 +389,18 @@ impl Trio {
     }
 
     /// Sends a request and waits for its reply.
-    pub fn ask(&mut self, number: usize, event: impl FnOnce(u64) -> Event<u64>) -> Reply {
+    pub fn request(&mut self, number: usize, event: impl FnOnce(u64) -> Event<u64>) -> Reply {
         let request = self.send(number, event);
-        self.run_until("a reply", |trio| trio.answer(request))
+        self.run_until("a reply", |trio| trio.reply(request))
     }
 
     /// Returns the reply to a request, if it has arrived.
-    pub fn answer(&self, request: u64) -> Option<Reply> {
+    pub fn reply(&self, request: u64) -> Option<Reply> {
         self.replies.get(&request).cloned()
     }
 
     /// Queues an event that has no reply.
-    pub fn tell(&mut self, number: usize, event: Event<u64>) {
+    pub fn inject(&mut self, number: usize, event: Event<u64>) {
         self.nodes[number].inbox.push(event);
     }
 

@@ -11,8 +11,8 @@ use crate::flow::Pressure;
 use crate::message::PeerMessage;
 use crate::rejection::Rejection;
 
-fn settled() -> (Trio, usize, [usize; 2]) {
-    let mut trio = Trio::found(0);
+fn stable_cluster() -> (Trio, usize, [usize; 2]) {
+    let mut trio = Trio::bootstrap(0);
     trio.run_for(Duration::from_secs(5));
     let leader = trio.leader(group()).expect("there was time for an election");
     assert!(matches!(write(&mut trio, leader, "first", "v"), Reply::Written(_)));
@@ -21,7 +21,7 @@ fn settled() -> (Trio, usize, [usize; 2]) {
 
 #[test]
 fn a_deposed_leader_reports_an_unknown_outcome_and_the_write_can_still_commit() {
-    let (mut trio, leader, followers) = settled();
+    let (mut trio, leader, followers) = stable_cluster();
     followers.into_iter().for_each(|node| trio.stop(node));
     let began = trio.now;
     assert_eq!(write(&mut trio, leader, "k", "v"), Reply::Unknown);
@@ -32,7 +32,7 @@ fn a_deposed_leader_reports_an_unknown_outcome_and_the_write_can_still_commit() 
 
 #[test]
 fn a_write_outlasts_a_slow_election() {
-    let (mut trio, leader, followers) = settled();
+    let (mut trio, leader, followers) = stable_cluster();
     let [own, candidate] = [leader, followers[0]].map(|it| trio.summary(it, group()).unwrap());
     followers.into_iter().for_each(|node| trio.stop(node));
     let command = put("k", "v");
@@ -49,25 +49,27 @@ fn a_write_outlasts_a_slow_election() {
     message.set_msg_type(MessageType::MsgRequestVote);
     trio.deliver(leader, followers[0], PeerMessage::Raft { group: group(), message });
     trio.run_for(2 * trio.settings.election_timeout);
-    assert_eq!(trio.answer(request), None);
-    assert_eq!(trio.run_until("the deadline", |trio| trio.answer(request)), Reply::Unknown);
+    assert_eq!(trio.reply(request), None);
+    assert_eq!(trio.run_until("the deadline", |trio| trio.reply(request)), Reply::Unknown);
 }
 
 #[test]
-fn a_leader_whose_followers_take_no_entries_gives_its_writes_up_and_accepts_no_more() {
-    let (mut trio, leader, followers) = settled();
+fn a_leader_whose_followers_reject_entries_times_out_its_writes_and_accepts_no_more() {
+    let (mut trio, leader, followers) = stable_cluster();
     let term = |trio: &Trio| trio.summary(leader, group()).map(|it| it.term);
     let before = term(&trio);
     // The write is accepted before the leader learns of the pressure, and arrives after the followers' next tick.
-    followers.into_iter().for_each(|node| trio.tell(node, Event::StorePressure(Pressure::STALLED)));
+    followers
+        .into_iter()
+        .for_each(|node| trio.inject(node, Event::StorePressure(Pressure::STALLED)));
     trio.now = trio.now + trio.settings.tick;
     let command = put("k", "v");
     let request = trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
-    assert_eq!(trio.run_until("a response", |trio| trio.answer(request)), Reply::Unknown);
-    assert_eq!(write(&mut trio, leader, "next", "v"), Reply::Refused(Rejection::Overloaded));
+    assert_eq!(trio.run_until("a response", |trio| trio.reply(request)), Reply::Unknown);
+    assert_eq!(write(&mut trio, leader, "next", "v"), Reply::Rejected(Rejection::Overloaded));
     assert_eq!(term(&trio), before);
 
-    followers.into_iter().for_each(|it| trio.tell(it, Event::StorePressure(Pressure::default())));
+    followers.into_iter().for_each(|it| trio.inject(it, Event::StorePressure(Pressure::default())));
     trio.run_until("the commit", |trio| trio.value(leader, PARTITION, b"k"));
     assert!(matches!(write(&mut trio, leader, "next", "v"), Reply::Written(_)));
 }

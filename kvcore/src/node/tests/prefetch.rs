@@ -21,7 +21,7 @@ const INCREMENT: Action = Action::Increment { by: 1, lifetime: Lifetime::Unlimit
 
 fn on(key: &str, action: Action) -> Write {
     let key = Bytes::copy_from_slice(key.as_bytes());
-    Write { key, action, condition: Condition::Always, once: None }
+    Write { key, action, condition: Condition::Always, idempotency_key: None }
 }
 
 fn send(trio: &mut Trio, node: usize, command: Command) -> u64 {
@@ -32,7 +32,7 @@ fn send(trio: &mut Trio, node: usize, command: Command) -> u64 {
 fn cold(bits: u8) -> (Trio, usize) {
     let (mut trio, _) = with_leader(bits);
     trio.run_for(3 * SECOND);
-    (0..3).for_each(|node| trio.evict(node));
+    (0..3).for_each(|node| trio.disable_cache(node));
     let leader = trio.leader(group()).expect("it has settled");
     (trio, leader)
 }
@@ -61,18 +61,18 @@ fn a_parked_partition_keeps_its_leader_and_replicates_while_others_apply() {
         assert_eq!((now.term, now.applied), (before.term, before.applied));
         assert!(now.commit.get() >= before.commit.get() + 9, "{now:?}");
     }
-    assert_eq!((trio.answer(counted), trio.prefetches.len()), (None, 3));
+    assert_eq!((trio.reply(counted), trio.prefetches.len()), (None, 3));
     let other = PartitionId::new(1);
     let (node, command) =
         (trio.leader(GroupId::of_partition(other)).expect("it has one"), put("k", "v"));
-    let reply = trio.ask(node, |reply| Event::Write { partition: other, command, reply });
+    let reply = trio.request(node, |reply| Event::Write { partition: other, command, reply });
     assert!(matches!(reply, Reply::Written(_)), "{reply:?}");
     trio.end_slow_reads();
     until_everywhere(&mut trio, "n", "1");
 }
 
 #[test]
-fn a_row_that_was_read_ahead_is_void_once_it_is_written() {
+fn a_write_invalidates_a_prefetched_row() {
     let (mut trio, leader) = cold(0);
     trio.slow_reads = Some(Vec::new());
     send(&mut trio, leader, Command::Write(on("other", INCREMENT)));
@@ -92,7 +92,7 @@ fn a_row_that_was_read_ahead_is_void_once_it_is_written() {
 }
 
 #[test]
-fn all_keys_of_an_entry_are_read_at_once_and_a_miss_leaves_nothing_of_it() {
+fn all_keys_of_an_entry_are_prefetched_together_and_a_miss_applies_none_of_it() {
     let (mut trio, leader) = cold(0);
     let append = || Action::Append { value: "x".into(), content_type: None, value_bytes_max: 9 };
     trio.slow_reads = Some(Vec::new());
@@ -110,7 +110,7 @@ fn all_keys_of_an_entry_are_read_at_once_and_a_miss_leaves_nothing_of_it() {
 
 #[test]
 fn an_entry_that_needs_more_than_the_bound_gets_it_in_a_few_rounds() {
-    let mut trio = Trio::found_with(
+    let mut trio = Trio::bootstrap_with(
         Settings { prefetch_bytes_max: 1000, ..Settings::default() },
         Level::NEWEST,
         0,
@@ -121,19 +121,19 @@ fn an_entry_that_needs_more_than_the_bound_gets_it_in_a_few_rounds() {
     for key in &keys {
         write(&mut trio, leader, key, &"x".repeat(1000));
     }
-    trio.evict(leader);
+    trio.disable_cache(leader);
     let reads = send(
         &mut trio,
         leader,
         Command::Batch(keys.iter().map(|it| on(it, Action::Read)).collect()),
     );
-    trio.run_until("the reply", |trio| trio.answer(reads));
+    trio.run_until("the reply", |trio| trio.reply(reads));
     assert_eq!(trio.prefetches[0].1.bytes_max, 500);
     assert!((4..12).contains(&trio.prefetches.len()), "{} rounds", trio.prefetches.len());
 }
 
 #[test]
-fn rows_of_another_state_of_the_partition_are_not_taken() {
+fn prefetched_rows_with_a_stale_ticket_are_ignored() {
     let (mut trio, leader) = cold(0);
     write(&mut trio, leader, "n", "7");
     trio.slow_reads = Some(Vec::new());
@@ -145,7 +145,7 @@ fn rows_of_another_state_of_the_partition_are_not_taken() {
         let replaced = PrefetchTicket { generation: crate::Generation(99), ..ticket };
         for ticket in [earlier, replaced] {
             let rows = request.clone().read_with(|_, _| Ok(None));
-            trio.tell(node, Event::Prefetched { ticket, rows });
+            trio.inject(node, Event::Prefetched { ticket, rows });
         }
     }
     trio.run_for(SECOND);
@@ -155,19 +155,19 @@ fn rows_of_another_state_of_the_partition_are_not_taken() {
 
 #[test]
 fn a_backlog_behind_slow_reads_ends_in_rejected_writes() {
-    let mut trio = Trio::found_with(
+    let mut trio = Trio::bootstrap_with(
         Settings { unapplied_bytes_max: 100_000, ..Settings::default() },
         Level::NEWEST,
         0,
     );
     trio.run_for(5 * SECOND);
     let leader = trio.leader(group()).expect("there was time for an election");
-    (0..3).for_each(|node| trio.evict(node));
+    (0..3).for_each(|node| trio.disable_cache(node));
     trio.slow_reads = Some(Vec::new());
     send(&mut trio, leader, Command::Write(on("n", INCREMENT)));
     send(&mut trio, leader, put("long", &"x".repeat(100_000)));
     trio.run_for(SECOND);
-    let throttled = Reply::Refused(Rejection::Throttled(Limit::ApplyBacklog));
+    let throttled = Reply::Rejected(Rejection::Throttled(Limit::ApplyBacklog));
     assert_eq!(write(&mut trio, leader, "k", "v"), throttled);
     trio.end_slow_reads();
     trio.run_for(SECOND);
@@ -180,12 +180,12 @@ fn the_cache_is_warmed_for_new_entries_only_after_a_miss() {
     let count = |trio: &mut Trio, times| {
         for _ in 0..times {
             let counted = send(trio, leader, Command::Write(on("n", INCREMENT)));
-            trio.run_until("the reply", |trio| trio.answer(counted));
+            trio.run_until("the reply", |trio| trio.reply(counted));
         }
         trio.rows_warmed
     };
     assert_eq!(count(&mut trio, 3), 0);
-    trio.evict(leader);
+    trio.disable_cache(leader);
     assert_eq!(count(&mut trio, 1), 0);
     assert_eq!(count(&mut trio, 3), 3);
 }

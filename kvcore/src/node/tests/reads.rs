@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::harness::{Trio, node_id};
-use super::{PARTITION, group, put, with_leader, without};
+use super::{PARTITION, group, put, with_leader, with_node_drained};
 use crate::event::{Event, Reply};
 
 fn read(trio: &mut Trio, number: usize) {
-    let reply = trio.ask(number, |reply| Event::Read { partition: PARTITION, reply });
+    let reply = trio.request(number, |reply| Event::Read { partition: PARTITION, reply });
     assert_eq!(reply, Reply::Readable);
 }
 
@@ -19,11 +19,11 @@ fn is_gate_open(trio: &Trio, number: usize) -> bool {
 #[test]
 fn a_lease_ends_when_the_voters_change() {
     let (mut trio, leader) = with_leader(0);
-    let view = without(trio.view(leader), node_id((leader + 1) % 3));
-    trio.tell(leader, Event::AdoptView(Arc::new(view)));
+    let view = with_node_drained(trio.view(leader), node_id((leader + 1) % 3));
+    trio.inject(leader, Event::AdoptView(Arc::new(view)));
     for _ in 0..300 {
         let was_open = is_gate_open(&trio, leader);
-        trio.tell(leader, Event::RenewLease { partition: PARTITION });
+        trio.inject(leader, Event::RenewLease { partition: PARTITION });
         trio.step();
         if trio.summary(leader, group()).expect("it runs").configuration.is_joint() {
             assert_eq!((was_open, is_gate_open(&trio, leader)), (true, false));
@@ -34,7 +34,7 @@ fn a_lease_ends_when_the_voters_change() {
 }
 
 #[test]
-fn no_read_passes_what_is_committed_and_not_applied_yet() {
+fn reads_wait_until_committed_entries_are_applied() {
     let (mut trio, _) = with_leader(0);
     // Apply one entry per turn.
     (trio.settings.entry_bytes_max, trio.settings.turn_bytes_max) = (1, 1);

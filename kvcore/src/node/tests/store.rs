@@ -12,7 +12,7 @@ use raft::eraftpb::Entry;
 
 use crate::cluster::ClusterState;
 use crate::event::{Effect, Event};
-use crate::group::DUE_ROWS_MAX;
+use crate::group::EXPIRED_ROWS_MAX;
 use crate::ids::{Generation, GroupId, ReplicaId};
 use crate::partition::{
     Need, PartitionDigest, PartitionDigestBuilder, PartitionState, Record, RecordMap,
@@ -67,7 +67,7 @@ impl MemoryStore {
             cluster: self.cluster.clone(),
             view: self.view.clone(),
             election_timeout: self.election_timeout,
-            partial_copies: Vec::new(),
+            partial_transfers: Vec::new(),
         }
     }
 
@@ -104,7 +104,7 @@ impl MemoryStore {
                 let partition = group.partition().expect("nothing in group 0 expires");
                 let system = self.rows(partition, generation.system());
                 let rows = RecordMap { system, ..RecordMap::default() };
-                let (due, next_ms) = rows.expired(from_ms, through_ms, DUE_ROWS_MAX);
+                let (due, next_ms) = rows.expired(from_ms, through_ms, EXPIRED_ROWS_MAX);
                 Event::ExpiredFound { group, due, next_ms }
             }
             Effect::ComputeDigest { group, index, generation, state, .. } => {
@@ -151,7 +151,7 @@ impl Store for MemoryStore {
             return Err(ReadError::NotInMemory);
         }
         let row = self.records.get(&(partition, generation, Bytes::copy_from_slice(key)));
-        Ok(row.map(|row| need.of(row)))
+        Ok(row.map(|row| need.extract(row)))
     }
 
     fn write(&mut self, batch: WriteBatch) -> Result<(), StoreError> {

@@ -9,7 +9,7 @@ use crate::event::{Event, Reply};
 use crate::flow::log_space::DiskHeadroom;
 use crate::ids::GroupId;
 use crate::level::Level;
-use crate::message::DiskRoom;
+use crate::message::FreeSpace;
 use crate::settings::Settings;
 
 #[test]
@@ -18,7 +18,8 @@ fn large_writes_carry_the_truncation_of_the_entries_before_them() {
     let (value, before) = ("x".repeat(16 << 10), trio.applied(leader, group()));
     for _ in 0..3 {
         let command = put("k", &value);
-        let reply = trio.ask(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+        let reply =
+            trio.request(leader, |reply| Event::Write { partition: PARTITION, command, reply });
         assert!(matches!(reply, Reply::Written(_)), "{reply:?}");
         trio.step();
     }
@@ -31,11 +32,11 @@ fn large_writes_carry_the_truncation_of_the_entries_before_them() {
 fn more_log_is_kept_for_a_node_in_maintenance() {
     for on in [false, true] {
         let settings = Settings { log_retain_bytes_max: 256 << 10, ..Settings::default() };
-        let mut trio = Trio::found_with(settings, Level::NEWEST, 0);
+        let mut trio = Trio::bootstrap_with(settings, Level::NEWEST, 0);
         let leader = trio.run_until("a leader of group 0", |trio| trio.leader(GroupId::CLUSTER));
         let away = (leader + 1) % 3;
         let command = ClusterCommand::SetMaintenance { node: node_id(away), on };
-        trio.ask(leader, |reply| Event::Cluster { command, reply });
+        trio.request(leader, |reply| Event::Cluster { command, reply });
         trio.run_for(Duration::from_secs(2));
         let needed = trio.applied(away, group()).next();
         trio.stop(away);
@@ -48,12 +49,12 @@ fn more_log_is_kept_for_a_node_in_maintenance() {
 
 /// Writes 4 MiB while one node is down, and returns the largest log size on the other two. `small` selects the node that has a log budget of 1 MiB.
 fn log_after_an_outage(level: Level, small: impl Fn(usize, usize) -> Option<usize>) -> usize {
-    let mut trio = Trio::found_at(level, 0);
+    let mut trio = Trio::bootstrap_at(level, 0);
     trio.run_for(Duration::from_secs(5));
     let leader = trio.leader(group()).expect("there was time for an election");
     let (follower, away) = ((leader + 1) % 3, (leader + 2) % 3);
     let headroom = DiskHeadroom { spare_bytes: 2 << 20, reserve_bytes: 0 };
-    small(leader, follower).inspect(|node| trio.tell(*node, Event::DiskHeadroom(headroom)));
+    small(leader, follower).inspect(|node| trio.inject(*node, Event::DiskHeadroom(headroom)));
     trio.stop(away);
     trio.run_for(Duration::from_secs(2));
     let mut longest = 0;
@@ -72,13 +73,13 @@ fn the_log_for_an_absent_replica_follows_the_smallest_disk_that_stores_it() {
 }
 
 #[test]
-fn the_log_for_a_replica_that_responds_but_takes_no_entries_follows_the_disk_too() {
-    let mut trio = Trio::found_at(Level::NEWEST, 0);
+fn the_log_for_a_replica_that_responds_but_rejects_entries_follows_the_disk_too() {
+    let mut trio = Trio::bootstrap_at(Level::NEWEST, 0);
     trio.run_for(Duration::from_secs(5));
     let leader = trio.leader(group()).expect("there was time for an election");
     let headroom = DiskHeadroom { spare_bytes: 2 << 20, reserve_bytes: 0 };
-    trio.tell(leader, Event::DiskHeadroom(headroom));
-    trio.tell((leader + 1) % 3, Event::DiskRoom(DiskRoom::Full));
+    trio.inject(leader, Event::DiskHeadroom(headroom));
+    trio.inject((leader + 1) % 3, Event::FreeSpace(FreeSpace::Full));
     trio.run_for(Duration::from_secs(2));
     let mut longest = 0;
     for _ in 0..64 {
@@ -91,16 +92,16 @@ fn the_log_for_a_replica_that_responds_but_takes_no_entries_follows_the_disk_too
 
 #[test]
 fn a_follower_that_drops_a_few_appends_needs_no_snapshot_even_without_a_log_budget() {
-    let mut trio = Trio::found_at(Level::NEWEST, 0);
+    let mut trio = Trio::bootstrap_at(Level::NEWEST, 0);
     trio.run_for(Duration::from_secs(5));
     let leader = trio.leader(group()).expect("there was time for an election");
     let follower = (leader + 1) % 3;
-    trio.tell(leader, Event::DiskHeadroom(DiskHeadroom { spare_bytes: 0, reserve_bytes: 0 }));
+    trio.inject(leader, Event::DiskHeadroom(DiskHeadroom { spare_bytes: 0, reserve_bytes: 0 }));
     // Each episode has its own grace period.
     for _ in 0..2 {
         write(&mut trio, leader, "k", "wakes the partition");
         trio.run_for(Duration::from_millis(100));
-        trio.tell(follower, Event::DiskRoom(DiskRoom::Full));
+        trio.inject(follower, Event::FreeSpace(FreeSpace::Full));
         for _ in 0..3 {
             write(&mut trio, leader, "k", &"x".repeat(256 << 10));
             trio.run_for(Duration::from_millis(100));
@@ -108,13 +109,13 @@ fn a_follower_that_drops_a_few_appends_needs_no_snapshot_even_without_a_log_budg
         let applied = trio.applied(follower, group());
         assert!(applied < trio.applied(leader, group()), "the follower dropped nothing");
         assert!(trio.record_mut(leader, group()).truncated.index <= applied);
-        trio.tell(follower, Event::DiskRoom(DiskRoom::Enough));
+        trio.inject(follower, Event::FreeSpace(FreeSpace::Enough));
         trio.run_for(Duration::from_secs(2));
     }
 }
 
 #[test]
-fn before_the_upgrade_is_finished_a_leader_goes_by_its_own_disk() {
+fn before_the_upgrade_is_finished_a_leader_considers_only_its_own_disk() {
     assert!(log_after_an_outage(Level::SHARDS, |leader, _| Some(leader)) < 1 << 20);
     assert!(log_after_an_outage(Level::SHARDS, |_, follower| Some(follower)) > 4 << 20);
 }
@@ -122,7 +123,7 @@ fn before_the_upgrade_is_finished_a_leader_goes_by_its_own_disk() {
 #[test]
 fn no_log_is_kept_for_an_absent_replica_that_needs_a_snapshot_anyway() {
     let settings = Settings { log_retain_bytes_max: 1 << 20, ..Settings::default() };
-    let mut trio = Trio::found_with(settings, Level::NEWEST, 0);
+    let mut trio = Trio::bootstrap_with(settings, Level::NEWEST, 0);
     trio.run_for(Duration::from_secs(5));
     let leader = trio.leader(group()).expect("there was time for an election");
     trio.stop((leader + 1) % 3);

@@ -8,10 +8,10 @@ use proptest::prelude::*;
 use super::writes::{any_write, put, write};
 use super::{delete, put as put_if};
 use crate::ids::Version;
-use crate::partition::system::Due;
+use crate::partition::system::Expiration;
 use crate::partition::{
-    Action, Change, Command, Condition, EVENTS_MAX, KeyEvent, Lifetime, Outlook, PartitionState,
-    Record, RecordMap, Settled, WriteOutcome, WriteResult,
+    Action, Change, Command, Condition, EVENTS_MAX, EventAvailability, KeyEvent, Lifetime,
+    PartitionState, Record, RecordMap, StoredResult, WriteOutcome, WriteResult,
 };
 
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl Partition {
     }
 
     fn sweep(&mut self) {
-        let (from, to) = Due::range(0, self.state.clock_ms);
+        let (from, to) = Expiration::range(0, self.state.clock_ms);
         let due = self.rows.system.range(from..to).map(|(row, _)| row.clone()).collect();
         self.apply(Command::Expire { due });
     }
@@ -55,7 +55,7 @@ impl Partition {
 }
 
 #[test]
-fn what_happens_to_keys_is_kept_from_when_it_is_asked_for() {
+fn events_are_retained_from_the_first_request() {
     let mut partition = Partition::default();
     partition.apply(put_if("before", Condition::Always));
     let after = partition.keep(1000);
@@ -75,7 +75,7 @@ fn what_happens_to_keys_is_kept_from_when_it_is_asked_for() {
 }
 
 #[test]
-fn old_events_make_room_for_new_ones() {
+fn old_events_are_removed_at_the_limit() {
     let mut partition = Partition::default();
     let first = partition.keep(1000);
     for _ in 0..EVENTS_MAX + 100 {
@@ -88,48 +88,51 @@ fn old_events_make_room_for_new_ones() {
 }
 
 #[test]
-fn events_go_once_nobody_asks_for_them_any_more() {
+fn events_are_removed_after_retention_ends() {
     let mut partition = Partition::default();
     partition.keep(1000);
     for _ in 0..1000 {
         partition.apply(put_if("k", Condition::Always));
     }
     partition.state.advance_clock(999);
-    assert!(!partition.state.events.are_over(999));
-    partition.apply(Command::ForgetEvents);
+    assert!(!partition.state.events.need_trim(999));
+    partition.apply(Command::TrimEvents);
     assert!(partition.state.events.are_kept(), "it is too early");
     partition.state.advance_clock(1000);
-    assert!(partition.state.events.are_over(1000));
-    partition.apply(Command::ForgetEvents);
+    assert!(partition.state.events.need_trim(1000));
+    partition.apply(Command::TrimEvents);
     assert_eq!(partition.state.events.kept_after(), None);
     // A new watch starts before all old events are removed.
-    assert!(partition.state.events.are_over(1000) && !partition.rows.system.is_empty());
+    assert!(partition.state.events.need_trim(1000) && !partition.rows.system.is_empty());
     let after = partition.keep(10);
     partition.apply(put_if("again", Condition::Always));
     assert_eq!(partition.seen(after), [(Change::Put, "again".to_owned())]);
     partition.state.advance_clock(2000);
-    while partition.state.events.are_over(2000) {
-        partition.apply(Command::ForgetEvents);
+    while partition.state.events.need_trim(2000) {
+        partition.apply(Command::TrimEvents);
     }
     assert!(partition.rows.system.is_empty(), "{} are left", partition.rows.system.len());
 }
 
 #[test]
-fn what_happened_while_nobody_watched_is_known_to_be_missing() {
+fn changes_while_retention_was_off_are_reported_as_lost() {
     let mut partition = Partition::default();
     partition.keep(1000);
-    let told = partition.state.version;
+    let last_seen = partition.state.version;
     partition.state.advance_clock(1000);
-    partition.apply(Command::ForgetEvents);
+    partition.apply(Command::TrimEvents);
     partition.apply(put_if("unseen", Condition::Always));
     partition.keep(1000);
-    assert_eq!(partition.state.outlook(told, partition.state.version), Outlook::Gone);
+    assert_eq!(
+        partition.state.event_availability(last_seen, partition.state.version),
+        EventAvailability::Lost
+    );
 }
 
 proptest! {
     /// Replaying all events on the earlier keys yields the current keys.
     #[test]
-    fn events_tell_all_that_changed(
+    fn events_cover_every_change(
         before in proptest::collection::vec(any_write(), 0..5),
         batches in proptest::collection::vec(
             (0..20_u64, proptest::collection::vec(any_write(), 1..4), any::<bool>()), 1..30)
@@ -163,7 +166,7 @@ proptest! {
 }
 
 #[test]
-fn values_that_are_kept_for_another_time_leave_events_if_somebody_wants_them() {
+fn touches_emit_events_only_if_requested() {
     for with_touches in [false, true] {
         let mut partition = Partition::default();
         partition.apply(put_if("k", Condition::Always));
@@ -175,7 +178,10 @@ fn values_that_are_kept_for_another_time_leave_events_if_somebody_wants_them() {
             let result = WriteResult::Touched(Version(1));
             assert_eq!(
                 touched,
-                WriteOutcome::Settled { settled: Settled::One(result), is_repeat: false }
+                WriteOutcome::Completed {
+                    stored_result: StoredResult::Single(result),
+                    is_repeat: false
+                }
             );
         }
         let record = Record::decode(partition.rows.records[&b"k"[..]].clone()).unwrap();

@@ -6,12 +6,12 @@ use super::writes::{put as put_action, write};
 use super::{delete, put};
 use crate::ids::Version;
 use crate::partition::{
-    Action, Change, Command, Condition, KeyEvent, Lifetime, PartitionState, RecordMap, Restored,
-    WriteOutcome,
+    Action, Change, Command, Condition, KeyEvent, Lifetime, PartitionState, RecordMap,
+    RestoredRecord, WriteOutcome,
 };
 
 #[test]
-fn a_read_only_partition_changes_no_key_until_its_time_is_over() {
+fn a_read_only_partition_rejects_writes_until_the_deadline() {
     let mut state = PartitionState { clock_ms: 1000, ..PartitionState::default() };
     let mut rows = RecordMap::default();
     let _ = rows.apply(&mut state, Command::KeepEvents { millis: 9000, with_touches: true });
@@ -24,8 +24,12 @@ fn a_read_only_partition_changes_no_key_until_its_time_is_over() {
     assert_eq!(events.last(), Some(&last));
 
     let touch = Action::Touch { lifetime: Lifetime::Millis(1) };
-    let restored =
-        Restored { key: "r".into(), value: Bytes::new(), content_type: None, expires_at_ms: None };
+    let restored = RestoredRecord {
+        key: "r".into(),
+        value: Bytes::new(),
+        content_type: None,
+        expires_at_ms: None,
+    };
     let writes = [
         put("k", Condition::Always),
         delete("k", Condition::Always),
@@ -37,12 +41,12 @@ fn a_read_only_partition_changes_no_key_until_its_time_is_over() {
     let before = (state, rows.clone());
     state.advance_clock(1499);
     for command in writes.clone() {
-        let refused = WriteOutcome::ReadOnly { until_ms: 1500 };
-        assert_eq!(rows.apply(&mut state, command), refused);
+        let rejected = WriteOutcome::ReadOnly { until_ms: 1500 };
+        assert_eq!(rows.apply(&mut state, command), rejected);
     }
     assert_eq!((state.version, &rows), (before.0.version, &before.1));
     let read = rows.apply(&mut state, Command::Batch(vec![write("k", Action::Read)]));
-    assert!(matches!(read, WriteOutcome::Settled { .. }), "{read:?}");
+    assert!(matches!(read, WriteOutcome::Completed { .. }), "{read:?}");
 
     state.advance_clock(1500);
     for command in writes {

@@ -5,30 +5,30 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::garbled::any_command;
+use super::malformed::any_command;
 use crate::ids::Version;
-use crate::partition::system::Memory;
+use crate::partition::system::IdempotencyRecord;
 use crate::partition::{
     Action, Command, Condition, Forecast, Lifetime, Need, PartitionState, Record, RecordHead,
     RecordMap, Records, RowKind, RowRead, Write, apply,
 };
 
 /// Allows reads only of forecast rows, and only of the forecast part of each row.
-struct Foreseen<'a> {
+struct ForecastOnly<'a> {
     rows: &'a mut RecordMap,
     forecast: &'a [RowRead],
 }
 
-impl Foreseen<'_> {
+impl ForecastOnly<'_> {
     fn read(&self, kind: RowKind, key: &[u8], need: Need) -> Option<Bytes> {
-        let is_it = |row: &RowRead| row.kind == kind && row.key == key && row.need >= need;
-        assert!(self.forecast.iter().any(is_it), "{key:?} for {need:?}: {:?}", self.forecast);
+        let is_match = |row: &RowRead| row.kind == kind && row.key == key && row.need >= need;
+        assert!(self.forecast.iter().any(is_match), "{key:?} for {need:?}: {:?}", self.forecast);
         let rows = if kind == RowKind::Record { &self.rows.records } else { &self.rows.system };
-        rows.get(key).map(|row| need.of(row))
+        rows.get(key).map(|row| need.extract(row))
     }
 }
 
-impl Records for Foreseen<'_> {
+impl Records for ForecastOnly<'_> {
     type Error = Infallible;
 
     fn head(&self, key: &[u8]) -> Result<Option<RecordHead>, Infallible> {
@@ -46,9 +46,9 @@ impl Records for Foreseen<'_> {
         Ok(row.map(|row| Record::decode(row).expect("a record")))
     }
 
-    fn memory(&self, row: &[u8]) -> Result<Option<Memory>, Infallible> {
+    fn idempotency_record(&self, row: &[u8]) -> Result<Option<IdempotencyRecord>, Infallible> {
         let row = self.read(RowKind::System, row, Need::Whole);
-        Ok(row.map(|row| Memory::decode(&row).expect("an idempotency record")))
+        Ok(row.map(|row| IdempotencyRecord::decode(&row).expect("an idempotency record")))
     }
 
     fn put(&mut self, key: Bytes, record: Record) {
@@ -74,8 +74,8 @@ fn check(state: &mut PartitionState, rows: &mut RecordMap, commands: Vec<Command
     commands.iter().for_each(|command| forecast.add(command));
     let (mut plain_state, mut plain) = (*state, rows.clone());
     for command in commands {
-        let mut foreseen = Foreseen { rows, forecast: &forecast.rows };
-        let Ok(outcome) = apply(state, &mut foreseen, command.clone());
+        let mut restricted = ForecastOnly { rows, forecast: &forecast.rows };
+        let Ok(outcome) = apply(state, &mut restricted, command.clone());
         assert_eq!(outcome, plain.apply(&mut plain_state, command));
     }
     assert_eq!((&*state, &*rows), (&plain_state, &plain));
@@ -83,7 +83,7 @@ fn check(state: &mut PartitionState, rows: &mut RecordMap, commands: Vec<Command
 
 proptest! {
     #[test]
-    fn commands_read_nothing_but_what_was_forecast(
+    fn commands_read_only_forecast_rows(
         entries in proptest::collection::vec(proptest::collection::vec(any_command(), 1..5), 1..12),
     ) {
         let (mut state, mut rows) = (PartitionState::default(), RecordMap::default());
@@ -96,16 +96,16 @@ proptest! {
 }
 
 #[test]
-fn a_counter_needs_little_of_a_long_value_whether_that_is_a_number_or_not() {
+fn an_increment_needs_few_bytes_of_a_large_value_numeric_or_not() {
     for value in [format!("{}41", "0".repeat(100_000)), "9".repeat(100_000)] {
         let (mut state, mut rows) = (PartitionState::default(), RecordMap::default());
         let (key, content_type) = (Bytes::from_static(b"n"), Some("text/csv".to_owned()));
         let record =
             Record { version: Version(1), expires_at_ms: None, content_type, value: value.into() };
-        assert!(Need::Number.of(&record.encode()).len() < 50);
+        assert!(Need::Number.extract(&record.encode()).len() < 50);
         rows.put(key.clone(), record);
         let action = Action::Increment { by: 1, lifetime: Lifetime::Unlimited };
-        let write = Write { key, action, condition: Condition::Always, once: None };
+        let write = Write { key, action, condition: Condition::Always, idempotency_key: None };
         check(&mut state, &mut rows, vec![Command::Write(write)]);
     }
 }

@@ -5,17 +5,17 @@ use bytes::Bytes;
 use super::put;
 use crate::ids::Version;
 use crate::partition::{
-    Command, Condition, KeyEvent, Outlook, PartitionState, Record, RecordMap, Restored,
-    WriteOutcome,
+    Command, Condition, EventAvailability, KeyEvent, PartitionState, Record, RecordMap,
+    RestoredRecord, WriteOutcome,
 };
 
-fn restored(key: &str, expires_at_ms: Option<u64>) -> Restored {
+fn restored(key: &str, expires_at_ms: Option<u64>) -> RestoredRecord {
     let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::from_static(b"old"));
-    Restored { key, value, content_type: Some("text/plain".into()), expires_at_ms }
+    RestoredRecord { key, value, content_type: Some("text/plain".into()), expires_at_ms }
 }
 
 #[test]
-fn restored_records_are_as_they_were_but_for_higher_versions() {
+fn restored_records_are_unchanged_except_for_higher_versions() {
     let mut state = PartitionState { clock_ms: 1000, ..PartitionState::default() };
     let mut rows = RecordMap::default();
     let above = Version(500);
@@ -26,11 +26,11 @@ fn restored_records_are_as_they_were_but_for_higher_versions() {
         restored("later", Some(1001)),
         restored("gone", Some(1000)),
     ];
-    for again in 0..2 {
+    for round in 0..2 {
         let command = Command::Restore { above, records: records.clone() };
         assert_eq!(
             rows.apply(&mut state, command),
-            WriteOutcome::Restored(Version(502 + 2 * again))
+            WriteOutcome::Restored(Version(502 + 2 * round))
         );
         assert_eq!((rows.records.len(), state.expiring), (2, 1));
     }
@@ -49,7 +49,7 @@ fn restored_records_are_as_they_were_but_for_higher_versions() {
 }
 
 #[test]
-fn who_watched_before_versions_were_raised_is_told_that_events_are_missing() {
+fn raising_versions_reports_earlier_events_as_lost() {
     let mut state = PartitionState::default();
     let mut rows = RecordMap::default();
     let _ = rows.apply(&mut state, Command::KeepEvents { millis: 1000, with_touches: false });
@@ -59,8 +59,8 @@ fn who_watched_before_versions_were_raised_is_told_that_events_are_missing() {
     let before = state.version;
     let (above, records) = (Version(1 << 40), vec![restored("k", None)]);
     let _ = rows.apply(&mut state, Command::Restore { above, records });
-    assert_eq!(state.outlook(before, before), Outlook::Gone);
-    assert_eq!(state.outlook(above, above), Outlook::Events);
+    assert_eq!(state.event_availability(before, before), EventAvailability::Lost);
+    assert_eq!(state.event_availability(above, above), EventAvailability::Available);
     let events: Vec<_> =
         rows.system.iter().filter_map(|(key, it)| KeyEvent::parse(key, it)).collect();
     assert_eq!(events.len(), 1, "{events:?}");
@@ -69,11 +69,11 @@ fn who_watched_before_versions_were_raised_is_told_that_events_are_missing() {
 }
 
 #[test]
-fn a_partition_can_be_copied_after_its_versions_were_raised_as_far_as_nodes_allow() {
+fn counters_stay_valid_after_versions_are_raised_to_the_maximum() {
     for above in [Version::RAISED_MAX, Version(u64::MAX)] {
         let (mut state, mut rows) = (PartitionState::default(), RecordMap::default());
         let _ = rows.apply(&mut state, Command::Restore { above, records: Vec::new() });
         let _ = rows.apply(&mut state, put("k", Condition::Always));
-        assert!(state.can_count_on(), "{above}");
+        assert!(state.has_valid_counters(), "{above}");
     }
 }

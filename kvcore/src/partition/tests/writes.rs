@@ -4,11 +4,11 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use crate::ids::Version;
-use crate::partition::once::REMEMBERED_MAX;
-use crate::partition::system::Due;
+use crate::partition::idempotency::IDEMPOTENCY_RECORDS_MAX;
+use crate::partition::system::Expiration;
 use crate::partition::{
-    Action, Command, Condition, Lifetime, Once, OnceRefusal, PartitionState, Record, RecordMap,
-    Settled, Write, WriteOutcome, WriteResult,
+    Action, Command, Condition, IdempotencyError, IdempotencyKey, Lifetime, PartitionState, Record,
+    RecordMap, StoredResult, Write, WriteOutcome, WriteResult,
 };
 
 /// A partition whose clock the test controls.
@@ -26,12 +26,12 @@ impl Partition {
 
     fn apply(&mut self, command: Command) -> WriteOutcome {
         let outcome = self.rows.apply(&mut self.state, command);
-        self.index_is_exact();
+        self.assert_index_is_exact();
         outcome
     }
 
     fn write(&mut self, key: &str, action: Action) -> WriteResult {
-        one(self.apply(Command::Write(write(key, action))))
+        single_result(self.apply(Command::Write(write(key, action))))
     }
 
     fn value(&self, key: &str) -> Option<String> {
@@ -42,30 +42,33 @@ impl Partition {
 
     /// Removes expired rows, as a leader does after searching the expiry index.
     fn sweep(&mut self) {
-        let (from, to) = Due::range(0, self.state.clock_ms);
+        let (from, to) = Expiration::range(0, self.state.clock_ms);
         let due = self.rows.system.range(from..to).map(|(row, _)| row.clone()).collect();
         self.apply(Command::Expire { due });
     }
 
     /// Asserts that the expiry index has exactly one row per expiring record and per idempotency record.
-    fn index_is_exact(&self) {
+    fn assert_index_is_exact(&self) {
         let records = self.rows.records.values().map(|it| Record::decode(it.clone()).unwrap());
         let expiring = records.filter(|record| record.expires_at_ms.is_some()).count();
-        let due = self.rows.system.keys().filter(|row| Due::parse(row).is_some()).count();
-        let memories = self.rows.system.len() - due;
+        let due = self.rows.system.keys().filter(|row| Expiration::parse(row).is_some()).count();
+        let idempotency_records = self.rows.system.len() - due;
         assert_eq!(self.state.expiring, expiring as u64);
-        assert_eq!(due, expiring + memories);
+        assert_eq!(due, expiring + idempotency_records);
     }
 }
 
 pub(super) fn write(key: &str, action: Action) -> Write {
     let key = Bytes::copy_from_slice(key.as_bytes());
-    Write { key, action, condition: Condition::Always, once: None }
+    Write { key, action, condition: Condition::Always, idempotency_key: None }
 }
 
-fn one(outcome: WriteOutcome) -> WriteResult {
+fn single_result(outcome: WriteOutcome) -> WriteResult {
     match outcome {
-        WriteOutcome::Settled { settled: Settled::One(result), is_repeat: false } => result,
+        WriteOutcome::Completed {
+            stored_result: StoredResult::Single(result),
+            is_repeat: false,
+        } => result,
         other => panic!("{other:?}"),
     }
 }
@@ -79,12 +82,12 @@ fn increment(by: i64) -> Action {
     Action::Increment { by, lifetime: Lifetime::Unlimited }
 }
 
-fn once(name: &str, taken_ms: u64) -> Option<Once> {
-    Some(Once { name: name.to_owned(), place: 0, taken_ms, window_ms: 1000 })
+fn idempotency_key(name: &str, received_ms: u64) -> Option<IdempotencyKey> {
+    Some(IdempotencyKey { text: name.to_owned(), position: 0, received_ms, window_ms: 1000 })
 }
 
 #[test]
-fn a_value_is_absent_from_the_moment_on_at_which_it_expires() {
+fn a_value_is_absent_from_its_expiry_time() {
     let mut partition = Partition::default();
     partition.at(1000).write("k", put("v", Lifetime::Millis(500)));
     assert_eq!(partition.at(1499).value("k").as_deref(), Some("v"));
@@ -92,18 +95,21 @@ fn a_value_is_absent_from_the_moment_on_at_which_it_expires() {
     // Conditions also treat the expired record as absent, although it is still stored.
     let mut created = write("k", put("w", Lifetime::Unlimited));
     created.condition = Condition::Absent;
-    assert_eq!(one(partition.apply(Command::Write(created))), WriteResult::Put(Version(2)));
+    assert_eq!(
+        single_result(partition.apply(Command::Write(created))),
+        WriteResult::Put(Version(2))
+    );
     partition.at(10_000).sweep();
     assert_eq!(partition.value("k").as_deref(), Some("w"));
 }
 
 #[test]
-fn what_has_expired_is_removed_and_what_was_extended_meanwhile_is_not() {
+fn expired_keys_are_removed_unless_they_were_extended() {
     let mut partition = Partition::default();
     for key in ["a", "b", "c"] {
         partition.write(key, put("v", Lifetime::Millis(500)));
     }
-    let (from, to) = Due::range(0, 500);
+    let (from, to) = Expiration::range(0, 500);
     let due: Vec<_> = partition.rows.system.range(from..to).map(|(row, _)| row.clone()).collect();
     assert_eq!(due.len(), 3);
     partition.at(400).write("b", Action::Touch { lifetime: Lifetime::Millis(500) });
@@ -118,7 +124,7 @@ fn what_has_expired_is_removed_and_what_was_extended_meanwhile_is_not() {
 }
 
 #[test]
-fn a_put_clears_the_expiry_unless_it_keeps_it_and_a_touch_changes_nothing_else() {
+fn a_put_clears_the_expiry_by_default_and_a_touch_changes_only_the_expiry() {
     let mut partition = Partition::default();
     partition.write("k", put("1", Lifetime::Millis(500)));
     partition.write("k", put("2", Lifetime::Kept));
@@ -139,9 +145,9 @@ fn a_put_clears_the_expiry_unless_it_keeps_it_and_a_touch_changes_nothing_else()
 }
 
 #[test]
-fn numbers_are_counted_and_what_is_none_is_refused() {
+fn increments_add_to_numbers_and_reject_other_values() {
     let mut partition = Partition::default();
-    let counted = |version, number| WriteResult::Counted { version: Version(version), number };
+    let counted = |version, number| WriteResult::Incremented { version: Version(version), number };
     assert_eq!(partition.write("n", increment(5)), counted(1, 5));
     assert_eq!(partition.write("n", increment(-7)), counted(2, -2));
     assert_eq!(partition.value("n").as_deref(), Some("-2"));
@@ -157,7 +163,7 @@ fn numbers_are_counted_and_what_is_none_is_refused() {
 }
 
 #[test]
-fn values_grow_to_their_limit() {
+fn appends_stop_at_the_value_size_limit() {
     let mut partition = Partition::default();
     let append = |text: &str| Action::Append {
         value: Bytes::copy_from_slice(text.as_bytes()),
@@ -172,7 +178,7 @@ fn values_grow_to_their_limit() {
 }
 
 #[test]
-fn a_batch_takes_effect_as_a_whole_or_not_at_all() {
+fn a_batch_is_atomic() {
     let mut partition = Partition::default();
     partition.write("stock", put("1", Lifetime::Millis(9000)));
     let order = |number: &str| {
@@ -181,22 +187,26 @@ fn a_batch_takes_effect_as_a_whole_or_not_at_all() {
         Command::Batch(vec![first, write("stock", increment(-1)), write("stock", Action::Read)])
     };
     let outcome = partition.apply(order("o1"));
-    let WriteOutcome::Settled { settled: Settled::All(results), .. } = outcome else {
+    let WriteOutcome::Completed { stored_result: StoredResult::Batch(results), .. } = outcome
+    else {
         panic!("{outcome:?}")
     };
-    assert_eq!(results[1], WriteResult::Counted { version: Version(3), number: 0 });
+    assert_eq!(results[1], WriteResult::Incremented { version: Version(3), number: 0 });
     let WriteResult::Read(Some(record)) = &results[2] else { panic!("{results:?}") };
     assert_eq!(Record::decode(record.clone()).unwrap().value, "0");
 
     let before = (partition.state, partition.rows.clone());
-    let refused =
-        Settled::None { place: 0, result: WriteResult::ConditionFailed(Some(Version(2))) };
-    let outcome = WriteOutcome::Settled { settled: refused, is_repeat: false };
+    let rejected = StoredResult::BatchAborted {
+        position: 0,
+        result: WriteResult::ConditionFailed(Some(Version(2))),
+    };
+    let outcome = WriteOutcome::Completed { stored_result: rejected, is_repeat: false };
     assert_eq!(partition.apply(order("o1")), outcome);
     let mut broken = vec![write("o2", put("x", Lifetime::Millis(5))), write("o1", increment(1))];
     broken.push(write("stock", Action::Delete));
-    let refused = Settled::None { place: 1, result: WriteResult::NotANumber(Version(2)) };
-    let outcome = WriteOutcome::Settled { settled: refused, is_repeat: false };
+    let rejected =
+        StoredResult::BatchAborted { position: 1, result: WriteResult::NotANumber(Version(2)) };
+    let outcome = WriteOutcome::Completed { stored_result: rejected, is_repeat: false };
     assert_eq!(partition.apply(Command::Batch(broken)), outcome);
     assert!(before == (partition.state, partition.rows));
 }
@@ -210,39 +220,44 @@ fn a_batch_deletes_the_keys_that_are_present_and_reports_which() {
         ["absent", "live", "expired", "live"].map(|it| write(it, Action::DeleteIfPresent));
     let batch = Command::Batch(deletes.into());
     assert_eq!(batch.since(), crate::Level::FAILURE_ISOLATION);
-    assert_eq!(batch.room(), Some(crate::partition::Room::ToMakeRoom));
+    assert_eq!(batch.space_need(), Some(crate::partition::SpaceNeed::ToFreeSpace));
     let mut results = vec![WriteResult::Checked; 4];
     results[1] = WriteResult::Deleted(Version(3));
-    let outcome = WriteOutcome::Settled { settled: Settled::All(results), is_repeat: false };
+    let outcome =
+        WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_repeat: false };
     assert_eq!(partition.at(5).apply(batch), outcome);
     assert_eq!((partition.value("live"), partition.state.version), (None, Version(3)));
 }
 
 #[test]
-fn a_write_that_is_sent_again_gets_the_first_answer() {
+fn a_retry_returns_the_first_result() {
     let mut partition = Partition::default();
-    let count = |taken_ms| {
-        let once = once("c1", taken_ms);
-        Command::Write(Write { once, ..write("n", increment(1)) })
+    let count = |received_ms| {
+        let idempotency_key = idempotency_key("c1", received_ms);
+        Command::Write(Write { idempotency_key, ..write("n", increment(1)) })
     };
-    let counted = WriteResult::Counted { version: Version(1), number: 1 };
-    let first = WriteOutcome::Settled { settled: Settled::One(counted.clone()), is_repeat: false };
-    let again = WriteOutcome::Settled { settled: Settled::One(counted), is_repeat: true };
+    let counted = WriteResult::Incremented { version: Version(1), number: 1 };
+    let first = WriteOutcome::Completed {
+        stored_result: StoredResult::Single(counted.clone()),
+        is_repeat: false,
+    };
+    let again =
+        WriteOutcome::Completed { stored_result: StoredResult::Single(counted), is_repeat: true };
     assert_eq!(partition.at(100).apply(count(100)), first);
     assert_eq!(partition.at(900).apply(count(800)), again);
     assert_eq!(partition.value("n").as_deref(), Some("1"));
 
     // The same idempotency key with a different payload is rejected.
-    let other = Write { once: once("c1", 900), ..write("n", increment(2)) };
-    let refused = WriteOutcome::NotTaken(OnceRefusal::OtherWrite);
-    assert_eq!(partition.apply(Command::Write(other)), refused);
+    let other = Write { idempotency_key: idempotency_key("c1", 900), ..write("n", increment(2)) };
+    let rejected = WriteOutcome::Rejected(IdempotencyError::KeyReused);
+    assert_eq!(partition.apply(Command::Write(other)), rejected);
 
     // A write that was in flight for longer than its window is rejected, because it may already have taken effect.
-    let late = WriteOutcome::NotTaken(OnceRefusal::TooLate);
+    let late = WriteOutcome::Rejected(IdempotencyError::WindowExpired);
     assert_eq!(partition.at(1100).apply(count(100)), late);
     partition.sweep();
-    assert_eq!((partition.state.remembered, partition.rows.system.len()), (0, 0));
-    let WriteOutcome::Settled { is_repeat: false, .. } = partition.apply(count(1100)) else {
+    assert_eq!((partition.state.idempotency_records, partition.rows.system.len()), (0, 0));
+    let WriteOutcome::Completed { is_repeat: false, .. } = partition.apply(count(1100)) else {
         panic!("expected a new write")
     };
     assert_eq!(partition.value("n").as_deref(), Some("2"));
@@ -250,8 +265,8 @@ fn a_write_that_is_sent_again_gets_the_first_answer() {
 
 #[test]
 fn a_series_does_what_its_writes_would_do_one_by_one() {
-    let refused = Write { condition: Condition::Absent, ..write("n", increment(5)) };
-    let series = vec![write("n", increment(1)), refused, write("n", increment(1))];
+    let rejected = Write { condition: Condition::Absent, ..write("n", increment(5)) };
+    let series = vec![write("n", increment(1)), rejected, write("n", increment(1))];
     let (mut partition, mut other) = (Partition::default(), Partition::default());
     let each = series.iter().map(|write| other.apply(Command::Write(write.clone())));
     let each = WriteOutcome::Series(each.collect());
@@ -261,102 +276,118 @@ fn a_series_does_what_its_writes_would_do_one_by_one() {
 }
 
 #[test]
-fn nothing_of_a_series_follows_a_write_that_there_was_no_room_to_remember() {
+fn a_series_stops_at_the_idempotency_record_limit() {
     let mut partition = Partition::default();
-    let named = |name, taken_ms| Write { once: once(name, taken_ms), ..write("n", increment(1)) };
-    partition.at(100).apply(Command::Write(named("old", 100)));
-    partition.state.remembered = REMEMBERED_MAX;
+    let keyed = |name, received_ms| Write {
+        idempotency_key: idempotency_key(name, received_ms),
+        ..write("n", increment(1))
+    };
+    partition.at(100).apply(Command::Write(keyed("old", 100)));
+    partition.state.idempotency_records = IDEMPOTENCY_RECORDS_MAX;
     // The second write would free a slot for itself, because its idempotency key has an expired record.
-    let series = vec![named("new", 2000), named("old", 2000)];
-    let full = WriteOutcome::NotTaken(OnceRefusal::Full);
+    let series = vec![keyed("new", 2000), keyed("old", 2000)];
+    let full = WriteOutcome::Rejected(IdempotencyError::Full);
     let outcome = partition.at(2000).apply(Command::Series(series));
     assert_eq!(outcome, WriteOutcome::Series(vec![full.clone(), full]));
     assert_eq!(partition.value("n").as_deref(), Some("1"));
 }
 
 #[test]
-fn a_refusal_is_remembered_too() {
+fn a_failed_condition_is_also_stored_for_retries() {
     let mut partition = Partition::default();
-    let mut create = Write { once: once("c", 0), ..write("k", put("1", Lifetime::Unlimited)) };
+    let mut create = Write {
+        idempotency_key: idempotency_key("c", 0),
+        ..write("k", put("1", Lifetime::Unlimited))
+    };
     create.condition = Condition::Present;
-    let refused = Settled::One(WriteResult::ConditionFailed(None));
+    let rejected = StoredResult::Single(WriteResult::ConditionFailed(None));
     for is_repeat in [false, true] {
         let outcome = partition.apply(Command::Write(create.clone()));
-        assert_eq!(outcome, WriteOutcome::Settled { settled: refused.clone(), is_repeat });
+        assert_eq!(outcome, WriteOutcome::Completed { stored_result: rejected.clone(), is_repeat });
         partition.write("k", put("2", Lifetime::Unlimited));
     }
 }
 
 #[test]
-fn a_batch_that_is_sent_again_changes_nothing_and_reads_anew() {
+fn a_retried_batch_changes_nothing_and_reads_current_values() {
     let mut partition = Partition::default();
     let batch = || {
         let mut writes = vec![write("n", increment(1)), write("other", Action::Read)];
-        for (place, write) in (0..).zip(&mut writes) {
-            write.once = Some(Once { place, ..once("b", 0).unwrap() });
+        for (position, write) in (0..).zip(&mut writes) {
+            write.idempotency_key =
+                Some(IdempotencyKey { position, ..idempotency_key("b", 0).unwrap() });
         }
         Command::Batch(writes)
     };
     partition.apply(batch());
-    assert_eq!(partition.state.remembered, 2);
+    assert_eq!(partition.state.idempotency_records, 2);
     partition.write("other", put("news", Lifetime::Unlimited));
-    let WriteOutcome::Settled { settled: Settled::All(results), is_repeat: true } =
+    let WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_repeat: true } =
         partition.apply(batch())
     else {
         panic!("expected a retry")
     };
-    assert_eq!(results[0], WriteResult::Counted { version: Version(1), number: 1 });
+    assert_eq!(results[0], WriteResult::Incremented { version: Version(1), number: 1 });
     assert!(matches!(results[1], WriteResult::Read(Some(_))));
     assert_eq!(partition.value("n").as_deref(), Some("1"));
     partition.at(1000).sweep();
-    assert_eq!(partition.state.remembered, 0);
+    assert_eq!(partition.state.idempotency_records, 0);
 }
 
 #[test]
-fn a_batch_is_known_by_its_tag_and_reads_no_more_than_there_is_room_for() {
+fn a_batch_is_identified_by_its_tag_and_its_reads_are_limited() {
     let mut partition = Partition::default();
     let batch = |keys: [&str; 2]| {
-        let writes = keys.map(|key| Write { once: once("b", 0), ..write(key, increment(1)) });
+        let writes = keys.map(|key| Write {
+            idempotency_key: idempotency_key("b", 0),
+            ..write(key, increment(1))
+        });
         Command::Batch(writes.into())
     };
     partition.apply(batch(["{t}a", "{t}b"]));
-    let refused = WriteOutcome::NotTaken(OnceRefusal::OtherWrite);
-    assert_eq!(partition.apply(batch(["{t}b", "{t}a"])), refused);
+    let rejected = WriteOutcome::Rejected(IdempotencyError::KeyReused);
+    assert_eq!(partition.apply(batch(["{t}b", "{t}a"])), rejected);
 
     partition.write("long", put(&"x".repeat(1 << 20), Lifetime::Unlimited));
     let mut writes = vec![write("long", Action::Read); 40];
     writes.push(write("n", increment(1)));
     let outcome = partition.apply(Command::Batch(writes));
-    let WriteOutcome::Settled { settled: Settled::All(results), .. } = outcome else {
+    let WriteOutcome::Completed { stored_result: StoredResult::Batch(results), .. } = outcome
+    else {
         panic!("expected a successful batch")
     };
     let read = results.iter().filter(|result| matches!(result, WriteResult::Read(_))).count();
-    assert_eq!((read, &results[39]), (15, &WriteResult::Unread));
+    assert_eq!((read, &results[39]), (15, &WriteResult::ReadSkipped));
     assert_eq!(partition.value("n").as_deref(), Some("1"));
 }
 
 #[test]
-fn a_batch_and_a_write_to_the_key_that_is_called_like_its_tag_may_have_one_name() {
+fn a_batch_and_a_write_to_its_tag_may_share_an_idempotency_key() {
     let mut partition = Partition::default();
-    let batch = |key: &str, place| {
-        let once = once("b", 0).map(|once| Once { place, ..once });
-        Command::Batch(vec![Write { once, ..write(key, increment(1)) }])
+    let batch = |key: &str, position| {
+        let idempotency_key = idempotency_key("b", 0)
+            .map(|idempotency_key| IdempotencyKey { position, ..idempotency_key });
+        Command::Batch(vec![Write { idempotency_key, ..write(key, increment(1)) }])
     };
-    let single =
-        |key: &str| Command::Write(Write { once: once("b", 0), ..write(key, increment(1)) });
+    let single = |key: &str| {
+        Command::Write(Write {
+            idempotency_key: idempotency_key("b", 0),
+            ..write(key, increment(1))
+        })
+    };
     let is_repeat = |outcome| match outcome {
-        WriteOutcome::Settled { is_repeat, .. } => is_repeat,
+        WriteOutcome::Completed { is_repeat, .. } => is_repeat,
         other => panic!("{other:?}"),
     };
     for (command, repeated) in [
         (single("t"), false),
-        (batch("{t}n", Once::WHOLE_BATCH), false),
+        (batch("{t}n", IdempotencyKey::WHOLE_BATCH), false),
         (single("t"), true),
-        (batch("{t}n", Once::WHOLE_BATCH), true),
+        (batch("{t}n", IdempotencyKey::WHOLE_BATCH), true),
         // The first attempt or the retry goes through a node that is not upgraded.
         (batch("{t}n", 0), true),
         (batch("{u}n", 0), false),
-        (batch("{u}n", Once::WHOLE_BATCH), true),
+        (batch("{u}n", IdempotencyKey::WHOLE_BATCH), true),
     ] {
         assert_eq!(is_repeat(partition.apply(command.clone())), repeated, "{command:?}");
     }
@@ -365,10 +396,11 @@ fn a_batch_and_a_write_to_the_key_that_is_called_like_its_tag_may_have_one_name(
 }
 
 #[test]
-fn quotes_around_a_name_do_not_matter_also_across_the_upgrade() {
+fn quotes_around_an_idempotency_key_are_ignored_across_the_upgrade() {
     let command = |name: &str, is_upgraded: bool, is_batch: bool| {
-        let once = once(name, 0).map(|it| if is_upgraded { it.in_any_spelling() } else { it });
-        let write = Write { once, ..write("n", increment(1)) };
+        let idempotency_key =
+            idempotency_key(name, 0).map(|it| if is_upgraded { it.in_any_spelling() } else { it });
+        let write = Write { idempotency_key, ..write("n", increment(1)) };
         if is_batch { Command::Batch(vec![write]) } else { Command::Write(write) }
     };
     let (plain, quoted) = ("a", "\"a\"");
@@ -393,13 +425,16 @@ fn quotes_around_a_name_do_not_matter_also_across_the_upgrade() {
 }
 
 #[test]
-fn a_batch_that_is_sent_again_reads_no_more_than_the_first_time() {
+fn a_retried_batch_has_the_same_read_limit() {
     let mut partition = Partition::default();
     partition.write("long", put(&"x".repeat(1 << 20), Lifetime::Unlimited));
-    let reads = vec![Write { once: once("b", 0), ..write("long", Action::Read) }; 40];
+    let reads =
+        vec![Write { idempotency_key: idempotency_key("b", 0), ..write("long", Action::Read) }; 40];
     for repeated in [false, true] {
         let outcome = partition.apply(Command::Batch(reads.clone()));
-        let WriteOutcome::Settled { settled: Settled::All(results), is_repeat } = outcome else {
+        let WriteOutcome::Completed { stored_result: StoredResult::Batch(results), is_repeat } =
+            outcome
+        else {
             panic!("expected a successful batch")
         };
         let read = results.iter().filter(|result| matches!(result, WriteResult::Read(_))).count();
@@ -408,21 +443,29 @@ fn a_batch_that_is_sent_again_reads_no_more_than_the_first_time() {
 }
 
 #[test]
-fn a_write_with_another_condition_is_no_repetition() {
+fn a_write_with_a_different_condition_is_not_a_retry() {
     let mut partition = Partition::default();
-    let named = |condition| {
-        Command::Write(Write { once: once("c", 0), condition, ..write("n", increment(1)) })
+    let keyed = |condition| {
+        Command::Write(Write {
+            idempotency_key: idempotency_key("c", 0),
+            condition,
+            ..write("n", increment(1))
+        })
     };
-    partition.apply(named(Condition::Absent));
-    let refused = WriteOutcome::NotTaken(OnceRefusal::OtherWrite);
-    assert_eq!(partition.apply(named(Condition::Present)), refused);
+    partition.apply(keyed(Condition::Absent));
+    let rejected = WriteOutcome::Rejected(IdempotencyError::KeyReused);
+    assert_eq!(partition.apply(keyed(Condition::Present)), rejected);
 }
 
 #[test]
-fn a_name_that_is_used_anew_is_not_forgotten_with_its_first_write() {
+fn a_reused_idempotency_key_does_not_expire_with_its_first_write() {
     let mut partition = Partition::default();
-    let count =
-        |taken_ms| Command::Write(Write { once: once("c", taken_ms), ..write("n", increment(1)) });
+    let count = |received_ms| {
+        Command::Write(Write {
+            idempotency_key: idempotency_key("c", received_ms),
+            ..write("n", increment(1))
+        })
+    };
     partition.apply(count(0));
     let (due, _) = partition.rows.expired(0, 1000, 10);
     partition.at(1000).apply(count(1000));
@@ -461,18 +504,22 @@ pub(super) fn any_write() -> impl Strategy<Value = Write> {
         1 => Just(Condition::Absent),
         1 => Just(Condition::Present)
     ];
-    let once = proptest::option::of((0..3_u8).prop_map(|name| once(&name.to_string(), 0).unwrap()));
-    (0..4_u8, any_action(), condition, once).prop_map(|(key, action, condition, once)| Write {
-        condition,
-        once,
-        ..write(&key.to_string(), action)
-    })
+    let idempotency_key = proptest::option::of(
+        (0..3_u8).prop_map(|name| idempotency_key(&name.to_string(), 0).unwrap()),
+    );
+    (0..4_u8, any_action(), condition, idempotency_key).prop_map(
+        |(key, action, condition, idempotency_key)| Write {
+            condition,
+            idempotency_key,
+            ..write(&key.to_string(), action)
+        },
+    )
 }
 
 proptest! {
     /// After any writes, the expiry index is exact, and it is empty once everything has expired.
     #[test]
-    fn nothing_that_expires_is_forgotten(
+    fn every_expiring_row_is_indexed_and_eventually_removed(
         batches in proptest::collection::vec(
             (0..20_u64, proptest::collection::vec(any_write(), 1..4), any::<bool>()), 1..40)
     ) {
@@ -490,7 +537,7 @@ proptest! {
             }
         }
         partition.at(now + 5000).sweep();
-        prop_assert_eq!((partition.state.expiring, partition.state.remembered), (0, 0));
+        prop_assert_eq!((partition.state.expiring, partition.state.idempotency_records), (0, 0));
         prop_assert!(partition.rows.system.is_empty());
     }
 }

@@ -46,7 +46,7 @@ impl Operations {
                 is_atomic |= value::boolean(item.text.trim_matches('"')).map_err(invalid)?;
                 continue;
             }
-            batches.push(parse(&item).map_err(failed)?, item.text.len()).map_err(no_spool)?;
+            batches.push(parse(&item).map_err(failed)?, item.text.len()).map_err(spool_failure)?;
             count += 1;
         }
         if is_atomic && count > BATCH_OPS_MAX {
@@ -54,7 +54,7 @@ impl Operations {
                 format!("an atomic batch has at most {BATCH_OPS_MAX} operations, not {count}");
             return Err(Failure::usage(message));
         }
-        let (first, rest) = batches.finish().map_err(no_spool)?;
+        let (first, rest) = batches.finish().map_err(spool_failure)?;
         Ok(Self { count, is_atomic, first, rest })
     }
 
@@ -64,13 +64,13 @@ impl Operations {
         while let Some(rest) = self.rest.as_mut().filter(|_| ops.is_empty() || self.is_atomic) {
             let Some(line) = rest.next() else { break };
             let batch = line.and_then(|line| Ok(serde_json::from_str::<Vec<BatchOp>>(&line)?));
-            ops.extend(batch.map_err(no_spool)?);
+            ops.extend(batch.map_err(spool_failure)?);
         }
         Ok(ops)
     }
 }
 
-fn no_spool(error: io::Error) -> Failure {
+fn spool_failure(error: io::Error) -> Failure {
     Failure::new(Exit::CheckFailed, format!("cannot use a temporary file: {error}"))
         .with_hint("set TMPDIR to a directory with free space")
 }

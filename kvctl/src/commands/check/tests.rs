@@ -84,11 +84,11 @@ fn a_move(partition: u32, stage: &str, is_compared: bool) -> serde_json::Value {
     })
 }
 
-fn told(plans: &[serde_json::Value]) -> Migrations {
+fn migrations(plans: &[serde_json::Value]) -> Migrations {
     serde_json::from_value(json!({ "plans": plans })).expect("plans")
 }
 
-fn seen(line: &Line) -> (Verdict, &str) {
+fn verdict_and_detail(line: &Line) -> (Verdict, &str) {
     (line.verdict, line.detail.as_str())
 }
 
@@ -102,7 +102,7 @@ fn a_healthy_cluster_passes_every_check() {
         nodes(&status),
         epochs(&status),
         replicas(&status, &ring, &none),
-        old_copies(&status, &ring, &none),
+        old_replicas(&status, &ring, &none),
         zones(&status, &ring),
         plans(&status, &none),
         digests(&none),
@@ -116,36 +116,42 @@ fn a_healthy_cluster_passes_every_check() {
 }
 
 #[test]
-fn a_dead_node_is_complained_about_once() {
+fn a_dead_node_is_reported_once() {
     let ring = ring();
     let mut status = status(&ring);
     status.nodes[1].info = None;
     status.alarms = vec![Alarm { code: "node-down".to_owned(), detail: "n2".to_owned() }];
     let zone = status.nodes[1].zone.clone();
-    assert_eq!(seen(&nodes(&status)), (Verdict::Fail, format!("n2 ({zone}) is down").as_str()));
+    assert_eq!(
+        verdict_and_detail(&nodes(&status)),
+        (Verdict::Fail, format!("n2 ({zone}) is down").as_str())
+    );
     assert_eq!(replicas(&status, &ring, &Migrations::default()).verdict, Verdict::Pass);
     let line = epochs(&status);
-    assert_eq!(seen(&line), (Verdict::Pass, "all nodes that are up have adopted epoch 1"));
-    assert_eq!(seen(&alarms(&status)), (Verdict::Pass, "no other alarms"));
+    assert_eq!(
+        verdict_and_detail(&line),
+        (Verdict::Pass, "all nodes that are up have adopted epoch 1")
+    );
+    assert_eq!(verdict_and_detail(&alarms(&status)), (Verdict::Pass, "no other alarms"));
     assert_eq!(partitions(&status).verdict, Verdict::Pass);
     status.availability.partitions_under_replicated = 4;
     let line = replicas(&status, &ring, &Migrations::default());
-    assert_eq!(seen(&line), (Verdict::Warn, "4 partitions are under-replicated"));
+    assert_eq!(verdict_and_detail(&line), (Verdict::Warn, "4 partitions are under-replicated"));
     status.nodes[1].stage = NodeStage::Spare;
     assert_eq!(nodes(&status).verdict, Verdict::Pass, "it has just registered");
     status.nodes[1].health = Health::Down;
     assert_eq!(nodes(&status).verdict, Verdict::Warn, "a spare holds nothing");
     status.nodes[1].state = NodeState::Removed;
-    assert_eq!(seen(&nodes(&status)), (Verdict::Pass, "all 2 are up"));
+    assert_eq!(verdict_and_detail(&nodes(&status)), (Verdict::Pass, "all 2 are up"));
     status.availability.partitions_without_leader = 3;
     assert_eq!(
-        seen(&partitions(&status)),
+        verdict_and_detail(&partitions(&status)),
         (Verdict::Fail, "3 of 4 have no leader and are unavailable")
     );
 }
 
 #[test]
-fn each_copy_is_where_the_ring_has_it_or_the_node_is_named() {
+fn a_node_with_misplaced_replicas_is_reported() {
     let ring = ring();
     let mut status = status(&ring);
     let none = Migrations::default();
@@ -157,115 +163,133 @@ fn each_copy_is_where_the_ring_has_it_or_the_node_is_named() {
     }
     status.alarms = vec![Alarm { code: "bad-view".to_owned(), detail: "n3: odd".to_owned() }];
     let line = replicas(&status, &ring, &none);
-    assert_eq!(seen(&line), (Verdict::Fail, "n2 is not a voter in 1 of its partitions (3)"));
-    let line = old_copies(&status, &ring, &none);
-    assert_eq!(seen(&line), (Verdict::Fail, "n2 has 1 that no plan needs (9)"));
-    assert_eq!(seen(&epochs(&status)), (Verdict::Fail, "n3 is at epoch 7"));
-    assert_eq!(seen(&timing::clocks(&status)), (Verdict::Fail, "the clock of n3 is 98 s ahead"));
-    assert_eq!(seen(&disks(&status)), (Verdict::Warn, "n3 has only 3 B free (3%)"));
-    assert_eq!(seen(&alarms(&status)), (Verdict::Fail, "bad-view: n3: odd"));
+    assert_eq!(
+        verdict_and_detail(&line),
+        (Verdict::Fail, "n2 is not a voter in 1 of its partitions (3)")
+    );
+    let line = old_replicas(&status, &ring, &none);
+    assert_eq!(verdict_and_detail(&line), (Verdict::Fail, "n2 has 1 that no plan needs (9)"));
+    assert_eq!(verdict_and_detail(&epochs(&status)), (Verdict::Fail, "n3 is at epoch 7"));
+    assert_eq!(
+        verdict_and_detail(&timing::clocks(&status)),
+        (Verdict::Fail, "the clock of n3 is 98 s ahead")
+    );
+    assert_eq!(verdict_and_detail(&disks(&status)), (Verdict::Warn, "n3 has only 3 B free (3%)"));
+    assert_eq!(verdict_and_detail(&alarms(&status)), (Verdict::Fail, "bad-view: n3: odd"));
     // While a plan is moving, extra replicas are expected.
     let mut copied = a_move(9, "copying", false);
-    let moving = told(&[plan(1, "moving", json!([copied]))]);
-    let line = old_copies(&status, &ring, &moving);
-    assert_eq!(seen(&line), (Verdict::Pass, "1, kept until the grace period ends"));
+    let moving = migrations(&[plan(1, "moving", json!([copied]))]);
+    let line = old_replicas(&status, &ring, &moving);
+    assert_eq!(verdict_and_detail(&line), (Verdict::Pass, "1, kept until the grace period ends"));
     for gain in ["n2", "n2 (new)"] {
         copied["gain"] = json!(gain);
-        let moving = told(&[plan(1, "moving", json!([copied]))]);
-        let line = old_copies(&status, &ring, &moving);
-        assert_eq!(seen(&line), (Verdict::Pass, "none; new replicas in progress: 1"));
+        let moving = migrations(&[plan(1, "moving", json!([copied]))]);
+        let line = old_replicas(&status, &ring, &moving);
+        assert_eq!(verdict_and_detail(&line), (Verdict::Pass, "none; new replicas in progress: 1"));
     }
 }
 
 #[test]
-fn fewer_zones_than_copies_deserve_a_look() {
+fn fewer_zones_than_replicas_are_reported() {
     let ring = ring();
     let mut status = status(&ring);
     status.redundancy.zones_achieved_min = 2;
     let line = zones(&status, &ring);
-    assert_eq!(seen(&line), (Verdict::Fail, "3 replicas per partition, in 2 of 3 zones"));
+    assert_eq!(
+        verdict_and_detail(&line),
+        (Verdict::Fail, "3 replicas per partition, in 2 of 3 zones")
+    );
     status.redundancy.zones_possible = 2;
     let line = zones(&status, &ring);
-    assert_eq!(seen(&line), (Verdict::Warn, "3 replicas per partition, in 2 zones"));
+    assert_eq!(verdict_and_detail(&line), (Verdict::Warn, "3 replicas per partition, in 2 zones"));
 }
 
 #[test]
-fn a_grace_passes_a_pause_warns_and_a_blocked_plan_fails() {
+fn a_grace_period_passes_a_pause_warns_and_a_blocked_plan_fails() {
     let mut status = status(&ring());
     let moves = |stage: &str| json!([a_move(3, stage, true)]);
     let mut grace = plan(1, "published", moves("serving"));
     grace["grace_ends_at"] = json!(1_700_000_000_000_u64);
-    let line = plans(&status, &told(std::slice::from_ref(&grace)));
+    let line = plans(&status, &migrations(std::slice::from_ref(&grace)));
     assert_eq!(
-        seen(&line),
+        verdict_and_detail(&line),
         (Verdict::Pass, "plan 1 is in effect, old replicas are kept until 2023-11-14T22:13:20Z")
     );
     // Deleting the old replicas waits for a down node, which another check reports.
     let mut waiting = a_move(3, "blocked", true);
     waiting["step"] = json!("serving");
     grace["moves"] = json!([waiting]);
-    assert_eq!(plans(&status, &told(&[grace.clone()])).verdict, Verdict::Pass);
+    assert_eq!(plans(&status, &migrations(&[grace.clone()])).verdict, Verdict::Pass);
     waiting["step"] = json!("retiring");
     grace["moves"] = json!([waiting]);
     assert_eq!(
-        seen(&plans(&status, &told(&[grace]))),
+        verdict_and_detail(&plans(&status, &migrations(&[grace]))),
         (Verdict::Warn, "plan 1 cannot delete its old replicas yet (1): `kvctl migrate why`")
     );
     let mut paused = plan(1, "moving", moves("copying"));
     paused["paused"] = json!(true);
-    let paused = told(&[paused]);
+    let paused = migrations(&[paused]);
     let line = plans(&status, &paused);
-    assert_eq!(seen(&line), (Verdict::Warn, "plan 1 is paused: `kvctl migrate resume`"));
+    assert_eq!(
+        verdict_and_detail(&line),
+        (Verdict::Warn, "plan 1 is paused: `kvctl migrate resume`")
+    );
     status.availability.partitions_under_replicated = 4;
     assert_eq!(plans(&status, &paused).verdict, Verdict::Fail, "replicas are missing");
     status.availability.partitions_under_replicated = 0;
     let mut slow = plan(1, "moving", moves("copying"));
     slow["copies_paused"] = json!(true);
-    let line = plans(&status, &told(&[slow]));
+    let line = plans(&status, &migrations(&[slow]));
     assert_eq!(
-        seen(&line),
+        verdict_and_detail(&line),
         (
             Verdict::Warn,
             "transfers of plan 1 are paused: `kvctl migrate throttle --bytes-per-second 1GiB`"
         )
     );
-    let line = plans(&status, &told(&[plan(1, "moving", moves("blocked"))]));
-    assert_eq!(seen(&line), (Verdict::Fail, "1 moves of plan 1 are blocked: `kvctl migrate why`"));
+    let line = plans(&status, &migrations(&[plan(1, "moving", moves("blocked"))]));
+    assert_eq!(
+        verdict_and_detail(&line),
+        (Verdict::Fail, "1 moves of plan 1 are blocked: `kvctl migrate why`")
+    );
 }
 
 #[test]
-fn a_move_without_a_comparison_fails_unless_a_later_plan_speaks_for_its_partition() {
+fn a_move_without_a_comparison_fails_unless_a_later_plan_covers_its_partition() {
     let finished = |id, partition, is_compared| {
         plan(id, "finished", json!([a_move(partition, "done", is_compared)]))
     };
-    let taken_back = told(&[finished(2, 5, true), finished(1, 5, false)]);
-    assert_eq!(seen(&digests(&taken_back)), (Verdict::Pass, "checksums match for 1 moved replica"));
-    let forgotten = told(&[finished(2, 6, true), finished(1, 5, false)]);
+    let taken_back = migrations(&[finished(2, 5, true), finished(1, 5, false)]);
     assert_eq!(
-        seen(&digests(&forgotten)),
+        verdict_and_detail(&digests(&taken_back)),
+        (Verdict::Pass, "checksums match for 1 moved replica")
+    );
+    let forgotten = migrations(&[finished(2, 6, true), finished(1, 5, false)]);
+    assert_eq!(
+        verdict_and_detail(&digests(&forgotten)),
         (Verdict::Fail, "the checksums of partition 5 were not compared after plan 1")
     );
 }
 
 #[test]
-fn moves_that_were_not_compared_yet_are_not_said_to_agree() {
+fn uncompared_moves_are_not_reported_as_matching() {
     let none = digests(&Migrations::default());
-    assert_eq!(seen(&none), (Verdict::Pass, "no replicas have moved yet"));
-    let moving = told(&[plan(1, "moving", json!([a_move(5, "copying", false)]))]);
+    assert_eq!(verdict_and_detail(&none), (Verdict::Pass, "no replicas have moved yet"));
+    let moving = migrations(&[plan(1, "moving", json!([a_move(5, "copying", false)]))]);
     assert_eq!(
-        seen(&digests(&moving)),
+        verdict_and_detail(&digests(&moving)),
         (Verdict::Pass, "checksums are not compared yet for 1 moved replica")
     );
     let half = json!([a_move(5, "serving", true), a_move(6, "serving", false)]);
-    let line = digests(&told(&[plan(1, "published", half)]));
+    let line = digests(&migrations(&[plan(1, "published", half)]));
     assert_eq!(
-        seen(&line),
+        verdict_and_detail(&line),
         (Verdict::Pass, "checksums match for 1 moved replica; 1 not compared yet")
     );
 }
 
 #[test]
-fn a_single_node_is_spoken_of_as_one() {
+fn a_single_node_is_described_in_the_singular() {
     let rules = RingRules {
         partition_bits: PartitionBits::from_count(4).expect("a power of two"),
         replication_factor: ReplicationFactor::DEFAULT,
@@ -277,7 +301,10 @@ fn a_single_node_is_spoken_of_as_one() {
     let mut status = status(&ring);
     status.redundancy.zones_achieved_min = 1;
     status.redundancy.zones_possible = 1;
-    assert_eq!(seen(&nodes(&status)), (Verdict::Pass, "the only node is up"));
+    assert_eq!(verdict_and_detail(&nodes(&status)), (Verdict::Pass, "the only node is up"));
     let line = zones(&status, &ring);
-    assert_eq!(seen(&line), (Verdict::Warn, "one replica per partition, in one zone"));
+    assert_eq!(
+        verdict_and_detail(&line),
+        (Verdict::Warn, "one replica per partition, in one zone")
+    );
 }

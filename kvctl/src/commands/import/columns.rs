@@ -2,18 +2,18 @@
 
 use std::io;
 
-use kvinput::table::{Layout, Remarks, Row, Rows, is_total};
+use kvinput::table::{Layout, Row, Rows, SkippedComments, is_total};
 use kvinput::text::Text;
 use kvinput::value::{is_grouped, is_rounded};
 use kvinput::{Error, quoted};
 
 use super::Args;
-use super::record::{Record, Role, plain, unknown};
+use super::record::{Record, Role, normalize, unknown};
 use super::sink::Sink;
 use crate::output::count;
 
 /// A column with one of these words in its name may change what a row means, so it is not ignored.
-const TELLING: [&str; 6] = ["ttl", "expir", "b64", "base64", "encod", "ifmatch"];
+const SIGNIFICANT_WORDS: [&str; 6] = ["ttl", "expir", "b64", "base64", "encod", "ifmatch"];
 
 /// The rows of a CSV file and the roles of its columns.
 pub struct Table {
@@ -60,7 +60,7 @@ impl Table {
         }
         layout.required_columns =
             columns.iter().rposition(|it| it.0.is_essential()).map_or(0, |it| it + 1);
-        layout.skips_remarks = true;
+        layout.skips_comments = true;
         let separator = layout.separator;
         Ok(Self { rows: Rows::new(text, layout), columns, separator, is_first_row: true })
     }
@@ -69,7 +69,7 @@ impl Table {
     pub fn read(&mut self, args: &Args, sink: &mut Sink) -> Result<Option<(u64, Record)>, Error> {
         while let Some(Row { line, fields }) = self.rows.read()? {
             let is_named = |(field, (_, name)): (&Vec<u8>, &(Role, String))| {
-                plain(&String::from_utf8_lossy(field)) == plain(name)
+                normalize(&String::from_utf8_lossy(field)) == normalize(name)
             };
             let may_be_header = std::mem::take(&mut self.is_first_row) && !args.columns.is_empty();
             if may_be_header && fields.iter().zip(&self.columns).any(is_named) {
@@ -94,7 +94,7 @@ impl Table {
             }
             return Ok(Some((line, record)));
         }
-        if let Some(Remarks { count: rows, first_line }) = self.rows.remarks() {
+        if let Some(SkippedComments { count: rows, first_line }) = self.rows.skipped_comments() {
             sink.warn(format!(
                 "skipped {}, the first on line {first_line}: to import such a row, put its first field in double quotes",
                 count(rows, "comment or separator row")
@@ -115,7 +115,9 @@ fn has_key_and_value(names: &[String], args: &Args) -> bool {
 fn role(name: &str, args: &Args, sink: &mut Sink) -> Result<Role, String> {
     match Role::of(name, args).filter(|role| !role.is_foreign()) {
         Some(role) => Ok(role),
-        None if name == "op" || TELLING.iter().any(|word| plain(name).contains(word)) => {
+        None if name == "op"
+            || SIGNIFICANT_WORDS.iter().any(|word| normalize(name).contains(word)) =>
+        {
             Err(unknown(name))
         }
         None => {

@@ -100,11 +100,11 @@ fn read_records(
         let is_leased = record.is_set(Role::Lease) || record.is_set(Role::Session);
         sink.tally.leased += u64::from(is_leased && lease_ttl.is_none());
         sink.tally.flagged += u64::from(record.is_set(Role::Flags));
-        let is_key_alone = record.is_etcd_key_alone();
+        let is_key_only = record.is_etcd_key_only();
         let mut entry = record.into_entry(args.values).map_err(|reason| Error::at(line, reason))?;
         entry.ttl = entry.ttl.or(lease_ttl.filter(|_| is_leased));
         sink.progress = (read.get(), length);
-        if let Some(held) = held.as_mut().filter(|_| is_key_alone) {
+        if let Some(held) = held.as_mut().filter(|_| is_key_only) {
             held.push(entry, line)?;
             continue;
         }

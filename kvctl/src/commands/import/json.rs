@@ -5,7 +5,7 @@ use kvinput::text::Text;
 use kvinput::{Error, quoted};
 use serde_json::value::RawValue;
 
-use super::record::{Record, Role, plain, unknown};
+use super::record::{Record, Role, normalize, unknown};
 use super::sink::Sink;
 use super::{Args, Encoding};
 
@@ -72,14 +72,14 @@ impl Json {
     /// Treats `item` as a map of keys to values if it is the whole file and has no record fields. Returns whether it did.
     fn take_map(&mut self, item: &Item, args: &Args, sink: &mut Sink) -> Result<bool, Error> {
         let entries = item.entries()?;
-        let is_of_record = |(name, value): &(String, &RawValue)| {
+        let is_record_field = |(name, value): &(String, &RawValue)| {
             let text = json::compact(value.get().get(..64).unwrap_or(value.get()));
             Role::of(name, args).is_some_and(Role::is_essential)
-                || plain(name) == "op"
+                || normalize(name) == "op"
                 || text.starts_with("[{")
         };
         let is_renamed = args.key_column.is_some() || args.value_column.is_some();
-        if is_renamed || entries.iter().any(is_of_record) || self.items.read()?.is_some() {
+        if is_renamed || entries.iter().any(is_record_field) || self.items.read()?.is_some() {
             // An item that was read ahead can be dropped: `item` then has no key, so the import fails.
             return Ok(false);
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kvapi::Ttl;
 use kvapi::batch::decode_base64;
-use kvinput::table::name_of;
+use kvinput::table::normalize_name;
 use kvinput::text::NOT_UTF8;
 use kvinput::{quoted, value};
 
@@ -36,8 +36,8 @@ pub enum Role {
 }
 
 /// Removes case and separators from a name, so that `contentType` matches `content_type`.
-pub fn plain(name: &str) -> String {
-    name_of(name).replace('_', "")
+pub fn normalize(name: &str) -> String {
+    normalize_name(name).replace('_', "")
 }
 
 impl Role {
@@ -48,7 +48,7 @@ impl Role {
 
     /// Returns the role of a field given the command's flags, or `None` if the field is unknown.
     pub fn of(name: &str, args: &Args) -> Option<Self> {
-        let is_named = |other: &String| plain(other) == plain(name);
+        let is_named = |other: &String| normalize(other) == normalize(name);
         let renamed = [
             (Self::Key, &args.key_column),
             (Self::Value, &args.value_column),
@@ -72,7 +72,7 @@ impl Role {
     }
 
     fn by_default(name: &str) -> Option<Self> {
-        Some(match plain(name).as_str() {
+        Some(match normalize(name).as_str() {
             "key" => Self::Key,
             "keyb64" => Self::KeyBase64,
             "value" => Self::Value,
@@ -95,7 +95,7 @@ impl Role {
 /// Returns the error message for a field without a role.
 pub fn unknown(name: &str) -> String {
     let shown = quoted(name.as_bytes());
-    match plain(name).as_str() {
+    match normalize(name).as_str() {
         "op" | "ops" | "by" | "ifmatch" | "ifnonematch" | "ifexpiresatms" => {
             format!("the field {shown} belongs to a batch: run this file with `kvctl batch`")
         }
@@ -138,7 +138,7 @@ impl Record {
     }
 
     /// Whether this is an etcd record without a value. etcd omits the value both if it is empty and with `--keys-only`.
-    pub fn is_etcd_key_alone(&self) -> bool {
+    pub fn is_etcd_key_only(&self) -> bool {
         let lacks = |role| self.0.get(&role).is_none_or(Option::is_none);
         self.has(Role::Etcd) && lacks(Role::Value) && lacks(Role::ValueBase64)
     }

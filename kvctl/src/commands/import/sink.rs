@@ -65,7 +65,7 @@ pub struct Tally {
     /// Redis keys of other types, by type.
     pub other_types: BTreeMap<String, u64>,
     /// Redis keys that exceed a limit.
-    pub unfit: u64,
+    pub over_limits: u64,
     /// etcd keys that had a lease, and Consul keys that had a session.
     pub leased: u64,
     /// Consul keys whose flags are lost.
@@ -94,7 +94,7 @@ impl Tally {
             "keys": keys,
             "expired": self.expired,
             "other_types": self.other_types,
-            "over_limits": self.unfit,
+            "over_limits": self.over_limits,
             "warnings": self.warnings(),
         })
     }

@@ -9,13 +9,13 @@ use crate::globals::Globals;
 use crate::output::{self, Format};
 
 pub async fn run(globals: &Globals) -> Result<(), Failure> {
-    let told: Migrations = globals.client().ask(MIGRATIONS_PATH).await?;
+    let migrations: Migrations = globals.client().ask(MIGRATIONS_PATH).await?;
     match globals.output {
-        Format::Json => output::json(&told),
-        Format::Table if told.plans.is_empty() => output::text("no plans\n"),
+        Format::Json => output::json(&migrations),
+        Format::Table if migrations.plans.is_empty() => output::text("no plans\n"),
         Format::Table => {
             let columns = ["plan", "phase", "epoch", "applied", "moved", "changes"];
-            let rows = told.plans.iter().map(row).collect();
+            let rows = migrations.plans.iter().map(row).collect();
             output::text(&globals.text_table(&columns, rows))
         }
     }

@@ -32,8 +32,8 @@ pub async fn run(globals: &Globals, id: Option<u64>, lists_all: bool) -> Result<
     }
     let columns = ["partition", "from", "to", "stage", "progress", "eta"];
     let rows = plan.moves.iter().map(|it| {
-        let [partition, from, to, stage] = place(it);
-        vec![partition, from, to, stage, Cell::new(part_copied(it)), left(it)]
+        let [partition, from, to, stage] = move_cells(it);
+        vec![partition, from, to, stage, Cell::new(percent_copied(it)), left(it)]
     });
     output::text(&globals.table(&columns, rows.collect()))?;
     note("`kvctl migrate why` explains waiting moves; `-o wide` shows all columns.");
@@ -48,8 +48,8 @@ fn summarise_moves(globals: &Globals, plan: &PlanRecord) -> Result<(), Failure> 
     if !listed.is_empty() {
         let columns = ["partition", "from", "to", "stage", "progress", "eta", "note"];
         let rows = listed.into_iter().map(|it| {
-            let details = [Cell::new(part_copied(it)), left(it), Cell::new(remark(it))];
-            place(it).into_iter().chain(details).collect::<Vec<_>>()
+            let details = [Cell::new(percent_copied(it)), left(it), Cell::new(remark(it))];
+            move_cells(it).into_iter().chain(details).collect::<Vec<_>>()
         });
         output::text(&format!("\n{}", globals.text_table(&columns, rows.collect())))?;
     }
@@ -132,7 +132,7 @@ fn all_columns(moves: &[MoveRecord]) -> String {
         "note",
     ];
     let row = |moved: &MoveRecord| {
-        let [partition, from, to, stage] = place(moved);
+        let [partition, from, to, stage] = move_cells(moved);
         let rate = match moved.stage {
             MoveStage::Copying => format!("{}/s", bytes(moved.bytes_per_second)),
             _ => "-".to_owned(),
@@ -157,7 +157,7 @@ fn all_columns(moves: &[MoveRecord]) -> String {
     output::whole_table(&columns, moves.iter().map(row).collect())
 }
 
-fn place(it: &MoveRecord) -> [Cell; 4] {
+fn move_cells(it: &MoveRecord) -> [Cell; 4] {
     let stage = match (it.stage, it.step) {
         (MoveStage::Blocked, Some(step)) => format!("blocked ({step})"),
         (stage, _) => stage.to_string(),
@@ -171,7 +171,7 @@ fn place(it: &MoveRecord) -> [Cell; 4] {
 }
 
 /// Formats the transfer progress as a percentage, because byte counts do not fit next to the node names.
-fn part_copied(it: &MoveRecord) -> String {
+fn percent_copied(it: &MoveRecord) -> String {
     match it.bytes_total {
         0 => "-".to_owned(),
         total => format!("{}%", it.bytes_done.min(total).saturating_mul(100) / total),
@@ -235,12 +235,12 @@ fn summary(plan: &PlanRecord) -> String {
     if let Some(verified) = verification(plan) {
         text.push_str(&entry("verified", &format!("{verified}, after the cut-over")));
     }
-    let moments = [
+    let timestamps = [
         ("published", plan.published_at),
         ("ended", plan.ended_at),
         ("grace ends", plan.grace_ends_at),
     ];
-    for (what, at) in moments {
+    for (what, at) in timestamps {
         if let Some(at) = at {
             text.push_str(&entry(what, &utc(at)));
         }
@@ -249,13 +249,13 @@ fn summary(plan: &PlanRecord) -> String {
         text.push_str(&entry("reason", reason));
     }
     if let Some(signals) = &plan.signals {
-        text.push_str(&entry("checks", &signals_in_words(signals)));
+        text.push_str(&entry("checks", &describe_signals(signals)));
     }
     text.push('\n');
     text
 }
 
-fn signals_in_words(signals: &SignalsRecord) -> String {
+fn describe_signals(signals: &SignalsRecord) -> String {
     if signals.pass {
         return "passed".to_owned();
     }

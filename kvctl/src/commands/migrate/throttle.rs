@@ -34,7 +34,7 @@ pub struct Args {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown {
     /// The transfer limits and the grace period.
-    Copies,
+    Transfers,
     All,
 }
 
@@ -56,7 +56,7 @@ pub fn millis(duration: Duration) -> u64 {
 }
 
 pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    change(globals, args, &args.request(), Shown::Copies).await
+    change(globals, args, &args.request(), Shown::Transfers).await
 }
 
 /// Applies `change` unless it is empty, and prints the settings.
@@ -85,7 +85,7 @@ pub async fn change(
     }
     match globals.output {
         Format::Json => output::json(&settings),
-        Format::Table => output::text(&in_words(&settings, shown)),
+        Format::Table => output::text(&describe(&settings, shown)),
     }
 }
 
@@ -129,7 +129,7 @@ fn includes(settings: &ClusterSettings, change: &SettingsRequest) -> bool {
         && (!enable_redis_databases || settings.redis_databases)
 }
 
-fn in_words(settings: &ClusterSettings, shown: Shown) -> String {
+fn describe(settings: &ClusterSettings, shown: Shown) -> String {
     let rate = match settings.copy_bytes_per_second {
         0 => "0; transfers are paused".to_owned(),
         rate => format!("transfers use up to {}/s per node and direction", bytes(rate)),
@@ -170,8 +170,8 @@ async fn confirm_shorter_grace(client: &Client, grace_ms: u64) -> Result<(), Fai
     if grace_ms >= settings.grace_ms {
         return Ok(());
     }
-    let told: Migrations = client.ask(MIGRATIONS_PATH).await?;
-    let Some(plan) = told.plans.iter().find(|plan| plan.grace_ends_at.is_some()) else {
+    let migrations: Migrations = client.ask(MIGRATIONS_PATH).await?;
+    let Some(plan) = migrations.plans.iter().find(|plan| plan.grace_ends_at.is_some()) else {
         return Ok(());
     };
     let consequence = format!(

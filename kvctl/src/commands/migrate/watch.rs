@@ -14,31 +14,31 @@ use crate::output::{self, Format, amount, bytes, note, span};
 use crate::progress::bar;
 use crate::terminal;
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Without a terminal, the minimum interval between progress lines within one phase.
-const TELL_EVERY: Duration = Duration::from_secs(2);
+const PRINT_INTERVAL: Duration = Duration::from_secs(2);
 /// After this long without progress, the cluster is queried for the cause.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 /// Consecutive polls that may fail: one minute's worth.
-const BLIND_LOOKS_MAX: u32 = 240;
+const FAILED_POLLS_MAX: u32 = 240;
 
 /// Follows a plan until its ring is in use or, with `until_finished`, until it is finished. An interrupt stops following, but the plan continues.
 pub async fn follow(
     globals: &Globals,
     id: u64,
-    to_the_end: bool,
+    until_finished: bool,
     interrupts: &mut Interrupts,
 ) -> Result<(), Failure> {
     let mut last = None;
     let ended = tokio::select! {
-        ended = watch(globals.client(), id, to_the_end, &mut last) => Some(ended),
+        ended = watch(globals.client(), id, until_finished, &mut last) => Some(ended),
         () = interrupts.next() => None,
     };
     terminal::draw("");
     match ended {
         Some(ended) => {
             let (plan, end) = ended?;
-            tell(globals.output, &plan, end)
+            print_end(globals.output, &plan, end)
         }
         None => Err(interrupted(id, last.as_ref())),
     }
@@ -48,49 +48,49 @@ pub async fn follow(
 async fn watch(
     client: Client,
     id: u64,
-    to_the_end: bool,
+    until_finished: bool,
     last: &mut Option<PlanRecord>,
 ) -> Result<(PlanRecord, End), Failure> {
     // Fetch the ring, so that the client can fall back to other nodes if the endpoints leave the cluster.
     let _ = client.refresh().await;
-    let is_drawn = terminal::has_last_line();
+    let is_drawn = terminal::has_status_line();
     let mut last_line = String::new();
-    let mut told = Instant::now();
-    let mut blind = 0;
+    let mut printed_at = Instant::now();
+    let mut failed_polls = 0;
     let mut stall = Stall { state: String::new(), since: Instant::now(), reported: None };
     loop {
         let plan = match find(&client, Some(id)).await {
             Ok(plan) => plan,
             Err(failure) => {
-                blind += 1;
-                if blind >= BLIND_LOOKS_MAX {
+                failed_polls += 1;
+                if failed_polls >= FAILED_POLLS_MAX {
                     return Err(failure);
                 }
                 if is_drawn {
                     terminal::draw(&format!("plan {id}: {}", failure.message));
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
         };
-        blind = 0;
+        failed_polls = 0;
         let line = progress(&plan);
-        let is_due =
-            told.elapsed() >= TELL_EVERY || !last_line.starts_with(&plan.phase.to_string());
+        let is_due = printed_at.elapsed() >= PRINT_INTERVAL
+            || !last_line.starts_with(&plan.phase.to_string());
         if is_drawn {
-            let (done, all) = steps(plan.moves.iter().map(|it| it.step), to_the_end);
+            let (done, all) = steps(plan.moves.iter().map(|it| it.step), until_finished);
             terminal::draw(&format!("{} {line}{}", bar(done, all), grace(&plan, now_ms())));
         } else if line != last_line && is_due {
             note(&format!("plan {id}: {line}"));
             last_line = line;
-            told = Instant::now();
+            printed_at = Instant::now();
         }
-        if let Some(end) = end_of(&plan, to_the_end) {
+        if let Some(end) = end_of(&plan, until_finished) {
             return Ok((plan, end));
         }
         stall.check(&client, &plan).await;
         *last = Some(plan);
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -157,8 +157,8 @@ fn interrupted(id: u64, last: Option<&PlanRecord>) -> Failure {
 }
 
 /// Returns the completed and total steps of a plan's moves. Without `until_finished`, a move is complete once its new owner serves.
-fn steps(moves: impl Iterator<Item = Option<MoveStage>>, to_the_end: bool) -> (u64, u64) {
-    let wanted = if to_the_end { STEPS } else { STEPS_TO_SERVE };
+fn steps(moves: impl Iterator<Item = Option<MoveStage>>, until_finished: bool) -> (u64, u64) {
+    let wanted = if until_finished { STEPS } else { STEPS_TO_SERVE };
     moves.fold((0, 0), |(done, all), step| (done + steps_done(step).min(wanted), all + wanted))
 }
 
@@ -220,24 +220,24 @@ fn grace(plan: &PlanRecord, now_ms: u64) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     /// Every partition is served by its new replicas; the old replicas still replicate.
-    Serves,
+    Serving,
     Finished,
     /// The plan was canceled or failed.
     Aborted,
 }
 
-fn end_of(plan: &PlanRecord, to_the_end: bool) -> Option<End> {
+fn end_of(plan: &PlanRecord, until_finished: bool) -> Option<End> {
     match plan.phase {
         PlanPhase::Finished => Some(End::Finished),
         PlanPhase::Aborted => Some(End::Aborted),
-        PlanPhase::Published if !to_the_end && plan.is_serving() => Some(End::Serves),
+        PlanPhase::Published if !until_finished && plan.is_serving() => Some(End::Serving),
         PlanPhase::Moving | PlanPhase::Published => None,
     }
 }
 
-fn tell(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure> {
-    let said = match end {
-        End::Serves => "is in effect",
+fn print_end(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure> {
+    let outcome = match end {
+        End::Serving => "is in effect",
         End::Finished => "is finished",
         End::Aborted => {
             let reason = plan.reason.as_deref().unwrap_or("no reason was recorded");
@@ -248,7 +248,7 @@ fn tell(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure> {
     };
     match format {
         Format::Json => output::json(plan)?,
-        Format::Table => output::text(&format!("plan {} {said}\n", plan.id))?,
+        Format::Table => output::text(&format!("plan {} {outcome}\n", plan.id))?,
     }
     let stuck = plan.moves.iter().filter(|moved| moved.lacks_majority).count();
     if stuck > 0 {
@@ -260,7 +260,7 @@ fn tell(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure> {
     if let Some(verified) = verification(plan) {
         note(&format!("The new owners are being verified in the background: {verified}."));
     }
-    if let (End::Serves, Some(at)) = (end, plan.grace_ends_at) {
+    if let (End::Serving, Some(at)) = (end, plan.grace_ends_at) {
         let at = output::utc(at);
         if plan.can_roll_back {
             note(&format!("Old replicas are kept until {at}."));
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bar_is_full_when_what_is_waited_for_has_come() {
+    fn the_bar_is_full_when_the_awaited_stage_is_reached() {
         let serving = || [Some(MoveStage::Serving), Some(MoveStage::Retiring), None].into_iter();
         assert_eq!(steps(serving(), false), (15, 15));
         assert_eq!(steps(serving(), true), (18, 21));

@@ -6,7 +6,7 @@ use kvapi::plans::{WHY_PATH, WhyAnswer};
 
 use crate::exit::Failure;
 use crate::globals::Globals;
-use crate::output::{self, Format, unbroken_entry as entry};
+use crate::output::{self, Format, unwrapped_entry as entry};
 
 pub async fn run(
     globals: &Globals,
@@ -17,42 +17,42 @@ pub async fn run(
     let plan = plan.map(|plan| format!("plan={plan}"));
     let query: Vec<String> = partition.iter().cloned().chain(plan).collect();
     let path = format!("{WHY_PATH}?{}", query.join("&"));
-    let told: WhyAnswer = globals.client().ask(&path).await?;
+    let why: WhyAnswer = globals.client().ask(&path).await?;
     if globals.output == Format::Json {
-        return output::json(&told);
+        return output::json(&why);
     }
-    if partition.is_some() && told.moves.is_empty() {
+    if partition.is_some() && why.moves.is_empty() {
         return output::text("no recent plan moves this partition\n");
     }
-    output::text(&in_words(&told))
+    output::text(&describe(&why))
 }
 
-fn in_words(told: &WhyAnswer) -> String {
+fn describe(why: &WhyAnswer) -> String {
     let mut text = String::new();
     let mut suggested = BTreeSet::new();
-    let mut tried = |command: &Option<String>| match command {
+    let mut suggest = |command: &Option<String>| match command {
         Some(command) if suggested.insert(command.clone()) => entry("", &format!("try: {command}")),
         Some(_) | None => String::new(),
     };
-    if let Some(plan) = &told.plan {
+    if let Some(plan) = &why.plan {
         let label = format!("plan {}", plan.plan);
         text.push_str(&entry(&label, &plan.reason));
-        text.push_str(&tried(&plan.command));
+        text.push_str(&suggest(&plan.command));
     }
-    for cause in &told.causes {
+    for cause in &why.causes {
         let named: Vec<String> = cause.partitions.iter().map(ToString::to_string).collect();
         let more = if cause.moves as usize > named.len() { ", ..." } else { "" };
         let named = named.join(", ");
         let moves = if cause.moves == 1 { "move (partition" } else { "moves (partitions" };
         let waiting = format!("{} {moves} {named}{more}): {}", cause.moves, cause.reason);
         text.push_str(&entry(&cause.stage.to_string(), &waiting));
-        text.push_str(&tried(&cause.command));
+        text.push_str(&suggest(&cause.command));
     }
-    for it in &told.moves {
+    for it in &why.moves {
         let (partition, stage) = (it.record.partition, it.record.stage);
         let waiting = format!("partition {partition} ({stage}): {}", it.reason);
         text.push_str(&entry(&format!("plan {}", it.plan), &waiting));
-        text.push_str(&tried(&it.command));
+        text.push_str(&suggest(&it.command));
     }
     text
 }
@@ -65,8 +65,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn causes_are_told_with_their_partitions_and_the_command() {
-        let told = WhyAnswer {
+    fn causes_are_printed_with_their_partitions_and_the_command() {
+        let why = WhyAnswer {
             plan: Some(PlanWhy {
                 plan: 3,
                 phase: PlanPhase::Moving,
@@ -86,9 +86,9 @@ mod tests {
         let want = "plan 3       moves are blocked\n\
                     blocked      9 moves (partitions 0, 1, 2, 3, 4, 5, 6, 7, ...): the target n4 is down\n\
                     \x20            try: start n4, or: kvctl migrate cancel\n";
-        assert_eq!(in_words(&told), want);
+        assert_eq!(describe(&why), want);
 
-        let twice = WhyAnswer { causes: [&told.causes[..], &told.causes].concat(), ..told };
-        assert_eq!(in_words(&twice).matches("try:").count(), 1);
+        let twice = WhyAnswer { causes: [&why.causes[..], &why.causes].concat(), ..why };
+        assert_eq!(describe(&twice).matches("try:").count(), 1);
     }
 }

@@ -19,16 +19,16 @@ pub fn print(globals: &Globals, draft: &DraftAnswer) -> Result<(), Failure> {
     for change in &draft.changes {
         text.push_str(&entry("staged", change));
     }
-    if let Some(refusal) = &draft.refusal {
-        text.push_str(&entry("refused", &format!("{}: {}", refusal.code, refusal.detail)));
+    if let Some(rejection) = &draft.refusal {
+        text.push_str(&entry("refused", &format!("{}: {}", rejection.code, rejection.detail)));
     }
     if let Some(preview) = &draft.preview {
-        text.push_str(&in_words(globals, preview));
+        text.push_str(&describe(globals, preview));
     }
     output::text(&text)
 }
 
-fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
+fn describe(globals: &Globals, preview: &PlanPreview) -> String {
     let time = match preview.seconds_at_throttle {
         Some(seconds) => format!("about {}", output::span(seconds * 1000)),
         None => "unknown: transfers are paused (`kvctl migrate throttle --bytes-per-second 1GiB`)"

@@ -79,20 +79,20 @@ fn parse_span(text: &str) -> Result<Span, String> {
 }
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
-    let made_up = match (args.synthetic, args.nodes) {
+    let synthetic = match (args.synthetic, args.nodes) {
         (Some(span), _) => Some(span),
         (None, Some(nodes)) => Some(Span { from: nodes, to: nodes.saturating_add(args.add) }),
         (None, None) => None,
     };
-    let (old, new) = match made_up {
-        Some(span) => made_up_rings(&args, span)?,
+    let (old, new) = match synthetic {
+        Some(span) => synthetic_rings(&args, span)?,
         None => published(&globals.client(), args.from, args.to).await?,
     };
     let report = Report::of(&old, &new, args.bytes)?;
     match globals.output {
         Format::Json => output::json(&report),
         Format::Table => {
-            output::text(&report.in_words())?;
+            output::text(&report.describe())?;
             output::text(&format!("\n{}", report.table(globals)))?;
             match args.moves {
                 true => output::text(&format!("\n{}", moves(globals, &report, &old, &new))),
@@ -131,7 +131,7 @@ async fn published(
     }
 }
 
-fn made_up_rings(args: &Args, span: Span) -> Result<(Ring, Ring), Failure> {
+fn synthetic_rings(args: &Args, span: Span) -> Result<(Ring, Ring), Failure> {
     let usage = |error: &dyn std::fmt::Display| Failure::usage(error.to_string());
     let rules = RingRules {
         partition_bits: PartitionBits::from_count(args.partitions)
@@ -185,8 +185,8 @@ impl Report {
         let difference = RingDiff::between(old, new)
             .map_err(|error| Failure::new(Exit::CheckFailed, error.to_string()))?;
         let partitions = new.partition_bits().count();
-        let copies = u64::from(partitions) * new.owners_per_partition() as u64;
-        let share_moved = difference.copies_moved as f64 / copies as f64;
+        let replicas = u64::from(partitions) * new.owners_per_partition() as u64;
+        let share_moved = difference.copies_moved as f64 / replicas as f64;
         let share_in_theory = share_in_theory(old, new);
         // Each replica stores the full logical size of its partition.
         let part = |share: f64| {
@@ -208,7 +208,7 @@ impl Report {
         })
     }
 
-    fn in_words(&self) -> String {
+    fn describe(&self) -> String {
         let difference = &self.difference;
         let size = format!(
             "epoch {} -> {}, {} -> {} nodes, {} partitions x {} replicas",
@@ -219,7 +219,7 @@ impl Report {
             self.partitions,
             self.copies_per_partition,
         );
-        let copies = format!(
+        let replicas = format!(
             "{} replicas move (fewest possible: {}), {:.2}% of all",
             difference.copies_moved,
             difference.copies_moved_min,
@@ -231,7 +231,7 @@ impl Report {
         );
         let mut text = [
             entry("rings", &size),
-            entry("transfers", &copies),
+            entry("transfers", &replicas),
             entry("primaries", &primaries),
             entry("partitions", &format!("{} change", difference.partitions.len())),
         ]
@@ -288,9 +288,9 @@ fn share_in_theory(old: &Ring, new: &Ring) -> f64 {
         };
         ring.nodes().iter().filter(counts).map(|node| f64::from(node.weight.get())).sum()
     };
-    let came = weight(new, Some(old)) / weight(new, None);
-    let went = weight(old, Some(new)) / weight(old, None);
-    came.max(went)
+    let added = weight(new, Some(old)) / weight(new, None);
+    let removed = weight(old, Some(new)) / weight(old, None);
+    added.max(removed)
 }
 
 fn nodes(old: &Ring, new: &Ring, difference: &RingDiff) -> Vec<NodeReport> {
@@ -370,15 +370,15 @@ mod tests {
 
     #[test]
     fn one_node_more_than_120_moves_its_share_of_24_tib_and_no_more() {
-        let (old, new) =
-            made_up_rings(&args(), Span { from: 120, to: 121 }).unwrap_or_else(|it| panic!("{it}"));
+        let (old, new) = synthetic_rings(&args(), Span { from: 120, to: 121 })
+            .unwrap_or_else(|it| panic!("{it}"));
         let report = Report::of(&old, &new, Some(24 << 40)).unwrap_or_else(|it| panic!("{it}"));
         assert!((report.share_in_theory - 1.0 / 121.0).abs() < 1e-12);
         assert!(report.share_moved <= 1.05 * report.share_in_theory, "{}", report.share_moved);
         assert_eq!(report.difference.copies_moved, report.difference.copies_moved_min);
         let theory = report.bytes_moved_in_theory.unwrap_or(0) / 3;
         assert_eq!(theory >> 30, 203, "GiB of logical data");
-        let text = report.in_words();
+        let text = report.describe();
         assert!(text.contains("609.3"), "{text}");
     }
 

@@ -221,7 +221,7 @@ impl CacheArgs {
 }
 
 /// Arguments that describe generated keys, and so conflict with `--input`.
-const MADE_UP: [&str; 4] = ["keys", "dist", "zipf_exponent", "sizes"];
+const GENERATED_KEY_ARGS: [&str; 4] = ["keys", "dist", "zipf_exponent", "sizes"];
 
 /// The nodes and the key space.
 #[derive(Clone, Debug, clap::Args)]
@@ -294,7 +294,7 @@ struct WorkloadArgs {
     )]
     sizes: Sizes,
     /// Read keys from a CSV file of `key,bytes,qps` instead of generating them.
-    #[arg(long, value_name = "FILE", conflicts_with_all = MADE_UP)]
+    #[arg(long, value_name = "FILE", conflicts_with_all = GENERATED_KEY_ARGS)]
     input: Option<PathBuf>,
     /// Number of threads [default: one per core].
     #[arg(long, value_parser = within(1_u16, 1024))]
@@ -362,8 +362,8 @@ fn parse_sizes(text: &str) -> Result<Sizes, String> {
     if let Some(path) = text.strip_prefix("file:") {
         return read_sizes(Path::new(path)).map(Sizes::Listed).map_err(|error| error.to_string());
     }
-    if let Some(law) = text.strip_prefix("lognormal:") {
-        let (median, sigma) = law.split_once(':').ok_or_else(wrong)?;
+    if let Some(parameters) = text.strip_prefix("lognormal:") {
+        let (median, sigma) = parameters.split_once(':').ok_or_else(wrong)?;
         let number = |text: &str| text.parse::<f64>().map_err(|_| wrong());
         return Ok(Sizes::LogNormal(number(median)?, number(sigma)?));
     }

@@ -16,7 +16,7 @@ use crate::globals::Globals;
 pub fn fetch(globals: &Globals) -> Result<LiveCluster, Failure> {
     // `simulate` is otherwise offline, so endpoints and credentials are not resolved yet.
     let mut globals = globals.clone();
-    globals.settle_security()?;
+    globals.resolve_security()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime
         .map_err(|error| Failure::new(Exit::CheckFailed, format!("cannot start: {error}")))?;
@@ -55,9 +55,11 @@ async fn query(client: &Client) -> Result<LiveCluster, Failure> {
             return Err(Failure::new(Exit::CheckFailed, reason));
         }
     }
-    let silent = ring.partition_bits().count() as usize - reported.len();
-    if silent > 0 {
-        notes.push(format!("{silent} partitions were not reported by any node and count as empty"));
+    let unreported = ring.partition_bits().count() as usize - reported.len();
+    if unreported > 0 {
+        notes.push(format!(
+            "{unreported} partitions were not reported by any node and count as empty"
+        ));
     }
     Ok(LiveCluster { ring, loads, notes })
 }

@@ -3,7 +3,7 @@
 use studies::{Cell, Sheet, Study};
 
 use crate::exit::Failure;
-use crate::globals::{Form, Globals};
+use crate::globals::{FormatArg, Globals};
 use crate::output;
 
 /// Longer sheets are printed only with `--sheet`, because they would push the other sheets off the screen.
@@ -12,9 +12,9 @@ const ROWS_PRINTED_MAX: usize = 40;
 /// Prints a study in the format of `--output`. `sheet` selects one table.
 pub fn print(globals: &Globals, study: &Study, sheet: Option<&str>) -> Result<(), Failure> {
     match globals.form {
-        Form::Table | Form::Wide => print_tables(globals, study, sheet),
-        Form::Json => output::json(&study.to_json()),
-        Form::Csv => print_csv(study, sheet),
+        FormatArg::Table | FormatArg::Wide => print_tables(globals, study, sheet),
+        FormatArg::Json => output::json(&study.to_json()),
+        FormatArg::Csv => print_csv(study, sheet),
     }
 }
 

@@ -14,26 +14,26 @@ use crate::interrupts::Interrupts;
 use crate::output::{self, Format, entry, note, span};
 use crate::terminal::Screen;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// An older status is shown with a warning.
 const AGE_MAX: Duration = Duration::from_secs(3);
 
 /// The latest status and when it was fetched.
 #[derive(Clone, Debug)]
-struct Seen {
+struct Observation {
     status: Report,
     at: Instant,
     /// The error of the last poll, if it failed.
     failure: Option<String>,
 }
 
-impl Seen {
+impl Observation {
     fn new(status: Report) -> Self {
         Self { status, at: Instant::now(), failure: None }
     }
 
     /// Returns a warning with the age and the last error if the status is older than `AGE_MAX`.
-    fn complaint(&self) -> Option<String> {
+    fn stale_warning(&self) -> Option<String> {
         let age = self.at.elapsed();
         if age < AGE_MAX {
             return None;
@@ -50,46 +50,46 @@ impl Seen {
 pub async fn run(globals: &Globals, client: Client, first: Report) -> Result<(), Failure> {
     // Fetch the ring, so that the client can fall back to other nodes if the endpoints become unreachable.
     let _ = client.refresh().await;
-    match globals.output == Format::Table && Screen::is_there() {
+    match globals.output == Format::Table && Screen::is_available() {
         true => in_place(globals, client, first).await,
-        false => one_after_another(globals, &client, first).await,
+        false => print_changes(globals, &client, first).await,
     }
 }
 
 async fn in_place(globals: &Globals, client: Client, first: Report) -> Result<(), Failure> {
     let mut interrupts = Interrupts::listen()?;
-    let (tell, mut seen) = watch::channel(Seen::new(first));
-    let looking = tokio::spawn(look(client, tell));
+    let (sender, mut latest) = watch::channel(Observation::new(first));
+    let poller = tokio::spawn(poll(client, sender));
     let failed = |error| Failure::of_stdout(&error);
     let mut terminal = Screen::open().map_err(failed)?;
     loop {
-        let now = seen.borrow_and_update().clone();
+        let now = latest.borrow_and_update().clone();
         let age = now.at.elapsed();
-        let title = now.complaint().unwrap_or_else(|| {
+        let title = now.stale_warning().unwrap_or_else(|| {
             entry("updated", &format!("{} ago; press q to quit", span(millis(age))))
         });
         terminal.draw(&(title + &screen(globals, &now.status))).map_err(failed)?;
         tokio::select! {
-            Ok(()) = seen.changed() => {}
+            Ok(()) = latest.changed() => {}
             // Redraw to update the age.
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = interrupts.next() => break,
             key = terminal.key() => if matches!(key, b'q' | b'Q') { break },
         }
     }
-    looking.abort();
+    poller.abort();
     drop(terminal);
     // Print the last status on the normal screen, so that the next step can be copied.
-    let last = seen.borrow().clone();
-    output::text(&(last.complaint().unwrap_or_default() + &screen(globals, &last.status)))
+    let last = latest.borrow().clone();
+    output::text(&(last.stale_warning().unwrap_or_default() + &screen(globals, &last.status)))
 }
 
-async fn look(client: Client, tell: watch::Sender<Seen>) {
+async fn poll(client: Client, sender: watch::Sender<Observation>) {
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         match Report::fetch(&client).await {
-            Ok(status) => drop(tell.send_replace(Seen::new(status))),
-            Err(error) => tell.send_modify(|seen| seen.failure = Some(error.to_string())),
+            Ok(status) => drop(sender.send_replace(Observation::new(status))),
+            Err(error) => sender.send_modify(|latest| latest.failure = Some(error.to_string())),
         }
     }
 }
@@ -98,11 +98,7 @@ fn millis(age: Duration) -> u64 {
     u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
 }
 
-async fn one_after_another(
-    globals: &Globals,
-    client: &Client,
-    first: Report,
-) -> Result<(), Failure> {
+async fn print_changes(globals: &Globals, client: &Client, first: Report) -> Result<(), Failure> {
     let mut last = String::new();
     let mut found: Result<Report, ClientError> = Ok(first);
     loop {
@@ -117,7 +113,7 @@ async fn one_after_another(
             }
             last = text;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         found = Report::fetch(client).await;
     }
 }

@@ -138,7 +138,7 @@ impl Decoder<'_> {
     fn string(&mut self) -> Result<Token> {
         let mut bytes = Vec::new();
         self.at += 1;
-        let why = loop {
+        let reason = loop {
             self.meter.steps(1)?;
             let (byte, length) = match self.text[self.at..] {
                 [] | [0, ..] => break "unexpected end of string",
@@ -167,7 +167,7 @@ impl Decoder<'_> {
             self.at += length;
         };
         self.token_start = self.at;
-        Ok(Token::Invalid(why))
+        Ok(Token::Invalid(reason))
     }
 
     /// Decodes one `\uXXXX` escape, or a surrogate pair.
@@ -193,7 +193,7 @@ impl Decoder<'_> {
             Token::Scalar(Value::Number(_)) => "T_NUMBER",
             Token::Scalar(Value::Boolean(_)) => "T_BOOLEAN",
             Token::Scalar(_) => "T_NULL",
-            Token::Invalid(why) => why,
+            Token::Invalid(reason) => reason,
             Token::End => "T_END",
         };
         let position = self.token_start + 1;

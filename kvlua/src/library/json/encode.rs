@@ -162,6 +162,6 @@ impl Encoder<'_> {
     }
 }
 
-fn unsupported(kind: &str, why: &str) -> Error {
-    Error::runtime(format!("Cannot serialise {kind}: {why}"))
+fn unsupported(kind: &str, reason: &str) -> Error {
+    Error::runtime(format!("Cannot serialise {kind}: {reason}"))
 }

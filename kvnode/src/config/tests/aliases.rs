@@ -45,7 +45,7 @@ fn both_names_work_as_flag_variable_and_key() {
 }
 
 #[test]
-fn both_names_in_one_place_are_an_error_that_names_them() {
+fn both_names_in_one_source_are_an_error_that_names_them() {
     for (old, new, value) in RENAMED {
         let text = value.trim_matches('\'');
         let expected = |place: &str, old: &str, new: &str| {

@@ -76,7 +76,7 @@ fn a_container_finds_its_limit_although_its_cgroup_path_is_not_mounted() {
 }
 
 #[test]
-fn missing_and_malformed_files_are_no_limit() {
+fn missing_and_malformed_files_impose_no_limit() {
     assert_eq!(memory(&|_| None), (4 * GIB, MemorySource::Assumed));
     assert_eq!(detect("garbage", "- - -\n1 - cgroup2 a b\n", &[]), PHYSICAL);
     assert_eq!(detect("0::/\n", V2_MOUNT, &[("/cg/memory.max", "-1")]), PHYSICAL);

@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use super::MACHINE;
 use crate::config::declare::KEYS;
-use crate::config::load::{flag, shown, variable};
+use crate::config::load::{display_default, flag, variable};
 use crate::config::{Config, Machine, MemorySource};
 
 const INTRODUCTION: &str = "\
@@ -40,7 +40,7 @@ fn reference(machine: &Machine) -> String {
             Some(toml::Value::Boolean(value)) => format!("`{value}`"),
             value => value
                 .as_ref()
-                .and_then(shown)
+                .and_then(display_default)
                 .map_or_else(|| "none".to_owned(), |it| format!("`{it}`")),
         };
         let (name, help) = (key.name, key.help.trim());

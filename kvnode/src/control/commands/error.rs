@@ -1,12 +1,12 @@
 //! The errors of operator commands.
 
-use kvcore::cluster::ClusterRefusal;
+use kvcore::cluster::ClusterRejection;
 use kvcore::decisions::maintenance::StillNeeded;
 use placement::{NodeId, NodeName};
 use thiserror::Error;
 
 use crate::rpc::error::RequestError;
-use crate::status::draft::DraftRefusal;
+use crate::status::draft::DraftRejection;
 
 /// The reason why a command failed. Some messages contain node IDs instead of names.
 #[derive(Clone, Debug, Error)]
@@ -16,10 +16,10 @@ pub enum CommandError {
     Request(#[from] RequestError),
     /// Group 0 rejected the command, based on its current state.
     #[error(transparent)]
-    Cluster(#[from] ClusterRefusal),
+    Cluster(#[from] ClusterRejection),
     /// The changes yield no valid plan.
     #[error(transparent)]
-    Draft(#[from] DraftRefusal),
+    Draft(#[from] DraftRejection),
     #[error("no node is named {name}")]
     NoSuchNode { name: NodeName },
     /// The node cannot join, because it has registered as the replacement for a member with the same name.
@@ -58,10 +58,10 @@ pub enum CommandError {
     #[error("{0}: review the plan again")]
     Stale(String),
     /// The recovery would evict different nodes than were reviewed.
-    #[error("the nodes to evict differ from those in the request; they are now {gone:?}")]
-    OthersGone {
+    #[error("the nodes to evict differ from those in the request; they are now {lost:?}")]
+    LostNodesChanged {
         /// The names of the nodes that are missing now.
-        gone: Vec<String>,
+        lost: Vec<String>,
     },
     /// The recovery would evict a node that some other node still reaches.
     #[error(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvcore::Level;
-use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, CommandId};
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, CommandId};
 use tokio::time::{sleep, timeout};
 
 use super::CommandError;
@@ -55,7 +55,7 @@ pub(super) async fn confirmed_view(
 }
 
 /// Submits a command to group 0, which applies it at most once. From feature level 14, the command is retried while its outcome is unknown.
-pub(crate) async fn order(
+pub(crate) async fn submit(
     service: &dyn AdminService,
     command: ClusterCommand,
     deadline: Instant,
@@ -63,14 +63,14 @@ pub(crate) async fn order(
     let state = service.view().map(|view| (view.state.level, view.state.revision));
     let outcome = match state {
         Some((level, known)) if level >= Level::IDEMPOTENT_COMMANDS => {
-            let command = command.once(CommandId(rand::random()), known);
+            let command = command.idempotent(CommandId(rand::random()), known);
             send_with_retries(service, command, deadline).await?
         }
         // Without an ID, a second attempt could undo a command that was applied after the first.
         Some(_) | None => service.cluster(command, deadline).await?,
     };
     match outcome {
-        ClusterOutcome::Refused(refusal) => Err(refusal.into()),
+        ClusterOutcome::Rejected(rejection) => Err(rejection.into()),
         ClusterOutcome::Unknown => Err(RequestError::OutcomeUnknown.into()),
         ClusterOutcome::Done | ClusterOutcome::Truncate(_) | ClusterOutcome::Planned(_) => {
             Ok(outcome)
@@ -92,7 +92,7 @@ async fn send_with_retries(
         sleep(RETRY_PAUSE).await;
         match service.cluster(command.clone(), deadline).await {
             // The retry was not applied, but the first attempt may have been.
-            Err(_) | Ok(ClusterOutcome::Refused(ClusterRefusal::LevelTooLow { .. })) => {}
+            Err(_) | Ok(ClusterOutcome::Rejected(ClusterRejection::LevelTooLow { .. })) => {}
             Ok(outcome) => return Ok(outcome),
         }
     }
@@ -100,8 +100,11 @@ async fn send_with_retries(
 }
 
 /// Waits until the local view reflects an applied command, so that the next call sees it. A timeout is not an error, because the command was applied.
-pub(crate) async fn shown(service: &dyn AdminService, is_shown: impl Fn(&ClusterState) -> bool) {
-    let view = service.views().wait_until(|view| is_shown(&view.state));
+pub(crate) async fn wait_until_visible(
+    service: &dyn AdminService,
+    is_visible: impl Fn(&ClusterState) -> bool,
+) {
+    let view = service.views().wait_until(|view| is_visible(&view.state));
     let _ = timeout(VISIBLE_TIMEOUT, view).await;
 }
 
@@ -113,20 +116,20 @@ mod tests {
     use placement::{Change, NodeId};
 
     use super::*;
-    use crate::http::tests::fake::{Fake, first_view};
+    use crate::http::tests::fake::{FakeNode, first_view};
 
     /// Clears the draft and loses the response. Another operator stages a change before the retry is due. Returns the
     /// result of the first command, and the number of staged changes.
     async fn clear_and_stage(level: Level) -> (Result<ClusterOutcome, CommandError>, usize) {
-        let fake = Fake::uninitialised();
+        let fake = FakeNode::uninitialised();
         let state = ClusterState::clone(&first_view().state);
         fake.publish_state(Arc::new(ClusterState { level, ..state }));
         fake.lost_responses.store(1, Ordering::Relaxed);
         let service: &dyn AdminService = &fake;
         let deadline = Instant::now() + Duration::from_secs(60);
         let stage = ClusterCommand::StageAll(vec![Change::Drain(NodeId::from_u128(1))]);
-        let clear = order(service, ClusterCommand::ClearDraft, deadline);
-        let (cleared, staged) = join(clear, order(service, stage, deadline)).await;
+        let clear = submit(service, ClusterCommand::ClearDraft, deadline);
+        let (cleared, staged) = join(clear, submit(service, stage, deadline)).await;
         staged.unwrap();
         (cleared, service.view().unwrap().state.draft.len())
     }

@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use kvapi::plans::{ChangeRequest, PlanAction};
 use kvcore::Level;
 use kvcore::cluster::{
-    ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Health, PlanProposal,
-    SettingsChange, returned, rollback_order,
+    ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, Health, PlanProposal,
+    SettingsChange, returned_node, rollback_proposal,
 };
 use kvcore::decisions::maintenance;
-use kvcore::report::{Part, Reports};
+use kvcore::report::{RaftRole, Reports};
 use migration::{Phase, PlanId};
 use placement::{Change, Epoch, NodeId, NodeName, NodeSpec, Weight};
 use tokio::time::{sleep, timeout_at};
@@ -25,13 +25,13 @@ use tokio::time::{sleep, timeout_at};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 use crate::service::AdminService;
-use crate::status::draft::{DiskRule, Draft, DraftRefusal, Prepared, prepare_with};
+use crate::status::draft::{DiskRule, Draft, DraftRejection, Prepared, prepare_with};
 use crate::view::View;
 
 pub use error::CommandError;
 use membership::{VISIBLE_TIMEOUT, confirmed_view};
 pub use membership::{current_view, newest_view};
-pub(crate) use membership::{order, shown};
+pub(crate) use membership::{submit, wait_until_visible};
 
 /// Interval for checking whether a node's leaderships have been transferred.
 const LEAVE_POLL: Duration = Duration::from_millis(200);
@@ -69,7 +69,7 @@ async fn prepared(
     view: &Arc<View>,
     draft: Vec<Change>,
     rule: DiskRule,
-) -> Result<Result<Prepared, DraftRefusal>, CommandError> {
+) -> Result<Result<Prepared, DraftRejection>, CommandError> {
     let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
     prepared_with(view, draft, reports, rule).await
 }
@@ -80,11 +80,11 @@ async fn prepared_with(
     draft: Vec<Change>,
     reports: Reports,
     rule: DiskRule,
-) -> Result<Result<Prepared, DraftRefusal>, CommandError> {
+) -> Result<Result<Prepared, DraftRejection>, CommandError> {
     let view = Arc::clone(view);
-    let made =
+    let computed =
         tokio::task::spawn_blocking(move || prepare_with(&view, &draft, reports, rule)).await;
-    made.map_err(|error| CommandError::Interrupted { reason: error.to_string() })
+    computed.map_err(|error| CommandError::Interrupted { reason: error.to_string() })
 }
 
 /// Stages changes atomically. Rejects them if, together with the changes already staged, they yield no valid plan.
@@ -99,15 +99,16 @@ pub async fn stage(
 ) -> Result<(), CommandError> {
     let view = current_view(service).await?;
     let changes = match to_stage(&view, changes) {
-        Err(CommandError::Cluster(ClusterRefusal::NotDown { node })) => {
-            return Err(not_down(service, node, deadline).await);
+        Err(CommandError::Cluster(ClusterRejection::NotDown { node })) => {
+            return Err(not_down_error(service, node, deadline).await);
         }
-        made => made?,
+        computed => computed?,
     };
     let draft = view.state.draft.iter().chain(&changes).cloned().collect();
     prepared(service, &view, draft, rule).await??;
-    order(service, ClusterCommand::StageAll(changes.clone()), deadline).await?;
-    shown(service, |state| changes.iter().all(|change| state.draft.contains(change))).await;
+    submit(service, ClusterCommand::StageAll(changes.clone()), deadline).await?;
+    wait_until_visible(service, |state| changes.iter().all(|change| state.draft.contains(change)))
+        .await;
     Ok(())
 }
 
@@ -121,11 +122,11 @@ pub fn to_stage(view: &View, changes: &[ChangeRequest]) -> Result<Vec<Change>, C
     // Repeating a command with `--now` is not a conflict.
     let is_staged = |change: &Change| view.state.draft.contains(change);
     changes.retain(|change| !matches!(change, Change::ReplaceLost { .. }) || !is_staged(change));
-    if let Some(node) = returned(&view.state, &changes) {
-        return Err(ClusterRefusal::NotDown { node }.into());
+    if let Some(node) = returned_node(&view.state, &changes) {
+        return Err(ClusterRejection::NotDown { node }.into());
     }
     // If a recovery has evicted the whole ring, no repair can remove its nodes: they leave when others join.
-    let is_ring_evicted = view.state.barred_members().len() == view.ring.nodes().len();
+    let is_ring_evicted = view.state.evicted_members().len() == view.ring.nodes().len();
     let joins = |change: &Change| is_ring_evicted && matches!(change, Change::Join(_));
     if changes.iter().any(|change| change.lost().is_some() || joins(change)) {
         let named: Vec<_> =
@@ -137,17 +138,21 @@ pub fn to_stage(view: &View, changes: &[ChangeRequest]) -> Result<Vec<Change>, C
 }
 
 /// Returns the reason why a node cannot be evicted: it is not down, or group 0 has no leader that could mark it down.
-async fn not_down(service: &dyn AdminService, node: NodeId, deadline: Instant) -> CommandError {
-    match order(service, ClusterCommand::StageAll(Vec::new()), deadline).await {
-        Ok(_) => ClusterRefusal::NotDown { node }.into(),
+async fn not_down_error(
+    service: &dyn AdminService,
+    node: NodeId,
+    deadline: Instant,
+) -> CommandError {
+    match submit(service, ClusterCommand::StageAll(Vec::new()), deadline).await {
+        Ok(_) => ClusterRejection::NotDown { node }.into(),
         Err(error) => error,
     }
 }
 
 /// Discards the staged changes.
 pub async fn clear(service: &dyn AdminService, deadline: Instant) -> Result<(), CommandError> {
-    order(service, ClusterCommand::ClearDraft, deadline).await?;
-    shown(service, |state| state.draft.is_empty()).await;
+    submit(service, ClusterCommand::ClearDraft, deadline).await?;
+    wait_until_visible(service, |state| state.draft.is_empty()).await;
     Ok(())
 }
 
@@ -174,7 +179,7 @@ async fn reviewed(
     digest: &str,
     rule: DiskRule,
 ) -> Result<Prepared, CommandError> {
-    let give_up = Instant::now() + VISIBLE_TIMEOUT;
+    let evict = Instant::now() + VISIBLE_TIMEOUT;
     loop {
         let view = service.view().ok_or(RequestError::NotInitialised)?;
         // Epochs only increase, so waiting would not help.
@@ -185,16 +190,16 @@ async fn reviewed(
         let error = match view.state.draft.is_empty() {
             true => CommandError::Stale("no changes are staged".to_owned()),
             false => match prepared(service, &view, view.state.draft.clone(), rule).await? {
-                Ok(made) if made.plan.digest.to_string() == digest => return Ok(made),
+                Ok(computed) if computed.plan.digest.to_string() == digest => return Ok(computed),
                 Ok(_) => {
                     let reason = "the staged changes were modified after the review";
                     CommandError::Stale(reason.to_owned())
                 }
-                Err(refusal) => refusal.into(),
+                Err(rejection) => rejection.into(),
             },
         };
         let newer = service.views().wait_until(|it| it.state.revision > view.state.revision);
-        if timeout_at(give_up.into(), newer).await.is_err() {
+        if timeout_at(evict.into(), newer).await.is_err() {
             return Err(error);
         }
     }
@@ -204,15 +209,15 @@ async fn reviewed(
 ///
 /// # Errors
 /// Fails if the node is not down.
-pub async fn give_up(
+pub async fn evict(
     service: &dyn AdminService,
     name: &NodeName,
     deadline: Instant,
 ) -> Result<(), CommandError> {
     let view = current_view(service).await?;
-    let node = known(&view, name)?;
-    order(service, ClusterCommand::GiveUp(node), deadline).await?;
-    shown(service, |state| !state.nodes.contains_key(&node)).await;
+    let node = resolve_name(&view, name)?;
+    submit(service, ClusterCommand::Evict(node), deadline).await?;
+    wait_until_visible(service, |state| !state.nodes.contains_key(&node)).await;
     Ok(())
 }
 
@@ -220,7 +225,7 @@ pub async fn give_up(
 ///
 /// # Errors
 /// Fails if the plan's phase does not allow the action.
-pub async fn act(
+pub async fn apply_action(
     service: &dyn AdminService,
     action: PlanAction,
     plan: Option<PlanId>,
@@ -245,7 +250,7 @@ pub async fn act(
         && (action == PlanAction::Pause || matches!(published.phase, Phase::Aborted { .. }))
     {
         let phase = published.phase.name().to_owned();
-        return Err(ClusterRefusal::WrongPhase { plan, phase }.into());
+        return Err(ClusterRejection::WrongPhase { plan, phase }.into());
     }
     let command = match action {
         PlanAction::Pause => ClusterCommand::Pause { plan, paused: true },
@@ -253,12 +258,12 @@ pub async fn act(
         PlanAction::Cancel => ClusterCommand::Cancel { plan, at_ms },
         PlanAction::EndGrace => ClusterCommand::EndGrace { plan },
         PlanAction::Rollback => {
-            return propose(service, rollback_order(&view.state, plan, at_ms)?, deadline).await;
+            return propose(service, rollback_proposal(&view.state, plan, at_ms)?, deadline).await;
         }
     };
-    match order(service, command, deadline).await {
+    match submit(service, command, deadline).await {
         // The plan has finished in the meantime.
-        Err(CommandError::Cluster(ClusterRefusal::WrongPhase { .. }))
+        Err(CommandError::Cluster(ClusterRejection::WrongPhase { .. }))
             if action == PlanAction::EndGrace && was_published =>
         {
             Ok(plan)
@@ -277,10 +282,11 @@ pub async fn act(
 /// The [`CommandError`] that the rollback would return.
 pub async fn check_rollback(service: &dyn AdminService, plan: PlanId) -> Result<(), CommandError> {
     let mut state = ClusterState::clone(&current_view(service).await?.state);
-    let command = ClusterCommand::Apply(Box::new(rollback_order(&state, plan, clock::wall_ms())?));
+    let command =
+        ClusterCommand::Apply(Box::new(rollback_proposal(&state, plan, clock::wall_ms())?));
     let revision = state.revision;
     match kvcore::cluster::apply(&mut state, revision, command) {
-        ClusterOutcome::Refused(refusal) => Err(refusal.into()),
+        ClusterOutcome::Rejected(rejection) => Err(rejection.into()),
         ClusterOutcome::Planned(_)
         | ClusterOutcome::Done
         | ClusterOutcome::Truncate(_)
@@ -291,8 +297,8 @@ pub async fn check_rollback(service: &dyn AdminService, plan: PlanId) -> Result<
 /// Evicts the nodes that lost their disks while joining, so that each name refers to one node again. If that fails, they leave when their successors have joined.
 async fn evict_restarted(service: &dyn AdminService, view: &View, deadline: Instant) {
     for node in view.state.nodes.keys().filter(|it| view.state.restarted_empty(**it).is_some()) {
-        if order(service, ClusterCommand::GiveUp(*node), deadline).await.is_ok() {
-            shown(service, |state| !state.nodes.contains_key(node)).await;
+        if submit(service, ClusterCommand::Evict(*node), deadline).await.is_ok() {
+            wait_until_visible(service, |state| !state.nodes.contains_key(node)).await;
         }
     }
 }
@@ -303,8 +309,8 @@ pub async fn configure(
     change: SettingsChange,
     deadline: Instant,
 ) -> Result<(), CommandError> {
-    order(service, ClusterCommand::Configure(change), deadline).await?;
-    shown(service, |state| {
+    submit(service, ClusterCommand::Configure(change), deadline).await?;
+    wait_until_visible(service, |state| {
         let mut expected = state.settings.clone();
         expected.change(change);
         expected == state.settings
@@ -333,8 +339,8 @@ pub async fn finish_upgrade(
     }
     let to = levels.values().copied().min().unwrap_or(before);
     let supported_by = levels.into_keys().collect();
-    order(service, ClusterCommand::RaiseLevel { to, supported_by }, deadline).await?;
-    shown(service, |state| state.level >= to).await;
+    submit(service, ClusterCommand::RaiseLevel { to, supported_by }, deadline).await?;
+    wait_until_visible(service, |state| state.level >= to).await;
     Ok((before, to))
 }
 
@@ -343,11 +349,11 @@ async fn supported_levels(
     service: &dyn AdminService,
     state: &ClusterState,
 ) -> BTreeMap<NodeId, Level> {
-    let patience = Instant::now() + RETURN_TIMEOUT;
+    let deadline = Instant::now() + RETURN_TIMEOUT;
     loop {
         let levels = service.supported_levels(Instant::now() + REPORT_TIMEOUT).await;
         let mut up = state.nodes.iter().filter(|(_, record)| record.health == Health::Up);
-        if up.all(|(node, _)| levels.contains_key(node)) || Instant::now() >= patience {
+        if up.all(|(node, _)| levels.contains_key(node)) || Instant::now() >= deadline {
             return levels;
         }
         sleep(RETURN_POLL).await;
@@ -370,16 +376,16 @@ pub async fn set_maintenance(
     on: bool,
     deadline: Instant,
 ) -> Result<u32, CommandError> {
-    let node = known(&*current_view(service).await?, name)?;
+    let node = resolve_name(&*current_view(service).await?, name)?;
     if on {
-        await_others(service, name, node).await?;
+        wait_until_not_needed(service, name, node).await?;
     }
-    order(service, ClusterCommand::SetMaintenance { node, on }, deadline).await?;
-    shown(service, |state| state.maintenance.contains(&node) == on).await;
+    submit(service, ClusterCommand::SetMaintenance { node, on }, deadline).await?;
+    wait_until_visible(service, |state| state.maintenance.contains(&node) == on).await;
     loop {
         let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
         let replicas = reports.get(&node).map_or(&[][..], |report| &report.replicas);
-        let led = replicas.iter().filter(|replica| replica.raft.part == Part::Leader).count();
+        let led = replicas.iter().filter(|replica| replica.raft.role == RaftRole::Leader).count();
         if !on || led == 0 || Instant::now() + LEAVE_POLL >= deadline {
             return Ok(u32::try_from(led).unwrap_or(u32::MAX));
         }
@@ -388,7 +394,7 @@ pub async fn set_maintenance(
 }
 
 /// Waits briefly until no partition needs `node` for its majority. Another node may be just returning from a restart.
-async fn await_others(
+async fn wait_until_not_needed(
     service: &dyn AdminService,
     name: &NodeName,
     node: NodeId,
@@ -420,14 +426,14 @@ async fn propose(
     proposal: PlanProposal,
     deadline: Instant,
 ) -> Result<PlanId, CommandError> {
-    match order(service, ClusterCommand::Apply(Box::new(proposal)), deadline).await? {
+    match submit(service, ClusterCommand::Apply(Box::new(proposal)), deadline).await? {
         ClusterOutcome::Planned(id) => {
-            shown(service, |state| state.plan(id).is_some()).await;
+            wait_until_visible(service, |state| state.plan(id).is_some()).await;
             Ok(id)
         }
         ClusterOutcome::Done
         | ClusterOutcome::Truncate(_)
-        | ClusterOutcome::Refused(_)
+        | ClusterOutcome::Rejected(_)
         | ClusterOutcome::Unknown => Err(RequestError::OutcomeUnknown.into()),
     }
 }
@@ -436,17 +442,17 @@ async fn propose(
 fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandError> {
     Ok(match change {
         ChangeRequest::Join { node } => {
-            let id = known(view, node)?;
+            let id = resolve_name(view, node)?;
             if view.state.successor(id).is_some() {
                 return Err(CommandError::Replaceable { name: node.clone() });
             }
             Change::Join(spec(view, view.state.restarted_empty(id).unwrap_or(id))?)
         }
-        ChangeRequest::Drain { node } => Change::Drain(known(view, node)?),
-        ChangeRequest::Remove { node } => Change::Remove(known(view, node)?),
+        ChangeRequest::Drain { node } => Change::Drain(resolve_name(view, node)?),
+        ChangeRequest::Remove { node } => Change::Remove(resolve_name(view, node)?),
         ChangeRequest::Replace { old, new } if old == new => replace_lost(view, old)?,
         ChangeRequest::Replace { old, new } => {
-            let (old, new) = (known(view, old)?, known(view, new)?);
+            let (old, new) = (resolve_name(view, old)?, resolve_name(view, new)?);
             Change::Replace {
                 old,
                 new: spec(view, view.state.restarted_empty(new).unwrap_or(new))?,
@@ -455,20 +461,20 @@ fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandError
         ChangeRequest::Reweight { node, weight } => {
             let weight = Weight::new(*weight)
                 .map_err(|error| CommandError::Malformed { reason: error.to_string() })?;
-            Change::Reweight { node: known(view, node)?, weight }
+            Change::Reweight { node: resolve_name(view, node)?, weight }
         }
         ChangeRequest::Rezone { node, zone } => {
-            Change::Rezone { node: known(view, node)?, zone: zone.clone() }
+            Change::Rezone { node: resolve_name(view, node)?, zone: zone.clone() }
         }
     })
 }
 
 /// Builds the change that replaces a down member with the new node that has registered under its name.
 fn replace_lost(view: &View, name: &NodeName) -> Result<Change, CommandError> {
-    let old = known(view, name)?;
+    let old = resolve_name(view, name)?;
     match view.state.successor(old) {
         Some(new) => Ok(Change::ReplaceLost { old, new: spec(view, new)? }),
-        None if returned(&view.state, &[Change::Remove(old)]).is_some() => {
+        None if returned_node(&view.state, &[Change::Remove(old)]).is_some() => {
             Err(CommandError::NotLost { name: name.clone() })
         }
         None if view.state.ring.topology().get(old).is_none() => {
@@ -478,7 +484,7 @@ fn replace_lost(view: &View, name: &NodeName) -> Result<Change, CommandError> {
     }
 }
 
-fn known(view: &View, name: &NodeName) -> Result<NodeId, CommandError> {
+fn resolve_name(view: &View, name: &NodeName) -> Result<NodeId, CommandError> {
     let record = view.state.node_named(name);
     let id = record.map(|record| record.registration.id);
     id.ok_or_else(|| CommandError::NoSuchNode { name: name.clone() })

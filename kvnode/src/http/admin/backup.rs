@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
-use backup::Piece;
+use backup::StreamElement;
 use bytes::Bytes;
 use futures_util::stream;
 use http::StatusCode;
@@ -16,19 +16,21 @@ use kvapi::contents::{
     CONTENTS_PATH, ContentsParams, PartitionHead, RESTORE_BYTES_MAX, RestoreParams,
 };
 use kvapi::headers::CONTENT_TYPE_DEFAULT;
-use kvcore::partition::Restored;
+use kvcore::partition::RestoredRecord;
 use kvcore::{Level, Version};
 
-use crate::frontend::rejection::{ApiError, not_initialised, of_body, of_request, refuse};
+use crate::frontend::rejection::{
+    ApiError, body_rejection, not_initialised, reject, request_rejection,
+};
 use crate::http::kv::key_params::Binary;
 use crate::http::server::app::App;
 use crate::http::server::body::read;
 use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::watchdog::OpenRequest;
-use crate::router::contents::ContentsWanted;
+use crate::router::contents::ContentsRequest;
 
 /// Default read rate for one partition.
-const BYTES_PER_SECOND: u64 = 64 << 20;
+const BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
 /// Minimum read rate. At a lower rate, the largest records would take minutes.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
@@ -52,20 +54,20 @@ pub async fn contents(
     let partition = params.partition;
     if partition.as_usize() >= view.ring.partition_bits().partitions().count() {
         let detail = format!("partition {partition} does not exist");
-        return Err(refuse(ProblemCode::NoSuchPartition, detail));
+        return Err(reject(ProblemCode::NoSuchPartition, detail));
     }
-    let wanted = ContentsWanted {
+    let contents_request = ContentsRequest {
         partition,
-        is_newest: !params.stale,
-        is_digest: params.digest,
+        is_linearizable: !params.stale,
+        is_digest_only: params.digest,
         alive_at_ms: params.alive_at_ms,
         bytes_per_second: params
             .bytes_per_second
-            .unwrap_or(BYTES_PER_SECOND)
+            .unwrap_or(BYTES_PER_SECOND_DEFAULT)
             .max(BYTES_PER_SECOND_MIN),
     };
-    let contents = app.admin().contents(wanted, deadline).await;
-    let contents = contents.map_err(|error| of_request(error, Some(&view)))?;
+    let contents = app.admin().contents(contents_request, deadline).await;
+    let contents = contents.map_err(|error| request_rejection(error, Some(&view)))?;
     let head = PartitionHead {
         cluster: view.state.cluster.to_string(),
         node: app.admin().node_name().to_string(),
@@ -77,14 +79,14 @@ pub async fn contents(
         serde_json::to_vec(&head).expect("a partition head has only strings and numbers");
     line.push(b'\n');
     // The request counts as open until the response stream ends.
-    let open = extensions.get::<Arc<OpenRequest>>().cloned();
-    let rest = (Some(Bytes::from(line)), contents.pieces, open);
-    let pieces = stream::unfold(rest, async |(first, mut pieces, open)| {
+    let open_request = extensions.get::<Arc<OpenRequest>>().cloned();
+    let rest = (Some(Bytes::from(line)), contents.chunks, open_request);
+    let pieces = stream::unfold(rest, async |(first, mut pieces, open_request)| {
         let piece = match first {
             Some(line) => line,
             None => pieces.recv().await?,
         };
-        Some((Ok::<_, Infallible>(piece), (None, pieces, open)))
+        Some((Ok::<_, Infallible>(piece), (None, pieces, open_request)))
     });
     let kind = HeaderValue::from_static(CONTENT_TYPE_DEFAULT);
     Ok(([(CONTENT_TYPE, kind)], Body::from_stream(pieces)).into_response())
@@ -110,35 +112,37 @@ pub async fn restore(
     app.require_level(Level::BACKUPS_AND_MIRRORS, "restoring a backup")?;
     if Version(above) > Version::RAISED_MAX {
         let detail = format!("`above` must be at most {}", Version::RAISED_MAX);
-        return Err(refuse(ProblemCode::MalformedRequest, detail));
+        return Err(reject(ProblemCode::MalformedRequest, detail));
     }
     let (head, mut body) = request.into_parts();
     let quota = &app.quotas_of(&head.extensions).bodies;
-    let whole = read(&mut body, head.version, RESTORE_BYTES_MAX, quota, app.limits())
+    let buffered = read(&mut body, head.version, RESTORE_BYTES_MAX, quota, app.limits())
         .await
-        .map_err(of_body)?;
-    let records = records_of(whole.bytes.clone()).ok_or_else(|| {
-        refuse(
+        .map_err(body_rejection)?;
+    let records = parse_records(buffered.bytes.clone()).ok_or_else(|| {
+        reject(
             ProblemCode::MalformedRequest,
             "invalid body: expected backup records and their trailer, as `GET` returns them",
         )
     })?;
     crate::http::kv::claims::require(&app, &head.headers, deadline).await?;
     let restored = app.admin().restore(Version(above), records, deadline).await;
-    restored.map_err(|error| of_request(error, app.admin().view().as_deref()))?;
+    restored.map_err(|error| request_rejection(error, app.admin().view().as_deref()))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Parses backup records and their trailer. Returns `None` if the body is malformed or its digest does not match.
-fn records_of(mut bytes: Bytes) -> Option<Vec<Restored>> {
+fn parse_records(mut bytes: Bytes) -> Option<Vec<RestoredRecord>> {
     let (mut records, mut digest) = (Vec::new(), backup::ContentDigest::default());
     loop {
-        match Piece::take(&mut bytes).ok()?? {
-            Piece::End(end) => return (end == digest && bytes.is_empty()).then_some(records),
-            Piece::Item(item) => {
+        match StreamElement::take(&mut bytes).ok()?? {
+            StreamElement::End(end) => {
+                return (end == digest && bytes.is_empty()).then_some(records);
+            }
+            StreamElement::Item(item) => {
                 digest.add(item.as_bytes());
                 let content = item.content()?;
-                records.push(Restored {
+                records.push(RestoredRecord {
                     key: Bytes::copy_from_slice(item.key()),
                     value: item.shared_value()?,
                     content_type: content.content_type.map(str::to_owned),

@@ -11,8 +11,8 @@ use kvapi::admin::{
 };
 use kvapi::{Problem, ProblemCode};
 use kvcore::Level;
-use kvcore::decisions::bootstrap::FoundingOptions;
-use kvcore::decisions::bootstrap::FoundingStart;
+use kvcore::decisions::bootstrap::BootstrapOptions;
+use kvcore::decisions::bootstrap::BootstrapStart;
 use kvcore::decisions::survey::{Survey, add_later_leaders};
 use kvcore::report::Reports;
 use placement::{PartitionBits, ReplicationFactor};
@@ -20,10 +20,10 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use crate::control::commands::{draft_in, not_upgraded};
-use crate::frontend::rejection::{ApiError, not_initialised, refuse};
+use crate::frontend::rejection::{ApiError, not_initialised, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
-use crate::http::server::problem::{of_init, of_transfer};
+use crate::http::server::problem::{init_rejection, transfer_rejection};
 use crate::service::AdminService;
 use crate::status;
 use crate::status::partitions::partitions as describe_partitions;
@@ -35,7 +35,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const RECHECKS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(200)];
 const RECHECK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of initial nodes. Further nodes join after the bootstrap.
-const FOUNDERS_MAX: usize = 1024;
+const INITIAL_NODES_MAX: usize = 1024;
 
 /// Parameters of the requests that can include details of each replica.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -82,13 +82,14 @@ pub async fn view_and_reports(
     service: &dyn AdminService,
 ) -> Result<(Arc<View>, Reports), ApiError> {
     let collect = || service.reports(true, Instant::now() + REPORT_TIMEOUT);
-    let known = service.view();
+    let local_view = service.view();
     // Run concurrently, because without a majority both wait for their timeouts.
     let (view, reports) = tokio::join!(service.newest_view(), collect());
     let view = view.ok_or_else(not_initialised)?;
-    let was_asked = |node: &_| known.as_ref().is_some_and(|it| it.state.nodes.contains_key(node));
+    let was_queried =
+        |node: &_| local_view.as_ref().is_some_and(|it| it.state.nodes.contains_key(node));
     let mut reports =
-        if view.state.nodes.keys().all(was_asked) { reports } else { collect().await };
+        if view.state.nodes.keys().all(was_queried) { reports } else { collect().await };
     for pause in RECHECKS {
         let survey = Survey {
             state: &view.state,
@@ -130,9 +131,9 @@ pub async fn status_of(
     let mut status = status::status(view, service.view_age(), reports, with_replicas);
     if !view.state.draft.is_empty()
         && let Ok(draft) = draft_in(Arc::clone(view), reports.clone()).await
-        && let Some(Err(refusal)) = &draft.prepared
+        && let Some(Err(rejection)) = &draft.prepared
     {
-        status::add_refusal(&mut status, view, refusal);
+        status::add_rejection(&mut status, view, rejection);
     }
     if view.state.level < Level::NEWEST {
         let levels = service.supported_levels(Instant::now() + REPORT_TIMEOUT).await;
@@ -196,12 +197,14 @@ pub async fn init(
     _: Params<NoParams>,
     Json(request): Json<InitRequest>,
 ) -> Result<Json<InitAnswer>, ApiError> {
-    let options = founding_options(&request)?;
-    let founded = app.admin().init(request.founders, options).await.map_err(of_init)?;
-    match founded.start {
-        FoundingStart::Fresh | FoundingStart::Resumed => Ok(Json(status::founded(&founded))),
-        FoundingStart::Complete => {
-            let detail = format!("cluster {} is already initialised", founded.cluster);
+    let options = bootstrap_options(&request)?;
+    let bootstrapped = app.admin().init(request.founders, options).await.map_err(init_rejection)?;
+    match bootstrapped.start {
+        BootstrapStart::Fresh | BootstrapStart::Resumed => {
+            Ok(Json(status::bootstrapped(&bootstrapped)))
+        }
+        BootstrapStart::Complete => {
+            let detail = format!("cluster {} is already initialised", bootstrapped.cluster);
             let problem = Problem::new(ProblemCode::AlreadyInitialised, detail);
             Err(problem.with_hint("kvctl status").into())
         }
@@ -221,22 +224,24 @@ pub async fn transfer(
     Deadline(deadline): Deadline,
     Json(TransferRequest { partition, to }): Json<TransferRequest>,
 ) -> Result<Json<TransferAnswer>, ApiError> {
-    let moved = app.admin().transfer(partition, to.clone(), deadline).await;
-    moved.map_err(|error| of_transfer(error, app.admin().view().as_deref()))?;
+    let transferred = app.admin().transfer(partition, to.clone(), deadline).await;
+    transferred.map_err(|error| transfer_rejection(error, app.admin().view().as_deref()))?;
     Ok(Json(TransferAnswer { partition, leader: to }))
 }
 
-fn founding_options(request: &InitRequest) -> Result<FoundingOptions, ApiError> {
-    let malformed = |detail: String| refuse(ProblemCode::MalformedRequest, detail);
-    if request.founders.is_empty() || request.founders.len() > FOUNDERS_MAX {
-        return Err(malformed(format!("`founders` must list 1 to {FOUNDERS_MAX} peer addresses")));
+fn bootstrap_options(request: &InitRequest) -> Result<BootstrapOptions, ApiError> {
+    let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
+    if request.founders.is_empty() || request.founders.len() > INITIAL_NODES_MAX {
+        return Err(malformed(format!(
+            "`founders` must list 1 to {INITIAL_NODES_MAX} peer addresses"
+        )));
     }
     let partition_bits = PartitionBits::from_count(request.partitions)
         .map_err(|error| malformed(format!("`partitions`: {error}")))?;
     let replication_factor = ReplicationFactor::new(request.replication_factor)
         .map_err(|error| malformed(format!("`replication_factor`: {error}")))?;
     super::plans::check_election_timeout(request.election_timeout_ms)?;
-    Ok(FoundingOptions {
+    Ok(BootstrapOptions {
         partition_bits,
         replication_factor,
         vnodes_per_node: request.vnodes_per_node,

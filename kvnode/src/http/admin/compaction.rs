@@ -78,12 +78,12 @@ async fn call_nodes(
 fn select(app: &App, mut names: Vec<NodeName>) -> Result<BTreeMap<NodeName, NodeId>, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
     if names.is_empty() {
-        let current = view.state.nodes.iter().filter(|(node, _)| !view.state.is_barred(**node));
+        let current = view.state.nodes.iter().filter(|(node, _)| !view.state.is_evicted(**node));
         names.extend(current.map(|(_, record)| record.registration.name.clone()));
     }
     let find = |name: NodeName| match view.state.node_named(&name) {
         Some(record) => Ok((name, record.registration.id)),
-        None => Err(app.refused(CommandError::NoSuchNode { name })),
+        None => Err(app.rejection(CommandError::NoSuchNode { name })),
     };
     names.into_iter().map(find).collect()
 }
@@ -101,14 +101,14 @@ fn describe(node: NodeName, report: Result<CompactionReport, String>) -> NodeCom
             (state, bytes, disk_bytes_after, error)
         }
     };
-    let known = |size: u64| (size > 0).then_some(size);
+    let nonzero = |size: u64| (size > 0).then_some(size);
     NodeCompaction {
         node,
         state,
         bytes_done: bytes.done,
         bytes_total: bytes.total,
-        disk_bytes_before: known(bytes.disk_before),
-        disk_bytes_after: known(after),
+        disk_bytes_before: nonzero(bytes.disk_before),
+        disk_bytes_after: nonzero(after),
         error,
     }
 }

@@ -7,9 +7,9 @@ use kvapi::ProblemCode;
 use kvapi::scan::{PAGE_BYTES_MAX, ScanOrder};
 use kvredis::Database;
 
-use crate::frontend::rejection::{ApiError, of_request, refuse};
+use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::http::server::app::App;
-use crate::rpc::listing::KeyRange;
+use crate::rpc::scan::KeyRange;
 
 /// Rejects the request if an existing key would become part of a database, where `FLUSHDB` could delete it.
 pub async fn require_unused(app: &App, deadline: Instant) -> Result<(), ApiError> {
@@ -24,12 +24,12 @@ pub async fn require_unused(app: &App, deadline: Instant) -> Result<(), ApiError
         app.service().list(range, ScanOrder::Partition, Default::default(), deadline)
     };
     let pages = try_join_all(Database::with_prefixes().map(first_key)).await;
-    let pages = pages.map_err(|error| of_request(error, view.as_deref()))?;
+    let pages = pages.map_err(|error| request_rejection(error, view.as_deref()))?;
     let Some((key, _)) = pages.iter().find_map(|page| page.records.first()) else { return Ok(()) };
     let detail = format!(
         "cannot enable the Redis databases: the key `{}` already uses one of their prefixes; \
          rename or delete all keys under `redis-db/1/` to `redis-db/15/`",
         key.escape_ascii()
     );
-    Err(refuse(ProblemCode::MalformedRequest, detail))
+    Err(reject(ProblemCode::MalformedRequest, detail))
 }

@@ -9,12 +9,12 @@ use kvapi::hot_keys::{HOT_KEYS_PATH, HotKey, HotKeys};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use crate::frontend::auth::{Caller, Need};
+use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, not_initialised};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Json, Params};
 use crate::http::server::values::text_or_base64;
-use crate::observability::hot_keys::{HottestKeys, Ranking, Rate, add_up};
+use crate::observability::hot_keys::{HottestKeys, Ranking, Rate, aggregate};
 
 /// Timeout for collecting the hot keys of other nodes.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,23 +51,23 @@ pub async fn hot_keys(
     let service = app.admin();
     let view = service.view().ok_or_else(not_initialised)?;
     let nodes = service.hot_keys(true, Instant::now() + TIMEOUT).await;
-    let told = |ranking: fn(&HottestKeys) -> &Ranking| {
-        let keys = add_up(nodes.values(), ranking, limit.min(LIMIT_MAX));
+    let top_keys = |ranking: fn(&HottestKeys) -> &Ranking| {
+        let keys = aggregate(nodes.values(), ranking, limit.min(LIMIT_MAX));
         let describe = |(key, rate): (Bytes, Rate)| {
             let partition = view.ring.partition_of(&key);
-            let (key, key_b64) = match caller.require(Need::Read(&key)) {
+            let (key, key_b64) = match caller.require(Permission::Read(&key)) {
                 Ok(()) => text_or_base64(&key),
                 Err(_forbidden) => (None, None),
             };
-            HotKey { key, key_b64, partition, per_second: rate.least, at_most: rate.most }
+            HotKey { key, key_b64, partition, per_second: rate.min, at_most: rate.max }
         };
         keys.into_iter().map(describe).collect()
     };
-    let silent = view.state.nodes.iter().filter(|(node, _)| !nodes.contains_key(node));
+    let unresponsive = view.state.nodes.iter().filter(|(node, _)| !nodes.contains_key(node));
     Ok(Json(HotKeys {
-        reads: told(|node| &node.reads),
-        writes: told(|node| &node.writes),
-        bytes: told(|node| &node.bytes),
-        silent: silent.map(|(_, record)| record.registration.name.to_string()).collect(),
+        reads: top_keys(|node| &node.reads),
+        writes: top_keys(|node| &node.writes),
+        bytes: top_keys(|node| &node.bytes),
+        silent: unresponsive.map(|(_, record)| record.registration.name.to_string()).collect(),
     }))
 }

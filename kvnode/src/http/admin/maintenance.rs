@@ -11,7 +11,7 @@ use kvapi::{Outcome, Retry};
 use kvcore::{Level, Version};
 
 use crate::control::commands;
-use crate::frontend::rejection::{ApiError, of_request};
+use crate::frontend::rejection::{ApiError, request_rejection};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 
@@ -31,7 +31,7 @@ pub async fn maintain(
     Json(MaintenanceRequest { node, on }): Json<MaintenanceRequest>,
 ) -> Result<Json<MaintenanceAnswer>, ApiError> {
     let leaders = commands::set_maintenance(app.admin(), &node, on, deadline).await;
-    Ok(Json(MaintenanceAnswer { leaders: leaders.map_err(|error| app.refused(error))? }))
+    Ok(Json(MaintenanceAnswer { leaders: leaders.map_err(|error| app.rejection(error))? }))
 }
 
 /// Turn read-only mode on or off.
@@ -54,7 +54,7 @@ pub async fn set_read_only(
     let millis = if on { for_ms.unwrap_or(u64::MAX) } else { 0 };
     let set = app.admin().set_read_only(millis, deadline).await;
     let versions = set.map_err(|error| {
-        let mut problem = of_request(error, app.admin().view().as_deref()).into_problem();
+        let mut problem = request_rejection(error, app.admin().view().as_deref()).into_problem();
         problem.detail.push_str(
             "; the change may have been applied to other partitions: retry it or revert it",
         );
@@ -77,6 +77,6 @@ pub async fn finish_upgrade(
     Json(FinishUpgradeRequest {}): Json<FinishUpgradeRequest>,
 ) -> Result<Json<FinishUpgradeAnswer>, ApiError> {
     let raised = commands::finish_upgrade(app.admin(), deadline).await;
-    let (before, now) = raised.map_err(|error| app.refused(error))?;
+    let (before, now) = raised.map_err(|error| app.rejection(error))?;
     Ok(Json(FinishUpgradeAnswer { before: before.get(), feature_level: now.get() }))
 }

@@ -11,7 +11,7 @@ use kvapi::plans::{
     PlanAnswer, REMOVE_NODE_PATH, ROLLBACK_CHECK_PATH, RemoveNodeRequest, SETTINGS_PATH,
     SettingsRequest, StageRequest, WHY_PATH, WhyAnswer,
 };
-use kvcore::cluster::{ClusterRefusal, SettingsChange};
+use kvcore::cluster::{ClusterRejection, SettingsChange};
 use kvcore::settings::{ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX};
 use migration::PlanId;
 use placement::PartitionId;
@@ -20,10 +20,10 @@ use utoipa::IntoParams;
 
 use crate::control::commands;
 use crate::control::commands::CommandError;
-use crate::frontend::rejection::{ApiError, refuse};
+use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, EmptyJson, Json, NoParams, Params};
-use crate::http::server::problem::of_order;
+use crate::http::server::problem::command_rejection;
 use crate::status::draft::DiskRule;
 use crate::status::{plans as describe, preview};
 
@@ -31,16 +31,16 @@ use crate::status::{plans as describe, preview};
 const GRACE_MS_MAX: u64 = 100 * 365 * 24 * 3_600_000;
 
 /// Minimum transfer rate. A lower rate is most likely a number without its unit.
-const COPY_BYTES_PER_SECOND_MIN: u64 = 1 << 10;
+const TRANSFER_BYTES_PER_SECOND_MIN: u64 = 1 << 10;
 /// The rate that replaces a rate below the minimum.
-const COPY_BYTES_PER_SECOND_RAISED: u64 = 1 << 20;
+const TRANSFER_BYTES_PER_SECOND_RAISED: u64 = 1 << 20;
 
 type Reply<T> = Result<Json<T>, ApiError>;
 
 impl App {
     /// Maps the error of an operator's command to a rejection that refers to nodes by name.
-    pub(crate) fn refused(&self, error: impl Into<CommandError>) -> ApiError {
-        of_order(&error.into(), self.service().view().as_deref())
+    pub(crate) fn rejection(&self, error: impl Into<CommandError>) -> ApiError {
+        command_rejection(&error.into(), self.service().view().as_deref())
     }
 }
 
@@ -71,7 +71,7 @@ pub async fn draft(
     Params(params): Params<DraftParams>,
 ) -> Reply<DraftAnswer> {
     let draft = commands::draft(app.admin(), params.disk_rule()).await;
-    Ok(Json(preview::draft(&draft.map_err(|error| app.refused(error))?)))
+    Ok(Json(preview::draft(&draft.map_err(|error| app.rejection(error))?)))
 }
 
 /// Stage changes. They are validated together with the changes that are already staged.
@@ -89,10 +89,10 @@ pub async fn stage(
     Json(request): Json<StageRequest>,
 ) -> Reply<DraftAnswer> {
     if request.changes.is_empty() {
-        return Err(refuse(ProblemCode::MalformedRequest, "`changes` must not be empty"));
+        return Err(reject(ProblemCode::MalformedRequest, "`changes` must not be empty"));
     }
     let staged = commands::stage(app.admin(), &request.changes, params.disk_rule(), deadline).await;
-    staged.map_err(|error| app.refused(error))?;
+    staged.map_err(|error| app.rejection(error))?;
     draft(State(app), Params(params)).await
 }
 
@@ -109,7 +109,7 @@ pub async fn clear(
     Deadline(deadline): Deadline,
     _: EmptyJson,
 ) -> Reply<Done> {
-    commands::clear(app.admin(), deadline).await.map_err(|error| app.refused(error))?;
+    commands::clear(app.admin(), deadline).await.map_err(|error| app.rejection(error))?;
     Ok(Json(Done {}))
 }
 
@@ -129,7 +129,7 @@ pub async fn apply(
 ) -> Reply<PlanAnswer> {
     let plan =
         commands::apply(app.admin(), base_epoch, &digest, params.disk_rule(), deadline).await;
-    Ok(Json(PlanAnswer { plan: plan.map_err(|error| app.refused(error))?.get() }))
+    Ok(Json(PlanAnswer { plan: plan.map_err(|error| app.rejection(error))?.get() }))
 }
 
 /// Remove a node that is not in the ring, immediately and permanently.
@@ -145,8 +145,8 @@ pub async fn remove_node(
     Deadline(deadline): Deadline,
     Json(RemoveNodeRequest { node }): Json<RemoveNodeRequest>,
 ) -> Reply<Done> {
-    let given_up = commands::give_up(app.admin(), &node, deadline).await;
-    given_up.map_err(|error| app.refused(error))?;
+    let evicted = commands::evict(app.admin(), &node, deadline).await;
+    evicted.map_err(|error| app.rejection(error))?;
     Ok(Json(Done {}))
 }
 
@@ -158,7 +158,7 @@ pub async fn remove_node(
 )]
 pub async fn migrations(State(app): State<Arc<App>>, _: Params<NoParams>) -> Reply<Migrations> {
     // If group 0 has no leader, this falls back to the local view.
-    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.rejection(error))?;
     Ok(Json(describe::migrations(&view)))
 }
 
@@ -184,21 +184,21 @@ pub async fn why(
     State(app): State<Arc<App>>,
     Params(WhyParams { plan, partition }): Params<WhyParams>,
 ) -> Reply<WhyAnswer> {
-    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.rejection(error))?;
     // Only the nodes' reports show whether a node is down or just unreachable from some peers.
     let reports = app.admin().reports(true, Instant::now() + commands::REPORT_TIMEOUT).await;
     let plan = plan.map(PlanId);
     if let Some(plan) = plan.filter(|id| view.state.plan(*id).is_none()) {
-        return Err(app.refused(ClusterRefusal::NoSuchPlan { plan }));
+        return Err(app.rejection(ClusterRejection::NoSuchPlan { plan }));
     }
     let Some(partition) = partition else {
         let plan = plan.and_then(|id| view.state.plan(id)).or_else(|| view.state.current_plan());
-        let plan = plan.ok_or_else(|| app.refused(CommandError::NoPlan))?;
+        let plan = plan.ok_or_else(|| app.rejection(CommandError::NoPlan))?;
         return Ok(Json(describe::why_plan(&view, plan, &reports)));
     };
     if partition >= view.state.ring.partition_bits().count() {
         let detail = format!("partition {partition} does not exist");
-        return Err(refuse(ProblemCode::NoSuchPartition, detail));
+        return Err(reject(ProblemCode::NoSuchPartition, detail));
     }
     Ok(Json(describe::why_partition(&view, PartitionId::new(partition), plan, &reports)))
 }
@@ -216,8 +216,8 @@ pub async fn act(
     Deadline(deadline): Deadline,
     Json(PlanActionRequest { order, plan }): Json<PlanActionRequest>,
 ) -> Reply<PlanAnswer> {
-    let plan = commands::act(app.admin(), order, plan.map(PlanId), deadline).await;
-    Ok(Json(PlanAnswer { plan: plan.map_err(|error| app.refused(error))?.get() }))
+    let plan = commands::apply_action(app.admin(), order, plan.map(PlanId), deadline).await;
+    Ok(Json(PlanAnswer { plan: plan.map_err(|error| app.rejection(error))?.get() }))
 }
 
 /// Parameters of `GET /v1/admin/migrations/rollback-check`.
@@ -242,7 +242,7 @@ pub async fn check_rollback(
 ) -> Reply<Done> {
     commands::check_rollback(app.admin(), PlanId(plan))
         .await
-        .map_err(|error| app.refused(error))?;
+        .map_err(|error| app.rejection(error))?;
     Ok(Json(Done {}))
 }
 
@@ -253,7 +253,7 @@ pub async fn check_rollback(
     responses((status = 200, description = "The settings", body = ClusterSettings))
 )]
 pub async fn settings(State(app): State<Arc<App>>, _: Params<NoParams>) -> Reply<ClusterSettings> {
-    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.rejection(error))?;
     Ok(Json(describe::settings(&view.state.settings)))
 }
 
@@ -266,17 +266,17 @@ pub async fn settings(State(app): State<Arc<App>>, _: Params<NoParams>) -> Reply
 )]
 pub async fn configure(
     State(app): State<Arc<App>>,
-    none: Params<NoParams>,
+    no_params: Params<NoParams>,
     Deadline(deadline): Deadline,
     Json(request): Json<SettingsRequest>,
 ) -> Reply<ClusterSettings> {
     if request.moves_per_node == Some(0) {
         let detail = "`moves_per_node` must be at least 1; to pause transfers, set \
             `copy_bytes_per_second` to 0";
-        return Err(refuse(ProblemCode::MalformedRequest, detail));
+        return Err(reject(ProblemCode::MalformedRequest, detail));
     }
     if request.grace_ms.is_some_and(|grace_ms| grace_ms > GRACE_MS_MAX) {
-        return Err(refuse(ProblemCode::MalformedRequest, "`grace_ms` must be at most 100 years"));
+        return Err(reject(ProblemCode::MalformedRequest, "`grace_ms` must be at most 100 years"));
     }
     let SettingsRequest {
         copy_bytes_per_second,
@@ -291,14 +291,14 @@ pub async fn configure(
     check_election_timeout(election_timeout_ms)?;
     if repair_after_ms.is_some_and(|after| (1..1000).contains(&after) || after > GRACE_MS_MAX) {
         let detail = "`repair_after_ms` must be 0, or between 1 second and 100 years";
-        return Err(refuse(ProblemCode::MalformedRequest, detail));
+        return Err(reject(ProblemCode::MalformedRequest, detail));
     }
     if group0_voters.is_some_and(|voters| !matches!(voters, 3 | 5)) {
-        return Err(refuse(ProblemCode::MalformedRequest, "`membership_voters` must be 3 or 5"));
+        return Err(reject(ProblemCode::MalformedRequest, "`membership_voters` must be 3 or 5"));
     }
     if scrub_every_ms.is_some_and(|every| (1..60_000).contains(&every) || every > GRACE_MS_MAX) {
         let detail = "`scrub_every_ms` must be 0, or between 1 minute and 100 years";
-        return Err(refuse(ProblemCode::MalformedRequest, detail));
+        return Err(reject(ProblemCode::MalformedRequest, detail));
     }
     if enable_redis_databases {
         super::databases::require_unused(&app, deadline).await?;
@@ -314,27 +314,27 @@ pub async fn configure(
         enable_redis_databases,
     };
     let changed = commands::configure(app.admin(), change, deadline).await;
-    changed.map_err(|error| app.refused(error))?;
-    settings(State(app), none).await
+    changed.map_err(|error| app.rejection(error))?;
+    settings(State(app), no_params).await
 }
 
 /// Raises a transfer rate so low that no plan would ever finish. A rate of 0 is kept, and pauses transfers.
 fn usable_rate(rate: u64) -> u64 {
-    if !(1..COPY_BYTES_PER_SECOND_MIN).contains(&rate) {
+    if !(1..TRANSFER_BYTES_PER_SECOND_MIN).contains(&rate) {
         return rate;
     }
     tracing::warn!(
         "raised copy_bytes_per_second from {rate} bytes to 1MiB, because the minimum is 1KiB: if the \
          unit is missing, run `kvctl migrate throttle --bytes-per-second {rate}MiB`"
     );
-    COPY_BYTES_PER_SECOND_RAISED
+    TRANSFER_BYTES_PER_SECOND_RAISED
 }
 
 /// Rejects an election timeout that nodes would not use.
 pub(super) fn check_election_timeout(millis: Option<u64>) -> Result<(), ApiError> {
     let (min, max) = (ELECTION_TIMEOUT.as_millis(), ELECTION_TIMEOUT_MAX.as_millis());
     match millis.filter(|millis| !(min..=max).contains(&u128::from(*millis))) {
-        Some(millis) => Err(refuse(
+        Some(millis) => Err(reject(
             ProblemCode::MalformedRequest,
             format!("the election timeout must be between {min} and {max} ms, not {millis} ms"),
         )),

@@ -12,7 +12,7 @@ use placement::Epoch;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::frontend::auth::{Caller, Need};
+use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::rejection::{ApiError, not_initialised};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Json, NoParams, Params};
@@ -42,7 +42,7 @@ pub async fn ready(
         Ok(()) => Ok("ready\n"),
         Err(_) if app.admin().epoch() == Epoch::ZERO => Err(not_initialised()),
         // Do not reveal the other nodes to unauthorized callers.
-        Err(_) if caller.require(Need::View).is_err() => {
+        Err(_) if caller.require(Permission::View).is_err() => {
             Err(Problem::new(ProblemCode::NoLeader, "the node is not ready").into())
         }
         Err(reasons) => Err(Problem::new(ProblemCode::NoLeader, reasons.join("; ")).into()),
@@ -74,7 +74,7 @@ pub async fn version(State(app): State<Arc<App>>, _: Params<NoParams>) -> Json<V
 /// Get Prometheus metrics.
 #[utoipa::path(get, path = "/metrics", responses((status = 200, description = "Metrics in the Prometheus text format", body = String)))]
 pub async fn metrics(State(app): State<Arc<App>>, _: Params<NoParams>) -> impl IntoResponse {
-    let own = [
+    let frontend_gauges = [
         ("ringkv_ring_epoch", "Epoch of the current ring.", app.admin().epoch().get()),
         (
             "ringkv_http_bodies_bytes",
@@ -84,11 +84,11 @@ pub async fn metrics(State(app): State<Arc<App>>, _: Params<NoParams>) -> impl I
         (
             "ringkv_http_answers_bytes",
             "Bytes of large values waiting to be sent to clients.",
-            app.quotas().answers.used() as u64,
+            app.quotas().responses.used() as u64,
         ),
-        ("ringkv_http_waiters", "Long polls in progress.", app.quotas().waiters.used() as u64),
+        ("ringkv_http_waiters", "Long polls in progress.", app.quotas().long_polls.used() as u64),
     ];
-    let mut text = app.metrics().render(&own);
+    let mut text = app.metrics().render(&frontend_gauges);
     if let Some(credentials) = app.credentials() {
         let name = "ringkv_certificate_expiry_timestamp_seconds";
         let help = "Expiry time of this node's certificate, in Unix seconds.";
@@ -102,8 +102,8 @@ pub async fn metrics(State(app): State<Arc<App>>, _: Params<NoParams>) -> impl I
         text.push_str(&gauges::load(report));
         text.push_str(&partitions::series(report));
     });
-    if let (Some(view), Some(here)) = (app.admin().view(), reports.keys().next()) {
-        text.push_str(&gauges::render(&view, *here, &reports, app.admin().view_age()));
+    if let (Some(view), Some(local_node)) = (app.admin().view(), reports.keys().next()) {
+        text.push_str(&gauges::render(&view, *local_node, &reports, app.admin().view_age()));
     }
     ([(CONTENT_TYPE, PROMETHEUS)], text)
 }

@@ -8,11 +8,11 @@ use kvapi::rate_limits::{RATE_LIMITS_PATH, RateLimit, RateLimits};
 use kvcore::cluster::{self, ClusterCommand, ClusterState};
 
 use crate::control::commands;
-use crate::frontend::auth::{Caller, Need};
-use crate::frontend::rejection::{ApiError, refuse};
+use crate::frontend::auth::{Caller, Permission};
+use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
-use crate::http::server::values::{bytes_of, text_or_base64};
+use crate::http::server::values::{decode_text_or_base64, text_or_base64};
 
 /// Get the rate limits. A prefix is named only if the token may read its keys.
 #[utoipa::path(
@@ -25,8 +25,8 @@ pub async fn rate_limits(
     caller: Caller,
     _: Params<NoParams>,
 ) -> Result<Json<RateLimits>, ApiError> {
-    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
-    Ok(Json(described(&view.state, &caller)))
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.rejection(error))?;
+    Ok(Json(describe(&view.state, &caller)))
 }
 
 /// Set a cluster-wide rate limit for a key prefix. Omit both rates to remove the limit.
@@ -43,29 +43,32 @@ pub async fn set_rate_limit(
     Deadline(deadline): Deadline,
     Json(request): Json<RateLimit>,
 ) -> Result<Json<RateLimits>, ApiError> {
-    let refused = |detail: String| refuse(ProblemCode::MalformedRequest, detail);
+    let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
     let RateLimit { prefix, prefix_b64, reads, writes } = request;
-    let prefix = bytes_of(prefix, prefix_b64, "prefix").map_err(refused)?;
-    let prefix = prefix.ok_or_else(|| refused("`prefix` or `prefix_b64` is missing".to_owned()))?;
+    let prefix = decode_text_or_base64(prefix, prefix_b64, "prefix").map_err(malformed)?;
+    let prefix =
+        prefix.ok_or_else(|| malformed("`prefix` or `prefix_b64` is missing".to_owned()))?;
     if prefix.len() > cluster::RateLimit::PREFIX_BYTES_MAX {
         let longest = cluster::RateLimit::PREFIX_BYTES_MAX;
-        return Err(refused(format!("the prefix of a rate limit must be at most {longest} bytes")));
+        return Err(malformed(format!(
+            "the prefix of a rate limit must be at most {longest} bytes"
+        )));
     }
     let limit = cluster::RateLimit { reads, writes };
     let command = ClusterCommand::SetRateLimit { prefix: prefix.clone(), limit };
-    commands::order(app.admin(), command, deadline).await.map_err(|error| app.refused(error))?;
-    let is_shown =
+    commands::submit(app.admin(), command, deadline).await.map_err(|error| app.rejection(error))?;
+    let is_visible =
         |state: &ClusterState| state.rate_limits.get(&prefix).copied().unwrap_or_default() == limit;
-    commands::shown(app.admin(), is_shown).await;
-    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
-    Ok(Json(described(&view.state, &caller)))
+    commands::wait_until_visible(app.admin(), is_visible).await;
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.rejection(error))?;
+    Ok(Json(describe(&view.state, &caller)))
 }
 
-fn described(state: &ClusterState, caller: &Caller) -> RateLimits {
+fn describe(state: &ClusterState, caller: &Caller) -> RateLimits {
     let limits = state.rate_limits.iter().map(|(prefix, limit)| {
         // A prefix may be a whole key, so it needs read access. The empty prefix reveals nothing.
-        let is_shown = prefix.is_empty() || caller.require(Need::Read(prefix)).is_ok();
-        let (prefix, prefix_b64) = if is_shown { text_or_base64(prefix) } else { (None, None) };
+        let is_visible = prefix.is_empty() || caller.require(Permission::Read(prefix)).is_ok();
+        let (prefix, prefix_b64) = if is_visible { text_or_base64(prefix) } else { (None, None) };
         RateLimit { prefix, prefix_b64, reads: limit.reads, writes: limit.writes }
     });
     RateLimits { limits: limits.collect() }

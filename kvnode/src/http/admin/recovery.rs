@@ -28,9 +28,9 @@ pub async fn preview(
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
 ) -> Result<Json<RecoveryPreview>, ApiError> {
-    let (view, found) =
-        recovery::find(app.admin(), deadline).await.map_err(|error| app.refused(error))?;
-    Ok(Json(describe(&view, &found)))
+    let (view, findings) =
+        recovery::find(app.admin(), deadline).await.map_err(|error| app.rejection(error))?;
+    Ok(Json(describe(&view, &findings)))
 }
 
 /// Recover every Raft group that has lost its majority from its most recent surviving replica.
@@ -48,33 +48,33 @@ pub async fn recover(
 ) -> Result<Json<RecoveryAnswer>, ApiError> {
     let restart_empty = restart_empty.into_iter().collect();
     let done = recovery::recover(app.admin(), &gone, &restart_empty, deadline).await;
-    let (view, done) = done.map_err(|error| app.refused(error))?;
+    let (view, done) = done.map_err(|error| app.rejection(error))?;
     let recovered = done.partitions.values().flatten().count();
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let name = |node| name_of(&view, node);
     Ok(Json(RecoveryAnswer {
-        gone: sorted(done.gone.iter().map(|node| name(*node))),
+        gone: sorted(done.lost_nodes.iter().map(|node| name(*node))),
         membership: done.group0.map(name),
         partitions: count(recovered),
         without_copy: count(done.partitions.len() - recovered),
     }))
 }
 
-fn describe(view: &View, found: &Findings) -> RecoveryPreview {
+fn describe(view: &View, findings: &Findings) -> RecoveryPreview {
     let name = |node| name_of(view, node);
-    let partitions = found.partitions.iter().map(|(partition, survivor)| StuckPartition {
+    let partitions = findings.partitions.iter().map(|(partition, survivor)| StuckPartition {
         partition: *partition,
         from: survivor.map(|survivor| name(survivor.node)),
     });
     let past = view.state.recoveries.iter().map(|it| PastRecovery {
         at: it.at_ms,
-        gone: sorted(it.gone.values().map(ToString::to_string)),
+        gone: sorted(it.lost_nodes.values().map(ToString::to_string)),
         membership: it.group0.map(name),
         partitions: u32::try_from(it.survivors.len()).unwrap_or(u32::MAX),
     });
     RecoveryPreview {
-        gone: sorted(found.gone.iter().map(|node| name(*node))),
-        membership: found.group0.map(name),
+        gone: sorted(findings.lost_nodes.iter().map(|node| name(*node))),
+        membership: findings.group0.map(name),
         partitions: partitions.collect(),
         past: past.collect(),
     }

@@ -23,7 +23,7 @@ pub async fn scrub_status(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
 ) -> Result<Json<ScrubStatus>, ApiError> {
-    scrub::status(app.admin()).await.map(Json).map_err(|error| app.refused(error))
+    scrub::status(app.admin()).await.map(Json).map_err(|error| app.rejection(error))
 }
 
 /// Start a scrub, which compares the replicas of all partitions.
@@ -39,7 +39,7 @@ pub async fn start_scrub(
     Deadline(deadline): Deadline,
     Json(ScrubRequest {}): Json<ScrubRequest>,
 ) -> Result<Json<ScrubStatus>, ApiError> {
-    scrub::start(app.admin(), deadline).await.map(Json).map_err(|error| app.refused(error))
+    scrub::start(app.admin(), deadline).await.map(Json).map_err(|error| app.rejection(error))
 }
 
 /// Replace divergent replicas with snapshots from other nodes.
@@ -56,5 +56,5 @@ pub async fn repair_copies(
     Json(RepairCopiesRequest { nodes }): Json<RepairCopiesRequest>,
 ) -> Result<Json<RepairCopiesAnswer>, ApiError> {
     let partitions = scrub::repair(app.admin(), &nodes, deadline).await;
-    Ok(Json(RepairCopiesAnswer { partitions: partitions.map_err(|error| app.refused(error))? }))
+    Ok(Json(RepairCopiesAnswer { partitions: partitions.map_err(|error| app.rejection(error))? }))
 }

@@ -12,7 +12,7 @@ use kvapi::token::{
 use kvcore::cluster::{AccessToken, AccessTokenId, ClusterCommand, ClusterState, Scopes};
 
 use crate::control::commands;
-use crate::frontend::rejection::{ApiError, refuse};
+use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 
@@ -26,8 +26,8 @@ pub async fn tokens(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
 ) -> Result<Json<Tokens>, ApiError> {
-    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
-    Ok(Json(described(&view.state)))
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.rejection(error))?;
+    Ok(Json(describe(&view.state)))
 }
 
 /// Create a token. The secret is returned only once; the cluster stores its hash.
@@ -43,45 +43,51 @@ pub async fn create(
     Deadline(deadline): Deadline,
     Json(request): Json<CreateToken>,
 ) -> Result<Json<CreatedToken>, ApiError> {
-    let refused = |detail: String| refuse(ProblemCode::MalformedRequest, detail);
-    let scopes = scopes_of(&request.scopes).map_err(refused)?;
-    let is_name = |name: &str| {
-        let legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-        (1..=AccessToken::NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(legal)
+    let malformed = |detail: String| reject(ProblemCode::MalformedRequest, detail);
+    let scopes = parse_scopes(&request.scopes).map_err(malformed)?;
+    let is_valid_name = |name: &str| {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        (1..=AccessToken::NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
     };
-    if !is_name(&request.name) {
+    if !is_valid_name(&request.name) {
         let longest = AccessToken::NAME_BYTES_MAX;
         let detail = format!(
             "a token's `name` must be 1 to {longest} characters from A-Z, a-z, 0-9, `.`, `_`, `-`"
         );
-        return Err(refused(detail));
+        return Err(malformed(detail));
     }
     let secret = token::Token::new(rand::random(), rand::random());
     let (id, now_ms) = (AccessTokenId(secret.id), app.admin().clock_ms());
     let expires_at_ms = request.valid_ms.map(|valid_ms| now_ms.saturating_add(valid_ms));
     let token = AccessToken { name: request.name, hash: secret.hash(), scopes, expires_at_ms };
     let info = info(id, &token);
-    make_room(&app, &token.name, now_ms, deadline).await?;
+    remove_expired(&app, &token.name, now_ms, deadline).await?;
     let command = ClusterCommand::CreateAccessToken { id, token };
-    commands::order(app.admin(), command, deadline).await.map_err(|error| app.refused(error))?;
-    commands::shown(app.admin(), |state| state.access_tokens.by_id.contains_key(&id)).await;
+    commands::submit(app.admin(), command, deadline).await.map_err(|error| app.rejection(error))?;
+    commands::wait_until_visible(app.admin(), |state| state.access_tokens.by_id.contains_key(&id))
+        .await;
     Ok(Json(CreatedToken { token: secret.reveal(), info }))
 }
 
 /// Removes expired tokens that would block a new token: the token with the same name, or any expired tokens if the table is full.
-async fn make_room(app: &App, name: &str, now_ms: u64, deadline: Instant) -> Result<(), ApiError> {
+async fn remove_expired(
+    app: &App,
+    name: &str,
+    now_ms: u64,
+    deadline: Instant,
+) -> Result<(), ApiError> {
     /// Each removal is a write to group 0. Creating the next token removes more.
-    const AT_ONCE: usize = 10;
-    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    const REMOVALS_MAX: usize = 10;
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.rejection(error))?;
     let tokens = &view.state.access_tokens.by_id;
     let is_full = tokens.len() >= AccessToken::COUNT_MAX;
     let expired = tokens.iter().filter(|(_, token)| token.is_expired(now_ms));
-    let in_the_way = expired.filter(|(_, token)| is_full || token.name == name).take(AT_ONCE);
-    for (id, _) in in_the_way {
+    let to_remove = expired.filter(|(_, token)| is_full || token.name == name).take(REMOVALS_MAX);
+    for (id, _) in to_remove {
         let command = ClusterCommand::RevokeAccessToken(*id);
-        commands::order(app.admin(), command, deadline)
+        commands::submit(app.admin(), command, deadline)
             .await
-            .map_err(|error| app.refused(error))?;
+            .map_err(|error| app.rejection(error))?;
     }
     Ok(())
 }
@@ -99,20 +105,21 @@ pub async fn revoke(
     Deadline(deadline): Deadline,
     Json(RevokeToken { name }): Json<RevokeToken>,
 ) -> Result<Json<Tokens>, ApiError> {
-    let view = commands::current_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    let view = commands::current_view(app.admin()).await.map_err(|error| app.rejection(error))?;
     let Some(id) = view.state.access_tokens.named(&name) else {
-        return Err(refuse(ProblemCode::NoSuchToken, format!("no token is named {name:?}")));
+        return Err(reject(ProblemCode::NoSuchToken, format!("no token is named {name:?}")));
     };
     let command = ClusterCommand::RevokeAccessToken(id);
-    commands::order(app.admin(), command, deadline).await.map_err(|error| app.refused(error))?;
-    commands::shown(app.admin(), |state| !state.access_tokens.by_id.contains_key(&id)).await;
-    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
-    Ok(Json(described(&view.state)))
+    commands::submit(app.admin(), command, deadline).await.map_err(|error| app.rejection(error))?;
+    commands::wait_until_visible(app.admin(), |state| !state.access_tokens.by_id.contains_key(&id))
+        .await;
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.rejection(error))?;
+    Ok(Json(describe(&view.state)))
 }
 
-fn scopes_of(asked: &token::Scopes) -> Result<Scopes, String> {
-    let token::Scopes { read, write, metrics, view, admin } = asked.clone();
-    if asked == &token::Scopes::default() {
+fn parse_scopes(requested: &token::Scopes) -> Result<Scopes, String> {
+    let token::Scopes { read, write, metrics, view, admin } = requested.clone();
+    if requested == &token::Scopes::default() {
         return Err("`scopes` must grant at least one permission".to_owned());
     }
     for prefixes in [&read, &write] {
@@ -130,7 +137,7 @@ fn scopes_of(asked: &token::Scopes) -> Result<Scopes, String> {
     Ok(Scopes { read: bytes(read), write: bytes(write), metrics, view, admin })
 }
 
-fn described(state: &ClusterState) -> Tokens {
+fn describe(state: &ClusterState) -> Tokens {
     let mut tokens: Vec<_> =
         state.access_tokens.by_id.iter().map(|(id, token)| info(*id, token)).collect();
     tokens.sort_by(|one, other| one.name.cmp(&other.name));

@@ -17,17 +17,17 @@ use http::{Method, StatusCode};
 use kvapi::{KEY_BYTES_MAX, Problem, ProblemCode};
 use serde::Deserialize;
 use tokio::sync::Mutex;
-use webui::{Asset, Cluster, Located, Page, Question, SCRIPT, STYLE};
+use webui::{Asset, Cluster, Located, Page, SCRIPT, STYLE, Selection};
 
 use super::cluster::{status_of, view_and_reports};
 use crate::control::commands;
-use crate::frontend::auth::{Caller, Need};
-use crate::frontend::rejection::{ApiError, not_initialised, refuse};
+use crate::frontend::auth::{Caller, Permission};
+use crate::frontend::rejection::{ApiError, not_initialised, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::Params;
 use crate::http::server::problem::RETRY_AFTER_SECONDS;
 use crate::runtime::clock;
-use crate::status::page::Look;
+use crate::status::page::PageInput;
 use crate::status::preview;
 
 /// Path of the full page.
@@ -40,28 +40,28 @@ pub const SCRIPT_PATH: &str = "/ui/script.js";
 /// Timeout for collecting reports from other nodes.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The cluster is queried at most this often, regardless of the number of viewers.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CACHE_TTL: Duration = Duration::from_millis(500);
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// The most recent description of the cluster, and when it was collected.
 #[derive(Debug, Default)]
-pub struct LastLook(Mutex<Option<(Instant, Arc<Cluster>)>>);
+pub struct ClusterCache(Mutex<Option<(Instant, Arc<Cluster>)>>);
 
 #[cfg(test)]
-impl LastLook {
+impl ClusterCache {
     /// Returns whether the next request will query the cluster again.
-    pub fn is_old(&self) -> bool {
+    pub fn is_expired(&self) -> bool {
         let last = self.0.try_lock();
-        last.is_ok_and(|last| last.as_ref().is_none_or(|(at, _)| at.elapsed() >= LOOK_EVERY))
+        last.is_ok_and(|last| last.as_ref().is_none_or(|(at, _)| at.elapsed() >= CACHE_TTL))
     }
 }
 
 /// Query parameters of the page.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Asked {
+pub struct PageParams {
     /// The node to highlight on the ring.
     node: Option<String>,
     /// The key to locate.
@@ -71,24 +71,24 @@ pub struct Asked {
 /// Query parameters of the stylesheet and the script: the version that the page expects.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Version {
+pub struct AssetParams {
     v: Option<String>,
 }
 
 /// Returns the permission that a request under `/ui/` requires. The stylesheet and the script are public, because error pages need them too.
-pub fn need_of(method: &Method, path: &str) -> Option<Need<'static>> {
-    let is_look = matches!(*method, Method::GET | Method::HEAD);
+pub fn required_permission(method: &Method, path: &str) -> Option<Permission<'static>> {
+    let is_read = matches!(*method, Method::GET | Method::HEAD);
     match path {
-        STYLE_PATH | SCRIPT_PATH => Some(Need::Nothing),
+        STYLE_PATH | SCRIPT_PATH => Some(Permission::Public),
         // A browser prompts for a token only after it has followed the redirect.
-        "/" if is_look => Some(Need::Nothing),
-        _ if is_look && is_page(path) => Some(Need::View),
+        "/" if is_read => Some(Permission::Public),
+        _ if is_read && is_ui_path(path) => Some(Permission::View),
         _ => None,
     }
 }
 
 /// Returns whether a path belongs to the web UI, where browsers send tokens by Basic authentication.
-pub fn is_page(path: &str) -> bool {
+pub fn is_ui_path(path: &str) -> bool {
     path == "/ui" || path.starts_with(PAGE_PATH)
 }
 
@@ -107,91 +107,95 @@ pub async fn redirect() -> Redirect {
 pub async fn page(
     State(app): State<Arc<App>>,
     caller: Caller,
-    Params(asked): Params<Asked>,
+    Params(params): Params<PageParams>,
 ) -> Result<Response, ApiError> {
-    Ok(answer(seen(&app, &caller, asked).await?.document()))
+    Ok(response(page_data(&app, &caller, params).await?.document()))
 }
 
 /// Serves only the page's content, for the script that refreshes it.
 pub async fn live(
     State(app): State<Arc<App>>,
     caller: Caller,
-    Params(asked): Params<Asked>,
+    Params(params): Params<PageParams>,
 ) -> Result<Response, ApiError> {
-    Ok(answer(seen(&app, &caller, asked).await?.content()))
+    Ok(response(page_data(&app, &caller, params).await?.content()))
 }
 
 /// Serves the stylesheet.
-pub async fn style(Params(Version { v }): Params<Version>) -> Response {
-    file(&STYLE, "text/css; charset=utf-8", v)
+pub async fn style(Params(AssetParams { v }): Params<AssetParams>) -> Response {
+    asset_response(&STYLE, "text/css; charset=utf-8", v)
 }
 
 /// Serves the script that refreshes the page.
-pub async fn script(Params(Version { v }): Params<Version>) -> Response {
-    file(&SCRIPT, "text/javascript; charset=utf-8", v)
+pub async fn script(Params(AssetParams { v }): Params<AssetParams>) -> Response {
+    asset_response(&SCRIPT, "text/javascript; charset=utf-8", v)
 }
 
 /// Serves a static asset. During a rolling upgrade, a page may request a newer asset from an older node, so the response is cacheable only if the version matches.
-fn file(asset: &Asset, content_type: &'static str, version: Option<String>) -> Response {
-    let is_lasting = version.is_some_and(|version| version == asset.version());
-    let caching = if is_lasting { "public, max-age=31536000, immutable" } else { "no-store" };
+fn asset_response(asset: &Asset, content_type: &'static str, version: Option<String>) -> Response {
+    let is_cacheable = version.is_some_and(|version| version == asset.version());
+    let caching = if is_cacheable { "public, max-age=31536000, immutable" } else { "no-store" };
     let headers = [(CONTENT_TYPE, content_type), (CACHE_CONTROL, caching)];
     let headers = headers.map(|(name, value)| (name, HeaderValue::from_static(value)));
     (headers, [(X_CONTENT_TYPE_OPTIONS, "nosniff")], asset.text).into_response()
 }
 
-async fn seen(app: &App, caller: &Caller, Asked { node, key }: Asked) -> Result<Page, ApiError> {
-    let mut cluster = look(app).await?;
+async fn page_data(
+    app: &App,
+    caller: &Caller,
+    PageParams { node, key }: PageParams,
+) -> Result<Page, ApiError> {
+    let mut cluster = cluster_info(app).await?;
     // All viewers share the cached description, so key names are redacted in a clone.
-    if caller.require(Need::Read(b"")).is_err() {
+    if caller.require(Permission::Read(b"")).is_err() {
         let keys = &mut Arc::make_mut(&mut cluster).hot_keys;
         for hot in keys.reads.iter_mut().chain(&mut keys.writes) {
-            hot.key.take_if(|key| caller.require(Need::Read(key)).is_err());
+            hot.key.take_if(|key| caller.require(Permission::Read(key)).is_err());
         }
     }
     let view = app.admin().view().ok_or_else(not_initialised)?;
     let located = match key.filter(|key| !key.is_empty()) {
         Some(key) if key.len() > KEY_BYTES_MAX => {
             let detail = format!("a key must be at most {KEY_BYTES_MAX} bytes");
-            return Err(refuse(ProblemCode::KeyTooLong, detail));
+            return Err(reject(ProblemCode::KeyTooLong, detail));
         }
         Some(key) => {
-            let place = view.ring.locate(key.as_bytes());
-            Some(Located { key, hash: place.key_hash, partition: place.partition.get() })
+            let location = view.ring.locate(key.as_bytes());
+            Some(Located { key, hash: location.key_hash, partition: location.partition.get() })
         }
         None => None,
     };
-    Ok(Page::of(&cluster, &Question { node, key: located }))
+    Ok(Page::of(&cluster, &Selection { node, key: located }))
 }
 
 /// Returns the cached description of the cluster, and refreshes it if it has expired. Concurrent viewers wait for a single refresh.
-async fn look(app: &App) -> Result<Arc<Cluster>, ApiError> {
-    let mut last = app.last_look.0.lock().await;
+async fn cluster_info(app: &App) -> Result<Arc<Cluster>, ApiError> {
+    let mut last = app.cluster_cache.0.lock().await;
     if let Some((at, cluster)) = &*last
-        && at.elapsed() < LOOK_EVERY
+        && at.elapsed() < CACHE_TTL
     {
         return Ok(Arc::clone(cluster));
     }
-    let cluster = Arc::new(look_now(app).await?);
+    let cluster = Arc::new(collect_cluster_info(app).await?);
     *last = Some((Instant::now(), Arc::clone(&cluster)));
     Ok(cluster)
 }
 
-async fn look_now(app: &App) -> Result<Cluster, ApiError> {
+async fn collect_cluster_info(app: &App) -> Result<Cluster, ApiError> {
     let service = app.admin();
     let deadline = Instant::now() + REPORT_TIMEOUT;
-    let (seen, hot_keys, traffic) = tokio::join!(
+    let (page_data, hot_keys, traffic) = tokio::join!(
         view_and_reports(service),
         service.hot_keys(true, deadline),
-        service.answered_lately(deadline),
+        service.recent_traffic(deadline),
     );
-    let (view, reports) = seen?;
+    let (view, reports) = page_data?;
     let status = status_of(service, &view, &reports, false).await;
     let draft = match view.state.draft.is_empty() {
         true => None,
         false => commands::draft_in(Arc::clone(&view), reports.clone()).await.ok(),
     };
-    let look = Look {
+    let cluster_info = PageInput {
         here: service.node_name(),
         at_ms: clock::wall_ms(),
         view: &view,
@@ -201,14 +205,14 @@ async fn look_now(app: &App) -> Result<Cluster, ApiError> {
         hot_keys: &hot_keys,
         traffic: &traffic,
     };
-    Ok(look.cluster())
+    Ok(cluster_info.cluster())
 }
 
 /// Wraps a page in an HTML response that must not be cached.
-fn answer(page: String) -> Response {
-    let mut answer = Response::new(Body::from(page));
-    add_headers(answer.headers_mut());
-    answer
+fn response(page: String) -> Response {
+    let mut response = Response::new(Body::from(page));
+    add_headers(response.headers_mut());
+    response
 }
 
 fn add_headers(headers: &mut HeaderMap) {
@@ -226,14 +230,14 @@ fn add_headers(headers: &mut HeaderMap) {
 }
 
 /// Renders a rejection as an HTML page. Other responses are returned unchanged.
-pub fn explained(mut answer: Response, path: &str) -> Response {
-    let Some(refusal) = answer.extensions_mut().remove::<ApiError>() else { return answer };
-    let problem = refusal.into_problem();
+pub fn render_rejection(mut response: Response, path: &str) -> Response {
+    let Some(rejection) = response.extensions_mut().remove::<ApiError>() else { return response };
+    let problem = rejection.into_problem();
     let status = StatusCode::from_u16(problem.status);
     let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let page = Page::message(&problem.title, &in_words(&problem));
+    let page = Page::message(&problem.title, &error_text(&problem));
     let page = if path == LIVE_PATH { page.content() } else { page.document() };
-    let headers = answer.headers_mut();
+    let headers = response.headers_mut();
     headers.remove(CONTENT_LENGTH);
     add_headers(headers);
     match status {
@@ -247,12 +251,12 @@ pub fn explained(mut answer: Response, path: &str) -> Response {
         }
         _ => {}
     }
-    *answer.status_mut() = status;
-    *answer.body_mut() = Body::from(page);
-    answer
+    *response.status_mut() = status;
+    *response.body_mut() = Body::from(page);
+    response
 }
 
-fn in_words(problem: &Problem) -> String {
+fn error_text(problem: &Problem) -> String {
     if problem.code == ProblemCode::Unauthenticated {
         return "Reload the page, and log in with any name and a token as the password. \
                 `kvctl token create NAME --view` creates one."

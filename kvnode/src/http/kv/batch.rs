@@ -18,8 +18,8 @@ use kvapi::batch::{
 use kvapi::headers::{CONTENT_TYPE_DEFAULT, KV_IDEMPOTENT_REPLAY};
 use kvapi::{Consistency, Outcome, Problem, ProblemCode, Retry};
 use kvcore::partition::{
-    Action, Command, Condition, Lifetime, Limits, Once, Record, RecordHead, Settled, Write,
-    WriteOutcome, WriteResult,
+    Action, Command, Condition, IdempotencyKey, Lifetime, Limits, Record, RecordHead, StoredResult,
+    Write, WriteOutcome, WriteResult,
 };
 use kvcore::{Level, Version};
 use placement::share_tag;
@@ -27,16 +27,19 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 use super::key_params::{TimeoutHeader, WriteHeaders};
-use super::read_turns::ReadTurns;
-use super::writes::{TtlWord, not_taken, once_of, problem_of, require_writes, ttl_of};
-use crate::frontend::auth::{Caller, Need};
+use super::read_permits::ReadPermits;
+use super::writes::{
+    TtlKeyword, idempotency_problem, parse_idempotency_key, parse_ttl, problem_of,
+    require_extended_writes,
+};
+use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::quotas::Share;
-use crate::frontend::rejection::{ApiError, of_request, refuse, too_many};
+use crate::frontend::rejection::{ApiError, reject, request_rejection, response_buffer_full};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, NoParams, Params, json_with_share};
 use crate::http::server::responses;
-use crate::http::server::values::{bytes_of, text_or_base64};
+use crate::http::server::values::{decode_text_or_base64, text_or_base64};
 use crate::router::{RequestOptions, Served};
 use crate::rpc::error::RequestError;
 
@@ -44,7 +47,7 @@ use crate::rpc::error::RequestError;
 #[derive(Debug)]
 pub struct Batch {
     request: BatchRequest,
-    once: Option<Once>,
+    idempotency_key: Option<IdempotencyKey>,
     /// The body's share of the request buffer.
     body: Share,
 }
@@ -56,16 +59,16 @@ impl FromRequest<Arc<App>> for Batch {
         let headers = request.headers();
         if headers.contains_key(CONTENT_ENCODING) {
             let detail = "the body must be plain JSON, without `Content-Encoding`";
-            return Err(refuse(ProblemCode::UnsupportedMediaType, detail));
+            return Err(reject(ProblemCode::UnsupportedMediaType, detail));
         }
         if headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH) {
             let detail = "a batch does not accept conditional headers: set `if_match` or \
                 `if_none_match` on each operation";
-            return Err(refuse(ProblemCode::MalformedCondition, detail));
+            return Err(reject(ProblemCode::MalformedCondition, detail));
         }
-        let once = once_of(app, headers)?;
+        let idempotency_key = parse_idempotency_key(app, headers)?;
         let (request, body) = json_with_share(request, app, BATCH_BYTES_MAX).await?;
-        Ok(Self { request, once, body })
+        Ok(Self { request, idempotency_key, body })
     }
 }
 
@@ -91,63 +94,65 @@ pub async fn batch(
     caller: Caller,
     headers: HeaderMap,
     extensions: Extensions,
-    Batch { request, once, mut body }: Batch,
+    Batch { request, idempotency_key, mut body }: Batch,
 ) -> Result<Response, ApiError> {
     // The request timeout starts here, after the body has been received.
     let Deadline(deadline) = Deadline::of(&headers, app.limits())?;
     super::claims::require(&app, &headers, deadline).await?;
     let options = RequestOptions { direct: false, deadline };
     let mut writes = Vec::with_capacity(request.ops.len());
-    for (place, op) in (0..).zip(request.ops) {
-        let once = once.clone().map(|once| Once { place, ..once });
-        let write = parse(&app, op, once).map_err(|detail| {
-            refuse(ProblemCode::MalformedRequest, format!("operation {place}: {detail}"))
+    for (index, op) in (0..).zip(request.ops) {
+        let idempotency_key = idempotency_key
+            .clone()
+            .map(|idempotency_key| IdempotencyKey { position: index, ..idempotency_key });
+        let write = parse(&app, op, idempotency_key).map_err(|detail| {
+            reject(ProblemCode::MalformedRequest, format!("operation {index}: {detail}"))
         })?;
         if write.action == Action::Check && !request.atomic {
-            let detail = format!("operation {place}: `check` requires `\"atomic\": true`");
-            return Err(refuse(ProblemCode::MalformedRequest, detail));
+            let detail = format!("operation {index}: `check` requires `\"atomic\": true`");
+            return Err(reject(ProblemCode::MalformedRequest, detail));
         }
-        let need = match write.action {
-            Action::Read | Action::Check => Need::Read(&write.key),
-            _ => Need::Write(&write.key),
+        let permission = match write.action {
+            Action::Read | Action::Check => Permission::Read(&write.key),
+            _ => Permission::Write(&write.key),
         };
-        caller.require(need)?;
+        caller.require(permission)?;
         writes.push(write);
     }
-    let answers = &app.quotas_of(&extensions).answers;
+    let response_quota = &app.quotas_of(&extensions).responses;
     body.shrink_to(writes.iter().map(Write::size).sum());
     if !request.atomic {
         let reads = writes.iter().filter(|write| write.action == Action::Read).count();
-        let memory = ResponseMemory::new(answers, app.limits(), reads, deadline);
-        let mut results = one_by_one(&app, writes, options, body, &memory).await;
-        let share = memory.into_share().unwrap_or_else(|| answers.empty_share());
+        let memory = ResponseMemory::new(response_quota, app.limits(), reads, deadline);
+        let mut results = execute_independently(&app, writes, options, body, &memory).await;
+        let share = memory.into_share().unwrap_or_else(|| response_quota.empty_share());
         let epoch = app.service().epoch();
         for problem in results.iter_mut().filter_map(|result| result.problem.as_mut()) {
             problem.epoch = problem.epoch.max(epoch);
         }
         return Ok(responses::document(&app, BatchAnswer { results }, share).await);
     }
-    let mut share = answers.empty_share();
-    let (settled, is_repeat) = together(&app, writes, options, &mut share).await?;
-    let mut answer = match settled {
+    let mut share = response_quota.empty_share();
+    let (executed, is_replay) = execute_atomically(&app, writes, options, &mut share).await?;
+    let mut response = match executed {
         Ok(results) => responses::document(&app, BatchAnswer { results }, share).await,
-        Err(refusal) => refusal.into_response(),
+        Err(rejection) => rejection.into_response(),
     };
-    if is_repeat {
-        answer.headers_mut().insert(KV_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
+    if is_replay {
+        response.headers_mut().insert(KV_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Validates an operation and converts it to a `Write`.
-fn parse(app: &App, op: BatchOp, once: Option<Once>) -> Result<Write, String> {
+fn parse(app: &App, op: BatchOp, idempotency_key: Option<IdempotencyKey>) -> Result<Write, String> {
     op.check()?;
     let BatchOp { op: kind, key, key_b64, value, value_b64, content_type, ttl, by, .. } = op;
-    let key = bytes_of(key, key_b64, "key")?.unwrap_or_default();
+    let key = decode_text_or_base64(key, key_b64, "key")?.unwrap_or_default();
     if !(1..=Limits::KEY_BYTES_MAX).contains(&key.len()) {
         return Err(format!("a key must be 1 to {} bytes long", Limits::KEY_BYTES_MAX));
     }
-    let condition = condition_of(op.if_match, op.if_none_match.is_some())?;
+    let condition = parse_condition(op.if_match, op.if_none_match.is_some())?;
     let condition = match (condition, op.if_expires_at_ms) {
         (condition, None) => condition,
         (Condition::Version(version), Some(at_ms)) => Condition::Unchanged(RecordHead {
@@ -164,25 +169,31 @@ fn parse(app: &App, op: BatchOp, once: Option<Once>) -> Result<Write, String> {
         TtlField::Seconds(seconds) => seconds.to_string(),
         TtlField::Text(text) => text,
     });
-    let lifetime = |word| ttl.as_deref().map_or(Ok(Lifetime::Unlimited), |text| ttl_of(text, word));
-    let value = bytes_of(value, value_b64, "value")?.unwrap_or_default();
+    let lifetime =
+        |keyword| ttl.as_deref().map_or(Ok(Lifetime::Unlimited), |text| parse_ttl(text, keyword));
+    let value = decode_text_or_base64(value, value_b64, "value")?.unwrap_or_default();
     let action = match kind {
         OpKind::Get => Action::Read,
         OpKind::Check => Action::Check,
         OpKind::Delete => Action::Delete,
-        OpKind::Put => Action::Put { value, content_type, lifetime: lifetime(TtlWord::Keep)? },
+        OpKind::Put => Action::Put { value, content_type, lifetime: lifetime(TtlKeyword::Keep)? },
         OpKind::Append => Action::Append {
             value,
             content_type,
             value_bytes_max: u32::try_from(app.limits().value_bytes_max).unwrap_or(u32::MAX),
         },
-        OpKind::Incr => Action::Increment { by: by.unwrap_or(1), lifetime: lifetime(TtlWord::No)? },
-        OpKind::Touch => Action::Touch { lifetime: lifetime(TtlWord::None)? },
+        OpKind::Incr => {
+            Action::Increment { by: by.unwrap_or(1), lifetime: lifetime(TtlKeyword::Disallowed)? }
+        }
+        OpKind::Touch => Action::Touch { lifetime: lifetime(TtlKeyword::None)? },
     };
-    Ok(Write { key, action, condition, once })
+    Ok(Write { key, action, condition, idempotency_key })
 }
 
-fn condition_of(if_match: Option<VersionField>, must_be_absent: bool) -> Result<Condition, String> {
+fn parse_condition(
+    if_match: Option<VersionField>,
+    must_be_absent: bool,
+) -> Result<Condition, String> {
     let version = match if_match {
         None if must_be_absent => return Ok(Condition::Absent),
         None => return Ok(Condition::Always),
@@ -197,7 +208,7 @@ fn condition_of(if_match: Option<VersionField>, must_be_absent: bool) -> Result<
 }
 
 /// Executes the operations of a non-atomic batch. Different keys run concurrently, so that writes to the same partition share a log entry.
-async fn one_by_one(
+async fn execute_independently(
     app: &App,
     writes: Vec<Write>,
     options: RequestOptions,
@@ -206,69 +217,69 @@ async fn one_by_one(
 ) -> Vec<OpResult> {
     let mut by_key: BTreeMap<Bytes, Vec<(usize, Write)>> = BTreeMap::new();
     let count = writes.len();
-    for (place, write) in writes.into_iter().enumerate() {
-        by_key.entry(write.key.clone()).or_default().push((place, write));
+    for (index, write) in writes.into_iter().enumerate() {
+        by_key.entry(write.key.clone()).or_default().push((index, write));
     }
-    let room = Room::new(body, memory, by_key.len());
-    let keys = by_key.into_values().map(|ops| in_turn(app, ops, options, &room));
+    let budget = BatchBudget::new(body, memory, by_key.len());
+    let keys = by_key.into_values().map(|ops| execute_for_key(app, ops, options, &budget));
     let mut results = vec![OpResult::default(); count];
-    for (place, result) in join_all(keys).await.into_iter().flatten() {
-        results[place] = result;
+    for (index, result) in join_all(keys).await.into_iter().flatten() {
+        results[index] = result;
     }
     results
 }
 
 /// Executes the operations on one key in order.
-async fn in_turn(
+async fn execute_for_key(
     app: &App,
     ops: Vec<(usize, Write)>,
     options: RequestOptions,
-    room: &Room<'_>,
+    budget: &BatchBudget<'_>,
 ) -> Vec<(usize, OpResult)> {
     let mut results = Vec::with_capacity(ops.len());
     let bytes: usize = ops.iter().map(|(_, op)| op.size()).sum();
     let mut ops = VecDeque::from(ops);
-    let mut open = None;
+    let mut unresolved = None;
     loop {
-        if open.is_none() && !room.take(0) {
+        if unresolved.is_none() && !budget.take(0) {
             // The response is full, so all remaining reads fail the same way and need not separate the writes.
             let (reads, writes): (VecDeque<_>, VecDeque<_>) =
                 ops.into_iter().partition(|(_, op)| op.action == Action::Read);
-            let unread = |(place, _)| (place, told(WriteResult::Unread, false));
+            let unread = |(index, _)| (index, op_result(WriteResult::ReadSkipped, false));
             results.extend(reads.into_iter().map(unread));
             ops = writes;
         }
-        let (places, writes) = next_run(&mut ops, supports_write_series(app));
-        let told = match (open, &writes[..]) {
+        let (indexes, writes) = next_run(&mut ops, supports_write_series(app));
+        let op_result = match (unresolved, &writes[..]) {
             (_, []) => {
-                room.release(bytes);
+                budget.release(bytes);
                 return results;
             }
-            (Some(code), _) => vec![left_out(code); places.len()],
+            (Some(code), _) => vec![skipped(code); indexes.len()],
             (None, [read]) if read.action == Action::Read => {
                 let partition = app.service().view().map(|view| view.ring.partition_of(&read.key));
-                let read = self::read(app, read.key.clone(), options, room);
-                vec![room.reads.take(partition, read).await]
+                let read = self::read(app, read.key.clone(), options, budget);
+                vec![budget.reads.run(partition, read).await]
             }
             (None, _) => {
-                let told = write(app, writes, options, room).await;
-                let problems = told.iter().filter_map(|result| result.problem.as_ref());
-                open = problems.filter(|it| is_for_now(it.status)).map(|it| it.code).next();
-                told
+                let op_result = write(app, writes, options, budget).await;
+                let problems = op_result.iter().filter_map(|result| result.problem.as_ref());
+                unresolved = problems.filter(|it| is_for_now(it.status)).map(|it| it.code).next();
+                op_result
             }
         };
-        results.extend(places.into_iter().zip(told));
+        results.extend(indexes.into_iter().zip(op_result));
     }
 }
 
 /// Pops the operations to execute next: a single read, or consecutive writes. Several writes share one command only if `may_combine` is set, and only up to `WRITE_BYTES_MAX`.
-fn next_run(ops: &mut VecDeque<(usize, Write)>, may_share: bool) -> (Vec<usize>, Vec<Write>) {
+fn next_run(ops: &mut VecDeque<(usize, Write)>, may_combine: bool) -> (Vec<usize>, Vec<Write>) {
     let is_read = |write: &Write| write.action == Action::Read;
     let mut bytes = 0;
     let mut run = (Vec::new(), Vec::new());
     while let Some((_, next)) = ops.front() {
         bytes += next.size();
-        let fits = may_share && bytes <= WRITE_BYTES_MAX && !is_read(next);
+        let fits = may_combine && bytes <= WRITE_BYTES_MAX && !is_read(next);
         if !fits && !run.1.is_empty() || run.1.first().is_some_and(is_read) {
             break;
         }
@@ -286,21 +297,21 @@ fn supports_write_series(app: &App) -> bool {
 const WRITE_BYTES_MAX: usize = 2 << 20;
 
 /// The limits of one non-atomic batch: the size of its response, and its concurrent reads and writes.
-struct Room<'a> {
-    bytes: AtomicUsize,
-    reads: ReadTurns,
-    written: Semaphore,
+struct BatchBudget<'a> {
+    response_bytes_left: AtomicUsize,
+    reads: ReadPermits,
+    write_permits: Semaphore,
     /// The request buffer's share for the operations that have not finished.
     body: Mutex<Share>,
     response: &'a ResponseMemory<'a>,
 }
 
-impl<'a> Room<'a> {
+impl<'a> BatchBudget<'a> {
     fn new(body: Share, response: &'a ResponseMemory<'a>, keys: usize) -> Self {
         Self {
-            bytes: AtomicUsize::new(BATCH_BYTES_MAX),
-            reads: ReadTurns::new(keys),
-            written: Semaphore::new(WRITE_BYTES_MAX),
+            response_bytes_left: AtomicUsize::new(BATCH_BYTES_MAX),
+            reads: ReadPermits::new(keys),
+            write_permits: Semaphore::new(WRITE_BYTES_MAX),
             body: Mutex::new(body),
             response,
         }
@@ -315,28 +326,38 @@ impl<'a> Room<'a> {
 
     /// Takes `bytes` of the response budget. Once a value does not fit, the budget is zero and all later calls fail.
     fn take(&self, bytes: usize) -> bool {
-        let taken = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
-            Some(left.saturating_sub(bytes))
-        });
+        let taken =
+            self.response_bytes_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+                Some(left.saturating_sub(bytes))
+            });
         taken.is_ok_and(|left| left >= bytes && left > 0)
     }
 }
 
 /// Charges a read's value to the response buffer. Returns an `overloaded` result instead if the value does not fit.
-fn held(read: OpResult, answers: &mut Share) -> OpResult {
+fn charge_response(read: OpResult, response_quota: &mut Share) -> OpResult {
     let bytes: usize = [&read.value, &read.value_b64].into_iter().flatten().map(String::len).sum();
-    let total = answers.count() + bytes;
-    if answers.overdraw_to(total) { read } else { failure(too_many().into_problem()) }
+    let total = response_quota.count() + bytes;
+    if response_quota.overdraw_to(total) {
+        read
+    } else {
+        failure(response_buffer_full().into_problem())
+    }
 }
 
-async fn read(app: &App, key: Bytes, options: RequestOptions, room: &Room<'_>) -> OpResult {
-    if !room.take(0) {
-        return told(WriteResult::Unread, false);
+async fn read(
+    app: &App,
+    key: Bytes,
+    options: RequestOptions,
+    budget: &BatchBudget<'_>,
+) -> OpResult {
+    if !budget.take(0) {
+        return op_result(WriteResult::ReadSkipped, false);
     }
     let size = |served: &Result<Served<Option<Record>>, RequestError>| match served {
         // A value that is too large for the batch is dropped below.
         Ok(Served { value: Some(record), .. })
-            if record.value.len() <= room.bytes.load(Ordering::Relaxed) =>
+            if record.value.len() <= budget.response_bytes_left.load(Ordering::Relaxed) =>
         {
             Some(record.value.len())
         }
@@ -344,15 +365,15 @@ async fn read(app: &App, key: Bytes, options: RequestOptions, room: &Room<'_>) -
         Ok(_) | Err(_) => Some(0),
     };
     let get = || app.service().read(key.clone(), Consistency::Linearizable, options);
-    let Some(served) = room.response.read(get, size).await else {
-        return failure(too_many().into_problem());
+    let Some(served) = budget.response.read(get, size).await else {
+        return failure(response_buffer_full().into_problem());
     };
     match served {
-        Ok(served) if served.value.as_ref().is_some_and(|it| !room.take(it.value.len())) => {
-            told(WriteResult::Unread, false)
+        Ok(served) if served.value.as_ref().is_some_and(|it| !budget.take(it.value.len())) => {
+            op_result(WriteResult::ReadSkipped, false)
         }
-        Ok(served) => found(served.value),
-        Err(error) => failure(failed(app, error, false)),
+        Ok(served) => read_result(served.value),
+        Err(error) => failure(request_problem(app, error, false)),
     }
 }
 
@@ -361,48 +382,51 @@ async fn write(
     app: &App,
     writes: Vec<Write>,
     options: RequestOptions,
-    room: &Room<'_>,
+    budget: &BatchBudget<'_>,
 ) -> Vec<OpResult> {
     let bytes: usize = writes.iter().map(Write::size).sum();
     let bytes =
         u32::try_from(bytes.min(WRITE_BYTES_MAX)).expect("the size is capped at WRITE_BYTES_MAX");
-    let turn = room.written.acquire_many(bytes).await.expect("the semaphore is never closed");
-    let (count, is_once) = (writes.len(), writes.iter().any(|write| write.once.is_some()));
+    let permit =
+        budget.write_permits.acquire_many(bytes).await.expect("the semaphore is never closed");
+    let (count, is_idempotent) =
+        (writes.len(), writes.iter().any(|write| write.idempotency_key.is_some()));
     let command = command_of(writes);
-    if let Err(refusal) = app.require_level(command.since(), "this operation") {
-        return vec![failure(refusal.into_problem()); count];
+    if let Err(rejection) = app.require_level(command.since(), "this operation") {
+        return vec![failure(rejection.into_problem()); count];
     }
     // Only the leader knows the size of a value that an append or touch rewrites. If the command is rejected as overloaded, it is retried while no other write of the batch is in flight.
-    let again = (!command.rewritten_keys().is_empty()).then(|| command.clone());
-    let mut served = write_with(turn, app, command, options).await;
-    if let (Err(RequestError::Overloaded), Some(command)) = (&served, again) {
-        let all = room.written.acquire_many(WRITE_BYTES_MAX as u32).await;
+    let retry_command = (!command.rewritten_keys().is_empty()).then(|| command.clone());
+    let mut served = write_with_permit(permit, app, command, options).await;
+    if let (Err(RequestError::Overloaded), Some(command)) = (&served, retry_command) {
+        let all = budget.write_permits.acquire_many(WRITE_BYTES_MAX as u32).await;
         served =
-            write_with(all.expect("the semaphore is never closed"), app, command, options).await;
+            write_with_permit(all.expect("the semaphore is never closed"), app, command, options)
+                .await;
     }
     match served.map(|served| served.value) {
         Ok(WriteOutcome::Series(outcomes)) if outcomes.len() == count => {
             outcomes.into_iter().map(result_of).collect()
         }
         Ok(outcome) => vec![result_of(outcome); count],
-        Err(error) => vec![failure(failed(app, error, is_once)); count],
+        Err(error) => vec![failure(request_problem(app, error, is_idempotent)); count],
     }
 }
 
 /// Executes a write. A large write holds its permit for at most half of the remaining time, so that a partition without a leader does not fail the batch's other writes.
-async fn write_with(
-    turn: SemaphorePermit<'_>,
+async fn write_with_permit(
+    permit: SemaphorePermit<'_>,
     app: &App,
     command: Command,
     options: RequestOptions,
 ) -> Result<Served<WriteOutcome>, RequestError> {
     let mut write = app.service().write(command, options);
-    if turn.num_permits() >= WRITE_BYTES_MAX / Limits::BATCH_MAX {
+    if permit.num_permits() >= WRITE_BYTES_MAX / Limits::BATCH_MAX {
         let half = options.deadline.saturating_duration_since(Instant::now()) / 2;
         if let Ok(served) = timeout(half, &mut write).await {
             return served;
         }
-        drop(turn);
+        drop(permit);
     }
     write.await
 }
@@ -412,92 +436,103 @@ fn command_of(mut writes: Vec<Write>) -> Command {
     if writes.len() != 1 {
         return Command::Series(writes);
     }
-    let Write { key, action, condition, once } = writes.remove(0);
-    match (action, once) {
+    let Write { key, action, condition, idempotency_key } = writes.remove(0);
+    match (action, idempotency_key) {
         (Action::Put { value, content_type, lifetime: Lifetime::Unlimited }, None) => {
             Command::Put { key, value, content_type, condition }
         }
         (Action::Delete, None) => Command::Delete { key, condition },
-        (action, once) => Command::Write(Write { key, action, condition, once }),
+        (action, idempotency_key) => {
+            Command::Write(Write { key, action, condition, idempotency_key })
+        }
     }
 }
 
 fn result_of(outcome: WriteOutcome) -> OpResult {
     match outcome {
-        WriteOutcome::Put(version) => told(WriteResult::Put(version), false),
-        WriteOutcome::Deleted(version) => told(WriteResult::Deleted(version), false),
+        WriteOutcome::Put(version) => op_result(WriteResult::Put(version), false),
+        WriteOutcome::Deleted(version) => op_result(WriteResult::Deleted(version), false),
         WriteOutcome::ConditionFailed(version) => {
-            told(WriteResult::ConditionFailed(version), false)
+            op_result(WriteResult::ConditionFailed(version), false)
         }
-        WriteOutcome::Settled { settled: Settled::One(result), is_repeat } => {
-            told(result, is_repeat)
-        }
-        WriteOutcome::NotTaken(refusal) => failure(not_taken(refusal)),
-        other => failure(nonsense(&other)),
+        WriteOutcome::Completed {
+            stored_result: StoredResult::Single(result),
+            is_repeat: is_replay,
+        } => op_result(result, is_replay),
+        WriteOutcome::Rejected(rejection) => failure(idempotency_problem(rejection)),
+        other => failure(unexpected_outcome(&other)),
     }
 }
 
 /// Maps the error of a command that was not applied or has an unknown outcome. A command with an idempotency key can be retried with the same key.
-fn failed(app: &App, error: RequestError, is_once: bool) -> Problem {
+fn request_problem(app: &App, error: RequestError, is_idempotent: bool) -> Problem {
     let is_unknown = matches!(error, RequestError::OutcomeUnknown);
-    let problem = of_request(error, app.service().view().as_deref()).into_problem();
-    match is_unknown && is_once {
+    let problem = request_rejection(error, app.service().view().as_deref()).into_problem();
+    match is_unknown && is_idempotent {
         true => problem.with_outcome(Outcome::Unknown, Retry::SameIdempotencyKey),
         false => problem,
     }
 }
 
 /// The results of an atomic batch or its rejection, and whether the outcome is an idempotent replay.
-type Together = (Result<Vec<OpResult>, ApiError>, bool);
+type AtomicOutcome = (Result<Vec<OpResult>, ApiError>, bool);
 
 /// Executes an atomic batch: either all operations are applied or none.
-async fn together(
+async fn execute_atomically(
     app: &App,
     mut writes: Vec<Write>,
     options: RequestOptions,
     share: &mut Share,
-) -> Result<Together, ApiError> {
-    require_writes(app, "an atomic batch")?;
+) -> Result<AtomicOutcome, ApiError> {
+    require_extended_writes(app, "an atomic batch")?;
     let Some(first) = writes.first_mut() else { return Ok((Ok(Vec::new()), false)) };
     // Nodes below feature level 4 would look the idempotency record up under another index.
-    if let Some(once) = first.once.as_mut().filter(|_| supports_write_series(app)) {
-        once.place = Once::WHOLE_BATCH;
+    if let Some(idempotency_key) =
+        first.idempotency_key.as_mut().filter(|_| supports_write_series(app))
+    {
+        idempotency_key.position = IdempotencyKey::WHOLE_BATCH;
     }
     let first = &writes[0];
-    let is_once = first.once.is_some();
-    if let Some(place) = writes.iter().position(|write| !share_tag(&first.key, &write.key)) {
+    let is_idempotent = first.idempotency_key.is_some();
+    if let Some(index) = writes.iter().position(|write| !share_tag(&first.key, &write.key)) {
         let detail = format!(
-            "the keys of operations 0 and {place} do not share a tag: use the same `{{tag}}` in \
+            "the keys of operations 0 and {index} do not share a tag: use the same `{{tag}}` in \
              all keys"
         );
-        return Err(refuse(ProblemCode::KeysApart, detail));
+        return Err(reject(ProblemCode::KeysApart, detail));
     }
     let bytes: usize = writes.iter().map(Write::size).sum();
     if bytes > ATOMIC_BYTES_MAX {
         let detail = format!("the atomic batch is {bytes} bytes; the limit is {ATOMIC_BYTES_MAX}");
-        return Err(refuse(ProblemCode::ValueTooLarge, detail));
+        return Err(reject(ProblemCode::ValueTooLarge, detail));
     }
     let keys: Vec<(Bytes, bool)> =
         writes.iter().map(|write| (write.key.clone(), write.action.changes_key())).collect();
     let command = Command::Batch(writes);
     app.require_level(command.since(), "one of the operations")?;
     let served = app.service().write(command, options).await;
-    let served = served.map_err(|error| failed(app, error, is_once))?;
-    let placed = |problem: Problem| {
+    let served = served.map_err(|error| request_problem(app, error, is_idempotent))?;
+    let with_origin = |problem: Problem| {
         ApiError::from(problem.with_partition(served.partition).with_epoch(served.epoch))
     };
     match served.value {
-        WriteOutcome::Settled { settled: Settled::All(results), is_repeat } => {
+        WriteOutcome::Completed {
+            stored_result: StoredResult::Batch(results),
+            is_repeat: is_replay,
+        } => {
             let results = results.into_iter().zip(&keys).map(|(result, (_, is_written))| {
-                let told = told(result, is_repeat);
-                if *is_written { told } else { held(told, share) }
+                let op_result = op_result(result, is_replay);
+                if *is_written { op_result } else { charge_response(op_result, share) }
             });
-            Ok((Ok(results.collect()), is_repeat))
+            Ok((Ok(results.collect()), is_replay))
         }
-        WriteOutcome::Settled { settled: Settled::None { place, result }, is_repeat } => {
-            let mut problem = problem_of(&result).unwrap_or_else(|| nonsense(&result));
-            let mut before = keys.iter().take(place as usize).filter(|(_, is_written)| *is_written);
-            if keys.get(place as usize).is_some_and(|(key, _)| before.any(|(it, _)| it == key)) {
+        WriteOutcome::Completed {
+            stored_result: StoredResult::BatchAborted { position: index, result },
+            is_repeat: is_replay,
+        } => {
+            let mut problem = problem_of(&result).unwrap_or_else(|| unexpected_outcome(&result));
+            let mut before = keys.iter().take(index as usize).filter(|(_, is_written)| *is_written);
+            if keys.get(index as usize).is_some_and(|(key, _)| before.any(|(it, _)| it == key)) {
                 // The version that this operation saw was discarded with the rest of the batch.
                 problem.etag = None;
                 if problem.code == ProblemCode::PreconditionFailed {
@@ -505,16 +540,16 @@ async fn together(
                         .clone_into(&mut problem.detail);
                 }
             }
-            let detail = format!("operation {place}: {}", problem.detail);
-            let problem = Problem { detail, operation: Some(place), ..problem };
-            Ok((Err(placed(problem)), is_repeat))
+            let detail = format!("operation {index}: {}", problem.detail);
+            let problem = Problem { detail, operation: Some(index), ..problem };
+            Ok((Err(with_origin(problem)), is_replay))
         }
-        WriteOutcome::NotTaken(refusal) => Err(placed(not_taken(refusal))),
-        other => Err(nonsense(&other).into()),
+        WriteOutcome::Rejected(rejection) => Err(with_origin(idempotency_problem(rejection))),
+        other => Err(unexpected_outcome(&other).into()),
     }
 }
 
-fn told(result: WriteResult, replayed: bool) -> OpResult {
+fn op_result(result: WriteResult, replayed: bool) -> OpResult {
     let of = |status: StatusCode, version: Option<Version>| OpResult {
         status: status.as_u16(),
         outcome: Outcome::Applied,
@@ -527,18 +562,18 @@ fn told(result: WriteResult, replayed: bool) -> OpResult {
         (None, WriteResult::Put(version) | WriteResult::Touched(version)) => {
             of(StatusCode::NO_CONTENT, Some(version))
         }
-        (None, WriteResult::Counted { version, number }) => {
+        (None, WriteResult::Incremented { version, number }) => {
             OpResult { value: Some(number.to_string()), ..of(StatusCode::OK, Some(version)) }
         }
         (None, WriteResult::Read(record)) => match record.map(Record::decode).transpose() {
-            Ok(record) => found(record),
+            Ok(record) => read_result(record),
             Err(error) => failure(Problem::new(ProblemCode::Internal, error.to_string())),
         },
         (None, _) => of(StatusCode::NO_CONTENT, None),
     }
 }
 
-fn found(record: Option<Record>) -> OpResult {
+fn read_result(record: Option<Record>) -> OpResult {
     let Some(Record { version, expires_at_ms, content_type, value }) = record else {
         return failure(Problem::new(ProblemCode::NotFound, "key not found"));
     };
@@ -562,7 +597,7 @@ fn failure(problem: Problem) -> OpResult {
 }
 
 /// Returns the result for an operation that is skipped because an earlier operation on its key may still take effect, now or when the batch is retried. Executing the later operation could reorder the two.
-fn left_out(earlier: ProblemCode) -> OpResult {
+fn skipped(earlier: ProblemCode) -> OpResult {
     let code = match earlier {
         ProblemCode::OutcomeUnknown => ProblemCode::NoLeader,
         code => code,
@@ -572,7 +607,7 @@ fn left_out(earlier: ProblemCode) -> OpResult {
     failure(Problem::new(code, detail))
 }
 
-fn nonsense(outcome: &impl std::fmt::Debug) -> Problem {
+fn unexpected_outcome(outcome: &impl std::fmt::Debug) -> Problem {
     tracing::error!(
         ?outcome,
         "internal error: a batch returned the result of another command type"

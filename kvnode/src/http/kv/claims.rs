@@ -6,7 +6,7 @@ use http::HeaderMap;
 use kvapi::ProblemCode;
 use kvapi::claim::{Claim, KV_CLAIM};
 
-use crate::frontend::rejection::{ApiError, of_request, refuse};
+use crate::frontend::rejection::{ApiError, reject, request_rejection};
 use crate::http::server::app::App;
 use crate::router::{Consistency, RequestOptions};
 
@@ -14,14 +14,14 @@ use crate::router::{Consistency, RequestOptions};
 pub async fn require(app: &App, headers: &HeaderMap, deadline: Instant) -> Result<(), ApiError> {
     let Some(header) = headers.get(KV_CLAIM) else { return Ok(()) };
     let malformed =
-        || refuse(ProblemCode::MalformedRequest, "invalid `KV-Claim` header: expected `KEY RUN`");
+        || reject(ProblemCode::MalformedRequest, "invalid `KV-Claim` header: expected `KEY RUN`");
     let claim = Claim::parse(header).ok_or_else(malformed)?;
     let options = RequestOptions { direct: false, deadline };
     let read = app.service().read(claim.key.into(), Consistency::Linearizable, options).await;
-    let found = read.map_err(|error| of_request(error, app.service().view().as_deref()))?;
-    match found.value {
+    let served = read.map_err(|error| request_rejection(error, app.service().view().as_deref()))?;
+    match served.value {
         Some(record) if claim.holds(&record.value) => Ok(()),
-        Some(_) | None => Err(refuse(
+        Some(_) | None => Err(reject(
             ProblemCode::PreconditionFailed,
             "another `kvctl` process has taken over the cluster",
         )),

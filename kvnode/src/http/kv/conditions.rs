@@ -7,8 +7,8 @@ use kvapi::{KnownVersions, Precondition, ProblemCode};
 use kvcore::Version;
 use kvcore::partition::{Command, Condition, Write};
 
-use crate::frontend::rejection::{ApiError, refuse};
-use crate::http::server::problem::of_condition;
+use crate::frontend::rejection::{ApiError, reject};
+use crate::http::server::problem::condition_rejection;
 
 /// Maximum number of versions in `If-Match`. A write may be proposed once for each of them.
 const VERSIONS_MAX: usize = 16;
@@ -25,7 +25,8 @@ pub struct ReadConditions {
 impl ReadConditions {
     pub fn of(headers: &HeaderMap) -> Result<Self, ApiError> {
         let required = headers.contains_key(IF_MATCH).then(|| required(headers)).transpose()?;
-        let known = KnownVersions::listed_in(headers, &IF_NONE_MATCH).map_err(of_condition)?;
+        let known =
+            KnownVersions::listed_in(headers, &IF_NONE_MATCH).map_err(condition_rejection)?;
         Ok(Self { required, known })
     }
 }
@@ -60,10 +61,10 @@ impl WriteConditions {
                 | ConditionError::List { header }
                 | ConditionError::Malformed { header },
             ) if header == IF_MATCH => {}
-            Err(error) => return Err(of_condition(error)),
+            Err(error) => return Err(condition_rejection(error)),
         }
         if headers.contains_key(IF_NONE_MATCH) {
-            return Err(of_condition(ConditionError::Both));
+            return Err(condition_rejection(ConditionError::Both));
         }
         let Some(mut others) = required(headers)?.versions().map(<[u64]>::to_vec) else {
             return only(Condition::Present);
@@ -72,7 +73,7 @@ impl WriteConditions {
         others.dedup();
         if others.len() > VERSIONS_MAX {
             let detail = format!("`if-match` may list at most {VERSIONS_MAX} versions");
-            return Err(refuse(ProblemCode::MalformedCondition, detail));
+            return Err(reject(ProblemCode::MalformedCondition, detail));
         }
         // Tags that are not versions match nothing. No key ever reaches `u64::MAX`.
         let first = if others.is_empty() { u64::MAX } else { others.remove(0) };
@@ -87,9 +88,11 @@ impl WriteConditions {
     /// Returns the command for the next attempt, given the key's `current` version. Returns `None` if that version is not listed.
     pub fn retry(&self, mut command: Command, current: Version) -> Option<Command> {
         let index = self.others.binary_search(&current.get()).ok()?;
-        let (condition, once) = match &mut command {
+        let (condition, idempotency_key) = match &mut command {
             Command::Put { condition, .. } | Command::Delete { condition, .. } => (condition, None),
-            Command::Write(Write { condition, once, .. }) => (condition, once.as_mut()),
+            Command::Write(Write { condition, idempotency_key, .. }) => {
+                (condition, idempotency_key.as_mut())
+            }
             _ => return None,
         };
         // Versions only increase, which also bounds the number of attempts.
@@ -98,13 +101,13 @@ impl WriteConditions {
         }
         *condition = Condition::Version(current);
         // Each attempt has its own idempotency record, so a retried request replays the attempts in the same order.
-        if let Some(once) = once {
-            once.place = index as u32 + 1;
+        if let Some(idempotency_key) = idempotency_key {
+            idempotency_key.position = index as u32 + 1;
         }
         Some(command)
     }
 }
 
 fn required(headers: &HeaderMap) -> Result<KnownVersions, ApiError> {
-    KnownVersions::listed_in(headers, &IF_MATCH).map_err(of_condition)
+    KnownVersions::listed_in(headers, &IF_MATCH).map_err(condition_rejection)
 }

@@ -9,7 +9,7 @@ use kvcore::partition::Limits;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::frontend::rejection::{ApiError, refuse};
+use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::Deadline;
 use crate::router::RequestOptions;
@@ -99,9 +99,9 @@ pub struct WriteHeaders {
     window: Option<u64>,
 }
 
-pub fn options(app: &App, head: &Parts) -> Result<RequestOptions, ApiError> {
+pub fn request_options(app: &App, head: &Parts) -> Result<RequestOptions, ApiError> {
     Ok(RequestOptions {
-        direct: match route_of(app, &head.headers)? {
+        direct: match parse_route(app, &head.headers)? {
             RouteMode::Direct => true,
             RouteMode::Forward => false,
         },
@@ -110,7 +110,7 @@ pub fn options(app: &App, head: &Parts) -> Result<RequestOptions, ApiError> {
 }
 
 /// Parses the routing headers. The client's ring epoch is only a hint, but a malformed epoch is still rejected.
-fn route_of(app: &App, headers: &HeaderMap) -> Result<RouteMode, ApiError> {
+fn parse_route(app: &App, headers: &HeaderMap) -> Result<RouteMode, ApiError> {
     if let Some(epoch) = headers.get(KV_RING_EPOCH) {
         let epoch = epoch.to_str().ok().and_then(|text| text.parse::<u64>().ok());
         if epoch.ok_or_else(|| bad_header(&KV_RING_EPOCH))? < app.service().epoch().get() {
@@ -119,25 +119,25 @@ fn route_of(app: &App, headers: &HeaderMap) -> Result<RouteMode, ApiError> {
     }
     RouteMode::from_headers(headers).map_err(|_| {
         let detail = format!("`{KV_ROUTE}` must be `direct`");
-        refuse(ProblemCode::MalformedRequest, detail)
+        reject(ProblemCode::MalformedRequest, detail)
     })
 }
 
 /// Rejects `Content-Encoding` and `Content-Range`. These headers are not stored, so a later read would misrepresent the value.
-pub fn refuse_encoded_values(headers: &HeaderMap) -> Result<(), ApiError> {
+pub fn reject_encoded_values(headers: &HeaderMap) -> Result<(), ApiError> {
     for name in [CONTENT_ENCODING, CONTENT_RANGE] {
         if headers.contains_key(&name) {
             let detail = format!(
                 "`{name}` is not supported, because values are stored exactly as sent: omit the header"
             );
-            return Err(refuse(ProblemCode::UnsupportedMediaType, detail));
+            return Err(reject(ProblemCode::UnsupportedMediaType, detail));
         }
     }
     Ok(())
 }
 
 /// Returns the content type to store. The default type is `None`, so it takes no space on disk.
-pub fn content_type_of(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
+pub fn parse_content_type(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
     let mut values = headers.get_all(CONTENT_TYPE).iter();
     let Some(value) = values.next() else {
         return Ok(None);
@@ -149,12 +149,12 @@ pub fn content_type_of(headers: &HeaderMap) -> Result<Option<String>, ApiError> 
     if text.len() > Limits::CONTENT_TYPE_BYTES_MAX {
         let max = Limits::CONTENT_TYPE_BYTES_MAX;
         let detail = format!("`{CONTENT_TYPE}` exceeds the limit of {max} bytes");
-        return Err(refuse(ProblemCode::MalformedRequest, detail));
+        return Err(reject(ProblemCode::MalformedRequest, detail));
     }
     let is_default = text.is_empty() || text == CONTENT_TYPE_DEFAULT;
     Ok((!is_default).then(|| text.to_owned()))
 }
 
 fn bad_header(name: &HeaderName) -> ApiError {
-    refuse(ProblemCode::MalformedRequest, format!("invalid `{name}` header"))
+    reject(ProblemCode::MalformedRequest, format!("invalid `{name}` header"))
 }

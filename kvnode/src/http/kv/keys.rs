@@ -22,32 +22,37 @@ use kvapi::schemas::VersionTags;
 use kvapi::{Consistency, KeyPath, Outcome, Precondition, Problem, ProblemCode, Retry};
 use kvcore::Version;
 use kvcore::partition::{
-    Action, Command, Lifetime, Record, Settled, Write, WriteOutcome, WriteResult,
+    Action, Command, Lifetime, Record, StoredResult, Write, WriteOutcome, WriteResult,
 };
 
 use super::conditions::{ReadConditions, WriteConditions};
 use super::key_params::{
     Binary, ChangeOp, ChangeParams, KeyHeaders, ReadParams, TimeoutHeader, WriteHeaders,
-    WriteParams, content_type_of, options, refuse_encoded_values,
+    WriteParams, parse_content_type, reject_encoded_values, request_options,
 };
-use super::writes::{TtlWord, not_taken, once_of, problem_of, require_writes, ttl_of};
-use crate::frontend::auth::{Caller, Need};
-use crate::frontend::rejection::{ApiError, of_body, of_request, refuse, too_many};
+use super::writes::{
+    TtlKeyword, idempotency_problem, parse_idempotency_key, parse_ttl, problem_of,
+    require_extended_writes,
+};
+use crate::frontend::auth::{Caller, Permission};
+use crate::frontend::rejection::{
+    ApiError, body_rejection, reject, request_rejection, response_buffer_full,
+};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
-use crate::http::server::body::{RequestBody, WholeBody, read};
+use crate::http::server::body::{BufferedBody, RequestBody, read};
 use crate::http::server::extract::{NoParams, parameters};
-use crate::http::server::problem::{method_not_allowed, of_key};
-use crate::http::server::responses::admitted;
+use crate::http::server::problem::{key_rejection, method_not_allowed};
+use crate::http::server::responses::charge_read;
 use crate::http::server::values::{decimal, etag};
 use crate::router::Served;
 use crate::rpc::error::RequestError;
 
 /// The most headers that a key response has. Reserved up front, so that the header map is allocated once.
-const ANSWER_HEADERS_MAX: usize = 11;
+const RESPONSE_HEADERS_MAX: usize = 11;
 
 /// Handles a single-key request. Returns the response and, for a request with a body, the time when the body was fully received.
-pub async fn answer(
+pub async fn handle(
     app: &App,
     head: &Parts,
     body: &mut RequestBody,
@@ -58,32 +63,32 @@ pub async fn answer(
         head.method,
         Method::GET | Method::HEAD | Method::PUT | Method::POST | Method::DELETE
     ) {
-        let mut answer = refused(app, method_not_allowed(), None);
+        let mut response = rejected(app, method_not_allowed(), None);
         let allowed = HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE");
-        answer.headers_mut().insert(ALLOW, allowed);
-        return (answer, None);
+        response.headers_mut().insert(ALLOW, allowed);
+        return (response, None);
     }
     let key = match path.key() {
         Ok(key) => key,
-        Err(error) => return (refused(app, of_key(error), None), None),
+        Err(error) => return (rejected(app, key_rejection(error), None), None),
     };
-    let need = match head.method {
-        Method::GET | Method::HEAD => Need::Read(&key),
-        _ => Need::Write(&key),
+    let permission = match head.method {
+        Method::GET | Method::HEAD => Permission::Read(&key),
+        _ => Permission::Write(&key),
     };
-    if let Err(refusal) = caller.require(need) {
-        return (refused(app, refusal, Some(&key)), None);
+    if let Err(rejection) = caller.require(permission) {
+        return (rejected(app, rejection, Some(&key)), None);
     }
-    let mut complete_at = None;
-    let answer = match head.method {
+    let mut received_at = None;
+    let response = match head.method {
         Method::GET | Method::HEAD => get(app, head, key.clone()).await,
         // Boxed to keep the future of a get small.
-        Method::PUT => Box::pin(put(app, head, body, key.clone(), &mut complete_at)).await,
-        Method::POST => Box::pin(change(app, head, body, key.clone(), &mut complete_at)).await,
+        Method::PUT => Box::pin(put(app, head, body, key.clone(), &mut received_at)).await,
+        Method::POST => Box::pin(change(app, head, body, key.clone(), &mut received_at)).await,
         Method::DELETE => Box::pin(delete(app, head, key.clone())).await,
         _ => unreachable!("other methods were rejected above"),
     };
-    (answer.unwrap_or_else(|refusal| refused(app, refusal, Some(&key))), complete_at)
+    (response.unwrap_or_else(|rejection| rejected(app, rejection, Some(&key))), received_at)
 }
 
 /// Read a key.
@@ -112,8 +117,8 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> 
         Some(_) => parameters::<ReadParams>(&head.uri)?.consistency.unwrap_or_default(),
     };
     let ReadConditions { required, known } = ReadConditions::of(&head.headers)?;
-    let options = options(app, head)?;
-    let quota = &app.quotas_of(&head.extensions).answers;
+    let options = request_options(app, head)?;
+    let quota = &app.quotas_of(&head.extensions).responses;
     let memory = ResponseMemory::new(quota, app.limits(), 1, options.deadline);
     let size = |served: &Result<Served<Option<Record>>, RequestError>| match served {
         Ok(Served { value: Some(record), .. })
@@ -125,29 +130,29 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> 
         Ok(_) | Err(_) => Some(0),
     };
     let get = || app.service().read(key.clone(), consistency, options);
-    let served = memory.read(get, size).await.ok_or_else(too_many)?;
-    let served = served.map_err(|error| failed(app, error))?;
-    let (record, origin) = taken(served);
-    let mut answer = match record {
-        None => placed(Problem::new(ProblemCode::NotFound, "key not found"), &origin),
+    let served = memory.read(get, size).await.ok_or_else(response_buffer_full)?;
+    let served = served.map_err(|error| failure(app, error))?;
+    let (record, origin) = split_origin(served);
+    let mut response = match record {
+        None => problem_response(Problem::new(ProblemCode::NotFound, "key not found"), &origin),
         Some(record) if required.is_some_and(|it| !it.contains(record.version.get())) => {
-            let failed = problem_of(&WriteResult::ConditionFailed(Some(record.version)));
-            placed(failed.expect("a failed condition is a problem"), &origin)
+            let failure = problem_of(&WriteResult::ConditionFailed(Some(record.version)));
+            problem_response(failure.expect("a failed condition is a problem"), &origin)
         }
         Some(record) if known.contains(record.version.get()) => {
-            let mut answer = empty(StatusCode::NOT_MODIFIED);
-            answer.headers_mut().insert(ETAG, etag(record.version.get()));
-            answer
+            let mut response = empty_response(StatusCode::NOT_MODIFIED);
+            response.headers_mut().insert(ETAG, etag(record.version.get()));
+            response
         }
-        Some(record) => found(app, head, record, memory)?,
+        Some(record) => value_response(app, head, record, memory)?,
     };
-    let headers = answer.headers_mut();
+    let headers = response.headers_mut();
     if consistency == Consistency::Stale {
         headers.insert(KV_CONSISTENCY, HeaderValue::from_static("stale"));
         headers.insert(KV_STALENESS_MS, decimal(origin.staleness_ms.unwrap_or(0)));
     }
-    name_origin(app, &mut answer, &origin);
-    Ok(answer)
+    add_origin_headers(app, &mut response, &origin);
+    Ok(response)
 }
 
 /// Store a value, with its content type.
@@ -171,36 +176,38 @@ async fn put(
     head: &Parts,
     body: &mut RequestBody,
     key: Bytes,
-    complete_at: &mut Option<Instant>,
+    received_at: &mut Option<Instant>,
 ) -> Result<Response, ApiError> {
     let lifetime = match head.uri.query() {
         None => Lifetime::Unlimited,
-        Some(_) => lifetime(parameters::<WriteParams>(&head.uri)?.ttl.as_deref(), TtlWord::Keep)?,
+        Some(_) => {
+            lifetime(parameters::<WriteParams>(&head.uri)?.ttl.as_deref(), TtlKeyword::Keep)?
+        }
     };
-    let once = once_of(app, &head.headers)?;
+    let idempotency_key = parse_idempotency_key(app, &head.headers)?;
     if lifetime != Lifetime::Unlimited {
-        require_writes(app, "the parameter `ttl`")?;
+        require_extended_writes(app, "the parameter `ttl`")?;
     }
-    refuse_encoded_values(&head.headers)?;
+    reject_encoded_values(&head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_put)?;
-    let content_type = content_type_of(&head.headers)?;
+    let content_type = parse_content_type(&head.headers)?;
     // Reject invalid headers before reading the body.
-    options(app, head)?;
-    let whole = value_of(app, head, body).await?;
-    let (value, condition) = (whole.bytes, conditions.first);
-    let command = match (lifetime, once) {
+    request_options(app, head)?;
+    let buffered = read_value(app, head, body).await?;
+    let (value, condition) = (buffered.bytes, conditions.first);
+    let command = match (lifetime, idempotency_key) {
         (Lifetime::Unlimited, None) => Command::Put { key, value, content_type, condition },
-        (lifetime, once) => {
+        (lifetime, idempotency_key) => {
             let action = Action::Put { value, content_type, lifetime };
-            Command::Write(Write { key, action, condition, once })
+            Command::Write(Write { key, action, condition, idempotency_key })
         }
     };
     // The request's timeout and its measured latency start here, after the body has been received.
-    *complete_at = Some(Instant::now());
-    let answer = write(app, head, command, &conditions).await;
+    *received_at = Some(Instant::now());
+    let response = write(app, head, command, &conditions).await;
     // The value counts against the request buffer until the write has finished.
-    drop(whole.share);
-    answer
+    drop(buffered.share);
+    response
 }
 
 /// Delete a key. Succeeds even if the key does not exist.
@@ -218,12 +225,14 @@ async fn put(
 )]
 async fn delete(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> {
     parameters::<NoParams>(&head.uri)?;
-    let once = once_of(app, &head.headers)?;
+    let idempotency_key = parse_idempotency_key(app, &head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_delete)?;
     let condition = conditions.first;
-    let command = match once {
+    let command = match idempotency_key {
         None => Command::Delete { key, condition },
-        Some(_) => Command::Write(Write { key, action: Action::Delete, condition, once }),
+        Some(_) => {
+            Command::Write(Write { key, action: Action::Delete, condition, idempotency_key })
+        }
     };
     write(app, head, command, &conditions).await
 }
@@ -255,70 +264,75 @@ async fn change(
     head: &Parts,
     body: &mut RequestBody,
     key: Bytes,
-    complete_at: &mut Option<Instant>,
+    received_at: &mut Option<Instant>,
 ) -> Result<Response, ApiError> {
     let ChangeParams { op, by, ttl } = parameters::<ChangeParams>(&head.uri)?;
-    let foreign = |name: &str| {
+    let not_applicable = |name: &str| {
         let detail = format!("the parameter `{name}` does not apply to this `op`");
-        Err(refuse(ProblemCode::MalformedRequest, detail))
+        Err(reject(ProblemCode::MalformedRequest, detail))
     };
     if by.is_some() && op != ChangeOp::Incr {
-        return foreign("by");
+        return not_applicable("by");
     }
     if ttl.is_some() && op == ChangeOp::Append {
-        return foreign("ttl");
+        return not_applicable("ttl");
     }
     let action = match op {
         ChangeOp::Incr => {
-            let lifetime = lifetime(ttl.as_deref(), TtlWord::No)?;
+            let lifetime = lifetime(ttl.as_deref(), TtlKeyword::Disallowed)?;
             Action::Increment { by: by.unwrap_or(1), lifetime }
         }
         ChangeOp::Append => {
-            refuse_encoded_values(&head.headers)?;
+            reject_encoded_values(&head.headers)?;
             let value_bytes_max = u32::try_from(app.limits().value_bytes_max).unwrap_or(u32::MAX);
-            let content_type = content_type_of(&head.headers)?;
+            let content_type = parse_content_type(&head.headers)?;
             Action::Append { value: Bytes::new(), content_type, value_bytes_max }
         }
         ChangeOp::Touch => match ttl {
-            Some(ttl) => Action::Touch { lifetime: lifetime(Some(&ttl), TtlWord::None)? },
+            Some(ttl) => Action::Touch { lifetime: lifetime(Some(&ttl), TtlKeyword::None)? },
             None => {
                 let detail = "`touch` requires the `ttl` parameter";
-                return Err(refuse(ProblemCode::MalformedRequest, detail));
+                return Err(reject(ProblemCode::MalformedRequest, detail));
             }
         },
     };
-    require_writes(app, "changing a value in place")?;
-    let once = once_of(app, &head.headers)?;
+    require_extended_writes(app, "changing a value in place")?;
+    let idempotency_key = parse_idempotency_key(app, &head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_put)?;
-    options(app, head)?;
-    let whole = value_of(app, head, body).await?;
+    request_options(app, head)?;
+    let buffered = read_value(app, head, body).await?;
     let action = match action {
         Action::Append { content_type, value_bytes_max, .. } => {
-            Action::Append { value: whole.bytes, content_type, value_bytes_max }
+            Action::Append { value: buffered.bytes, content_type, value_bytes_max }
         }
-        _ if !whole.bytes.is_empty() => {
+        _ if !buffered.bytes.is_empty() => {
             let detail = "this `op` does not accept a request body";
-            return Err(refuse(ProblemCode::MalformedRequest, detail));
+            return Err(reject(ProblemCode::MalformedRequest, detail));
         }
         other => other,
     };
-    let command = Command::Write(Write { key, action, condition: conditions.first, once });
-    *complete_at = Some(Instant::now());
-    let answer = write(app, head, command, &conditions).await;
-    drop(whole.share);
-    answer
+    let command =
+        Command::Write(Write { key, action, condition: conditions.first, idempotency_key });
+    *received_at = Some(Instant::now());
+    let response = write(app, head, command, &conditions).await;
+    drop(buffered.share);
+    response
 }
 
 /// Reads the request body as a value, within the size limit and the client's quota.
-async fn value_of(app: &App, head: &Parts, body: &mut RequestBody) -> Result<WholeBody, ApiError> {
+async fn read_value(
+    app: &App,
+    head: &Parts,
+    body: &mut RequestBody,
+) -> Result<BufferedBody, ApiError> {
     let limits = app.limits();
     let quota = &app.quotas_of(&head.extensions).bodies;
-    read(body, head.version, limits.value_bytes_max, quota, limits).await.map_err(of_body)
+    read(body, head.version, limits.value_bytes_max, quota, limits).await.map_err(body_rejection)
 }
 
-fn lifetime(ttl: Option<&str>, word: TtlWord) -> Result<Lifetime, ApiError> {
-    let refused = |detail| refuse(ProblemCode::MalformedRequest, detail);
-    ttl.map_or(Ok(Lifetime::Unlimited), |text| ttl_of(text, word).map_err(refused))
+fn lifetime(ttl: Option<&str>, keyword: TtlKeyword) -> Result<Lifetime, ApiError> {
+    let rejected = |detail| reject(ProblemCode::MalformedRequest, detail);
+    ttl.map_or(Ok(Lifetime::Unlimited), |text| parse_ttl(text, keyword).map_err(rejected))
 }
 
 /// Executes a write and maps its outcome to a response.
@@ -329,36 +343,46 @@ async fn write(
     conditions: &WriteConditions,
 ) -> Result<Response, ApiError> {
     app.require_level(command.since(), "this write")?;
-    let is_once = matches!(&command, Command::Write(write) if write.once.is_some());
-    let options = options(app, head)?;
+    let is_idempotent =
+        matches!(&command, Command::Write(write) if write.idempotency_key.is_some());
+    let options = request_options(app, head)?;
     super::claims::require(app, &head.headers, options.deadline).await?;
     let served = loop {
-        let spare = conditions.is_list().then(|| command.clone());
+        let retry_command = conditions.is_list().then(|| command.clone());
         let served = app.service().write(command, options).await;
-        let current = served.as_ref().ok().and_then(|it| version_found(&it.value));
-        match spare.zip(current).and_then(|(spare, current)| conditions.retry(spare, current)) {
+        let current = served.as_ref().ok().and_then(|it| conflicting_version(&it.value));
+        match retry_command
+            .zip(current)
+            .and_then(|(retry_command, current)| conditions.retry(retry_command, current))
+        {
             Some(retry) => command = retry,
             None => break served,
         }
     };
-    let (outcome, origin) = taken(served.map_err(|error| match (error, is_once) {
+    let (outcome, origin) = split_origin(served.map_err(|error| match (error, is_idempotent) {
         (RequestError::OutcomeUnknown, true) => {
-            let problem = failed(app, RequestError::OutcomeUnknown).into_problem();
+            let problem = failure(app, RequestError::OutcomeUnknown).into_problem();
             problem.with_outcome(Outcome::Unknown, Retry::SameIdempotencyKey).into()
         }
-        (error, _) => failed(app, error),
+        (error, _) => failure(app, error),
     })?);
-    let (result, is_repeat) = match outcome {
+    let (result, is_replay) = match outcome {
         WriteOutcome::Put(version) => (WriteResult::Put(version), false),
         WriteOutcome::Deleted(version) => (WriteResult::Deleted(version), false),
         WriteOutcome::ConditionFailed(current) => (WriteResult::ConditionFailed(current), false),
-        WriteOutcome::Settled { settled: Settled::One(result), is_repeat } => (result, is_repeat),
-        WriteOutcome::NotTaken(refusal) => {
-            let mut answer = placed(not_taken(refusal), &origin);
-            name_origin(app, &mut answer, &origin);
-            return Ok(answer);
+        WriteOutcome::Completed {
+            stored_result: StoredResult::Single(result),
+            is_repeat: is_replay,
+        } => (result, is_replay),
+        WriteOutcome::Rejected(rejection) => {
+            let mut response = problem_response(idempotency_problem(rejection), &origin);
+            add_origin_headers(app, &mut response, &origin);
+            return Ok(response);
         }
-        WriteOutcome::Settled { settled: Settled::All(_) | Settled::None { .. }, .. }
+        WriteOutcome::Completed {
+            stored_result: StoredResult::Batch(_) | StoredResult::BatchAborted { .. },
+            ..
+        }
         | WriteOutcome::Truncate(_)
         | WriteOutcome::Verify
         | WriteOutcome::Scrub
@@ -366,54 +390,54 @@ async fn write(
         | WriteOutcome::Expired
         | WriteOutcome::Ticked
         | WriteOutcome::EventsKept { .. }
-        | WriteOutcome::EventsForgotten
+        | WriteOutcome::EventsTrimmed
         | WriteOutcome::Series(_)
         | WriteOutcome::Restored(_)
         | WriteOutcome::ReadOnly { .. }
-        | WriteOutcome::ReadOnlySet(_) => return Err(nonsense(&outcome)),
+        | WriteOutcome::ReadOnlySet(_) => return Err(unexpected_outcome(&outcome)),
     };
-    let mut answer = match (problem_of(&result), result) {
-        (Some(problem), _) => placed(problem, &origin),
+    let mut response = match (problem_of(&result), result) {
+        (Some(problem), _) => problem_response(problem, &origin),
         (None, WriteResult::Put(version) | WriteResult::Touched(version)) => {
-            let mut answer = empty(StatusCode::NO_CONTENT);
-            answer.headers_mut().insert(ETAG, etag(version.get()));
-            answer
+            let mut response = empty_response(StatusCode::NO_CONTENT);
+            response.headers_mut().insert(ETAG, etag(version.get()));
+            response
         }
-        (None, WriteResult::Counted { version, number }) => {
-            let mut answer = Response::new(Body::from(number.to_string()));
-            let headers = answer.headers_mut();
+        (None, WriteResult::Incremented { version, number }) => {
+            let mut response = Response::new(Body::from(number.to_string()));
+            let headers = response.headers_mut();
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
             headers.insert(ETAG, etag(version.get()));
-            answer
+            response
         }
-        (None, _) => empty(StatusCode::NO_CONTENT),
+        (None, _) => empty_response(StatusCode::NO_CONTENT),
     };
-    if is_repeat {
-        answer.headers_mut().insert(KV_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
+    if is_replay {
+        response.headers_mut().insert(KV_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
     }
-    name_origin(app, &mut answer, &origin);
-    Ok(answer)
+    add_origin_headers(app, &mut response, &origin);
+    Ok(response)
 }
 
 /// Returns the key's current version if the write's condition failed.
-fn version_found(outcome: &WriteOutcome) -> Option<Version> {
+fn conflicting_version(outcome: &WriteOutcome) -> Option<Version> {
     match outcome {
         WriteOutcome::ConditionFailed(current)
-        | WriteOutcome::Settled {
-            settled: Settled::One(WriteResult::ConditionFailed(current)),
+        | WriteOutcome::Completed {
+            stored_result: StoredResult::Single(WriteResult::ConditionFailed(current)),
             ..
         } => *current,
         _ => None,
     }
 }
 
-fn placed(problem: Problem, origin: &Served<()>) -> Response {
+fn problem_response(problem: Problem, origin: &Served<()>) -> Response {
     ApiError::from(problem.with_partition(origin.partition).with_epoch(origin.epoch))
         .into_response()
 }
 
 /// Builds the response to a read that found a value.
-fn found(
+fn value_response(
     app: &App,
     head: &Parts,
     record: Record,
@@ -427,11 +451,11 @@ fn found(
     let value = match head.method {
         // Only the length is sent, so the value needs no response memory.
         Method::HEAD => record.value,
-        _ => admitted(app, &head.extensions, record.value, memory)?,
+        _ => charge_read(app, &head.extensions, record.value, memory)?,
     };
-    let mut answer = Response::new(Body::from(value));
-    let headers = answer.headers_mut();
-    headers.reserve(ANSWER_HEADERS_MAX);
+    let mut response = Response::new(Body::from(value));
+    let headers = response.headers_mut();
+    headers.reserve(RESPONSE_HEADERS_MAX);
     headers.insert(CONTENT_TYPE, content_type);
     headers.insert(ETAG, etag(record.version.get()));
     if let Some(at_ms) = record.expires_at_ms {
@@ -440,31 +464,31 @@ fn found(
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     // A stored HTML page must not run with the privileges of the user who views it.
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
-    Ok(answer)
+    Ok(response)
 }
 
-fn empty(status: StatusCode) -> Response {
-    let mut answer = Response::new(Body::empty());
-    *answer.status_mut() = status;
-    answer.headers_mut().reserve(ANSWER_HEADERS_MAX);
-    answer
+fn empty_response(status: StatusCode) -> Response {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = status;
+    response.headers_mut().reserve(RESPONSE_HEADERS_MAX);
+    response
 }
 
-fn nonsense(outcome: &WriteOutcome) -> ApiError {
+fn unexpected_outcome(outcome: &WriteOutcome) -> ApiError {
     tracing::error!(
         ?outcome,
         "internal error: a write returned the result of another command type"
     );
-    refuse(ProblemCode::Internal, "internal error: the write returned an unexpected result")
+    reject(ProblemCode::Internal, "internal error: the write returned an unexpected result")
 }
 
-fn failed(app: &App, error: RequestError) -> ApiError {
-    of_request(error, app.service().view().as_deref())
+fn failure(app: &App, error: RequestError) -> ApiError {
+    request_rejection(error, app.service().view().as_deref())
 }
 
 /// Converts a rejection to a response, and adds the key's partition if it is known.
-fn refused(app: &App, refusal: ApiError, key: Option<&Bytes>) -> Response {
-    let mut problem = refusal.into_problem();
+fn rejected(app: &App, rejection: ApiError, key: Option<&Bytes>) -> Response {
+    let mut problem = rejection.into_problem();
     if problem.partition.is_none()
         && let Some(key) = key
         && let Some(view) = app.service().view()
@@ -472,29 +496,29 @@ fn refused(app: &App, refusal: ApiError, key: Option<&Bytes>) -> Response {
         problem.partition = Some(view.ring.partition_of(key));
     }
     let partition = problem.partition;
-    let mut answer = ApiError::from(problem).into_response();
-    let headers = answer.headers_mut();
-    headers.insert(KV_SERVED_BY, app.name_value().clone());
+    let mut response = ApiError::from(problem).into_response();
+    let headers = response.headers_mut();
+    headers.insert(KV_SERVED_BY, app.node_name_header().clone());
     if let Some(partition) = partition {
         headers.insert(KV_PARTITION, decimal(u64::from(partition.get())));
     }
-    answer
+    response
 }
 
 /// Splits a result into its value and its origin: the partition, node and epoch that served it.
-fn taken<T>(served: Served<T>) -> (T, Served<()>) {
-    let Served { value, partition, served_by, epoch, staleness_ms, spent } = served;
-    (value, Served { value: (), partition, served_by, epoch, staleness_ms, spent })
+fn split_origin<T>(served: Served<T>) -> (T, Served<()>) {
+    let Served { value, partition, served_by, epoch, staleness_ms, timings } = served;
+    (value, Served { value: (), partition, served_by, epoch, staleness_ms, timings })
 }
 
-fn name_origin(app: &App, answer: &mut Response, origin: &Served<()>) {
-    if let Some(spent) = origin.spent {
+fn add_origin_headers(app: &App, response: &mut Response, origin: &Served<()>) {
+    if let Some(spent) = origin.timings {
         // For the slow request log. Extensions are not sent to the client.
-        answer.extensions_mut().insert(spent);
+        response.extensions_mut().insert(spent);
     }
-    let headers = answer.headers_mut();
+    let headers = response.headers_mut();
     let served_by = if origin.served_by == *app.service().node_name() {
-        app.name_value().clone()
+        app.node_name_header().clone()
     } else {
         HeaderValue::from_str(origin.served_by.as_str())
             .expect("node names are valid header values")

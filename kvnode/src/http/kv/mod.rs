@@ -5,7 +5,7 @@ pub(crate) mod claims;
 mod conditions;
 pub(crate) mod key_params;
 pub(crate) mod keys;
-mod read_turns;
+mod read_permits;
 pub(crate) mod ring;
 pub(crate) mod scan;
 pub(crate) mod watch;

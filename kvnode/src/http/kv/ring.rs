@@ -20,10 +20,10 @@ use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use crate::frontend::limits::POLL_WAIT_MAX;
-use crate::frontend::rejection::{ApiError, not_initialised, refuse};
+use crate::frontend::rejection::{ApiError, not_initialised, reject};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Json, NoParams, Params, duration, parameters};
-use crate::http::server::problem::{method_not_allowed, of_condition, of_key};
+use crate::http::server::problem::{condition_rejection, key_rejection, method_not_allowed};
 use crate::http::server::values::{decimal, etag};
 use crate::status;
 use crate::view::View;
@@ -97,11 +97,11 @@ pub async fn ring(
     extensions: Extensions,
     Params(params): Params<RingParams>,
 ) -> Result<Response, ApiError> {
-    let malformed = |detail: &str| Err(refuse(ProblemCode::MalformedRequest, detail));
+    let malformed = |detail: &str| Err(reject(ProblemCode::MalformedRequest, detail));
     let service = app.service();
     let view = match params {
         RingParams { epoch: Some(epoch), after_epoch: None, wait: None } => {
-            return kept(&app, &headers, Epoch::new(epoch));
+            return ring_at_epoch(&app, &headers, Epoch::new(epoch));
         }
         RingParams { epoch: Some(_), .. } => {
             return malformed(
@@ -122,36 +122,36 @@ pub async fn ring(
             }
         }
     };
-    let known = KnownVersions::of(&headers).map_err(of_condition)?;
+    let known = KnownVersions::of(&headers).map_err(condition_rejection)?;
     if known.contains(view.epoch().get()) {
         return Ok(not_modified(view.epoch()));
     }
     let rendered = app.rendered_ring.of(&view);
     Ok(match wants_canonical_bytes(&headers) {
-        true => ring_answer(rendered.epoch, CONTENT_TYPE_DEFAULT, rendered.canonical.clone()),
-        false => ring_answer(rendered.epoch, "application/json", rendered.json.clone()),
+        true => ring_response(rendered.epoch, CONTENT_TYPE_DEFAULT, rendered.canonical.clone()),
+        false => ring_response(rendered.epoch, "application/json", rendered.json.clone()),
     })
 }
 
 /// Responds with the ring of `epoch`: the current ring, or a ring that a plan retains for rollback. The list of nodes is always the current one.
-fn kept(app: &App, headers: &HeaderMap, epoch: Epoch) -> Result<Response, ApiError> {
+fn ring_at_epoch(app: &App, headers: &HeaderMap, epoch: Epoch) -> Result<Response, ApiError> {
     let view = app.service().view().ok_or_else(not_initialised)?;
-    let Some(ring) = status::kept_ring(&view.state, epoch) else {
+    let Some(ring) = status::retained_ring(&view.state, epoch) else {
         let detail = format!("the ring of epoch {epoch} is not in the ring history");
-        return Err(refuse(ProblemCode::NoSuchEpoch, detail));
+        return Err(reject(ProblemCode::NoSuchEpoch, detail));
     };
     Ok(match wants_canonical_bytes(headers) {
-        true => ring_answer(epoch, CONTENT_TYPE_DEFAULT, ring.canonical_bytes().into()),
+        true => ring_response(epoch, CONTENT_TYPE_DEFAULT, ring.canonical_bytes().into()),
         false => {
             let document = status::ring_document(&view.state, ring);
             let json = serde_json::to_vec(&document);
             let json = json.expect("a ring has only strings and numbers");
-            ring_answer(epoch, "application/json", json.into())
+            ring_response(epoch, "application/json", json.into())
         }
     })
 }
 
-fn ring_answer(epoch: Epoch, content_type: &'static str, body: Bytes) -> Response {
+fn ring_response(epoch: Epoch, content_type: &'static str, body: Bytes) -> Response {
     let headers = [
         (CONTENT_TYPE, HeaderValue::from_static(content_type)),
         (ETAG, etag(epoch.get())),
@@ -169,19 +169,19 @@ fn ring_answer(epoch: Epoch, content_type: &'static str, body: Bytes) -> Respons
 )]
 pub fn locate(app: &App, head: &Parts, path: KeyPath<'_>) -> Result<Response, ApiError> {
     if !matches!(head.method, Method::GET | Method::HEAD) {
-        let mut answer = method_not_allowed().into_response();
-        answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-        return Ok(answer);
+        let mut response = method_not_allowed().into_response();
+        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+        return Ok(response);
     }
-    let key = path.key().map_err(of_key)?;
+    let key = path.key().map_err(key_rejection)?;
     parameters::<NoParams>(&head.uri)?;
     let located = app.service().locate(&key).ok_or_else(not_initialised)?;
     let view = app.service().view().ok_or_else(not_initialised)?;
-    let mut answer = Json(status::located(&view, &located)).into_response();
-    let headers = answer.headers_mut();
+    let mut response = Json(status::located(&view, &located)).into_response();
+    let headers = response.headers_mut();
     headers.insert(KV_PARTITION, decimal(u64::from(located.placement.partition.get())));
     headers.insert(KV_RING_EPOCH, decimal(located.placement.epoch.get()));
-    Ok(answer)
+    Ok(response)
 }
 
 /// Waits up to `wait` for a view with an epoch greater than `after`. The wait ends immediately if the node is stopping.
@@ -198,8 +198,8 @@ async fn newer_than(
     if wait.is_zero() {
         return Ok(None);
     }
-    let Some(_place) = app.quotas_of(extensions).waiters.take(1) else {
-        return Err(refuse(
+    let Some(_slot) = app.quotas_of(extensions).long_polls.take(1) else {
+        return Err(reject(
             ProblemCode::Overloaded,
             "too many concurrent long polls (long_polls_max): retry later",
         ));
@@ -212,12 +212,12 @@ async fn newer_than(
 }
 
 fn not_modified(epoch: Epoch) -> Response {
-    let mut answer = StatusCode::NOT_MODIFIED.into_response();
-    answer.headers_mut().insert(KV_RING_EPOCH, decimal(epoch.get()));
+    let mut response = StatusCode::NOT_MODIFIED.into_response();
+    response.headers_mut().insert(KV_RING_EPOCH, decimal(epoch.get()));
     if epoch != Epoch::ZERO {
-        answer.headers_mut().insert(ETAG, etag(epoch.get()));
+        response.headers_mut().insert(ETAG, etag(epoch.get()));
     }
-    answer
+    response
 }
 
 /// Returns whether the `Accept` header selects the canonical binary encoding rather than JSON.

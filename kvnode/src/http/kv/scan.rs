@@ -19,16 +19,16 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::key_params::TimeoutHeader;
-use crate::frontend::auth::{Caller, Need};
-use crate::frontend::rejection::{ApiError, of_request, refuse, too_many};
+use crate::frontend::auth::{Caller, Permission};
+use crate::frontend::rejection::{ApiError, reject, request_rejection, response_buffer_full};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::responses::read_only_document;
-use crate::http::server::values::{bytes_of, text_or_base64};
+use crate::http::server::values::{decode_text_or_base64, text_or_base64};
 use crate::router::KeyPage;
 use crate::rpc::error::RequestError;
-use crate::rpc::listing::KeyRange;
+use crate::rpc::scan::KeyRange;
 
 /// Parameters of a scan.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -94,31 +94,32 @@ pub async fn scan(
     let keys_max = params.limit.unwrap_or(PAGE_KEYS_DEFAULT);
     if !(1..=PAGE_KEYS_MAX).contains(&keys_max) {
         let detail = format!("`limit` must be between 1 and {PAGE_KEYS_MAX}");
-        return Err(refuse(ProblemCode::MalformedRequest, detail));
+        return Err(reject(ProblemCode::MalformedRequest, detail));
     }
     let range = KeyRange {
-        prefix: key_of(params.prefix, params.prefix_b64, "prefix")?.unwrap_or_default(),
-        after: key_of(params.after, params.after_b64, "after")?,
-        before: key_of(params.before, params.before_b64, "before")?,
+        prefix: parse_key(params.prefix, params.prefix_b64, "prefix")?.unwrap_or_default(),
+        after: parse_key(params.after, params.after_b64, "after")?,
+        before: parse_key(params.before, params.before_b64, "before")?,
         reverse: params.reverse,
         keys_max,
         bytes_max: PAGE_BYTES_MAX,
         keys_only: params.keys_only,
     };
-    caller.require(Need::Read(&range.prefix))?;
+    caller.require(Permission::Read(&range.prefix))?;
     if range.reverse || range.before.is_some() {
         app.require_level(Level::RANGE_SCANS, "a scan with `reverse` or `before`")?;
     }
-    let skipped = params.skip_partitions.as_deref().map(partitions_of).transpose()?;
+    let skipped = params.skip_partitions.as_deref().map(parse_partitions).transpose()?;
     let skipped = skipped.unwrap_or_default();
     // A tag maps to a single partition, so the bounds are plain keys and not positions in partition order.
     let order = if key_tag(&range.prefix).is_some() { ScanOrder::Key } else { params.order };
-    let quota = &app.quotas_of(&extensions).answers;
+    let quota = &app.quotas_of(&extensions).responses;
     let memory = ResponseMemory::new(quota, app.limits(), 1, deadline);
     let read = || app.service().list(range.clone(), order, skipped.clone(), deadline);
     let size = |listed: &Result<KeyPage, RequestError>| Some(listed.as_ref().map_or(0, json_bytes));
-    let listed = memory.read(read, size).await.ok_or_else(too_many)?;
-    let listed = listed.map_err(|error| of_request(error, app.service().view().as_deref()))?;
+    let listed = memory.read(read, size).await.ok_or_else(response_buffer_full)?;
+    let listed =
+        listed.map_err(|error| request_rejection(error, app.service().view().as_deref()))?;
     let keys_only = range.keys_only;
     read_only_document(&app, &extensions, move || page(listed, keys_only), memory).await
 }
@@ -143,10 +144,10 @@ fn page(listed: KeyPage, keys_only: bool) -> ScanPage {
     ScanPage { items: listed.records.into_iter().map(item).collect(), next, next_b64 }
 }
 
-fn partitions_of(list: &str) -> Result<BTreeSet<PartitionId>, ApiError> {
+fn parse_partitions(list: &str) -> Result<BTreeSet<PartitionId>, ApiError> {
     let partitions = list.split(',').map(|number| number.parse().map(PartitionId::new));
     let detail = "`skip_partitions` must be partition numbers, separated by commas";
-    partitions.collect::<Result<_, _>>().map_err(|_| refuse(ProblemCode::MalformedRequest, detail))
+    partitions.collect::<Result<_, _>>().map_err(|_| reject(ProblemCode::MalformedRequest, detail))
 }
 
 fn item(key: &[u8], record: Record, keys_only: bool) -> ScanItem {
@@ -161,17 +162,17 @@ fn item(key: &[u8], record: Record, keys_only: bool) -> ScanItem {
 }
 
 /// Parses a key or prefix that is given as text or base64, and checks its length.
-pub fn key_of(
+pub fn parse_key(
     text: Option<String>,
     base64: Option<String>,
     name: &str,
 ) -> Result<Option<Bytes>, ApiError> {
     let bytes_max = Limits::KEY_BYTES_MAX;
-    let checked = match bytes_of(text, base64, name) {
+    let checked = match decode_text_or_base64(text, base64, name) {
         Ok(Some(key)) if key.len() > bytes_max => {
             Err(format!("`{name}` exceeds the limit of {bytes_max} bytes"))
         }
         other => other,
     };
-    checked.map_err(|detail| refuse(ProblemCode::MalformedRequest, detail))
+    checked.map_err(|detail| reject(ProblemCode::MalformedRequest, detail))
 }

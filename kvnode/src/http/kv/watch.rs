@@ -26,10 +26,10 @@ use tokio::sync::watch::Receiver;
 use tokio::time::{Sleep, sleep};
 use utoipa::{IntoParams, ToSchema};
 
-use super::scan::key_of;
-use crate::frontend::auth::{Caller, Need};
+use super::scan::parse_key;
+use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::quotas::Share;
-use crate::frontend::rejection::{ApiError, of_body, of_request, refuse};
+use crate::frontend::rejection::{ApiError, body_rejection, reject, request_rejection};
 use crate::http::server::app::App;
 use crate::http::server::body::read;
 use crate::http::server::extract::{Deadline, Params};
@@ -37,8 +37,8 @@ use crate::http::server::values::text_or_base64;
 use crate::http::server::watchdog::OpenRequest;
 use crate::runtime::clock;
 use crate::watch::{
-    Interest, Item, Notice, PROGRESS_INTERVALS, Position, Progress, Unavailable, ValueField,
-    WatchError, Watching, Window, encode_anchor,
+    Item, Notification, PROGRESS_INTERVALS, Position, Progress, Subscription, Unavailable,
+    ValueField, WatchError, WatchHandle, Window, encode_anchor,
 };
 
 /// Maximum size of a resume token in a request body. A token for 4096 partitions takes at most about 50 KiB.
@@ -120,10 +120,10 @@ pub async fn watch(
     // A reconnecting browser repeats its original URL, so the header takes precedence over `from`.
     let in_header = headers.get(LAST_EVENT_ID).and_then(|token| token.to_str().ok());
     let token = in_header.map(str::to_owned).or_else(|| params.from.clone());
-    let mut interest = interest_of(&params, &headers, &caller)?;
+    let mut interest = parse_interest(&params, &headers, &caller)?;
     interest.needs_full_resume = !accepts_partial_resume(&headers)? && has_anchor(token.as_deref());
-    let wanted = Wanted { interest, token, values: params.values };
-    begin(app, deadline, caller, wanted, &extensions).await
+    let watch_request = WatchRequest { interest, token, values: params.values };
+    start_watch(app, deadline, caller, watch_request, &extensions).await
 }
 
 /// Watch keys, with the resume token in the body. Use this if the token is too long for a proxy's URL limit.
@@ -144,34 +144,35 @@ pub async fn watch_from(
     let (Parts { version, headers, extensions, .. }, mut body) = request.into_parts();
     if params.from.is_some() {
         let detail = "`POST` takes the resume token in the body: omit `from`, or use `GET`";
-        return Err(refuse(ProblemCode::MalformedRequest, detail));
+        return Err(reject(ProblemCode::MalformedRequest, detail));
     }
-    let mut interest = interest_of(&params, &headers, &caller)?;
+    let mut interest = parse_interest(&params, &headers, &caller)?;
     let quota = &app.quotas_of(&extensions).bodies;
-    let whole =
-        read(&mut body, version, TOKEN_BYTES_MAX, quota, app.limits()).await.map_err(of_body)?;
-    let token = std::str::from_utf8(&whole.bytes).map_err(|_| no_token())?;
+    let buffered = read(&mut body, version, TOKEN_BYTES_MAX, quota, app.limits())
+        .await
+        .map_err(body_rejection)?;
+    let token = std::str::from_utf8(&buffered.bytes).map_err(|_| invalid_token())?;
     let token = Some(token.trim().to_owned()).filter(|token| !token.is_empty());
     // Clients of version 0.2.0 use such a request to check for a rollback, and treat 200 as proof that there was none.
     let may_be_check = token.is_some() && !params.values && !params.all;
     interest.needs_full_resume =
         !accepts_partial_resume(&headers)? && (may_be_check || has_anchor(token.as_deref()));
-    let wanted = Wanted { interest, token, values: params.values };
-    begin(app, deadline, caller, wanted, &extensions).await
+    let watch_request = WatchRequest { interest, token, values: params.values };
+    start_watch(app, deadline, caller, watch_request, &extensions).await
 }
 
 /// Parses what to watch, and checks that the caller may read the prefix.
-fn interest_of(
+fn parse_interest(
     params: &WatchParams,
     headers: &HeaderMap,
     caller: &Caller,
-) -> Result<Interest, ApiError> {
-    let prefix = key_of(params.prefix.clone(), params.prefix_b64.clone(), "prefix")?;
+) -> Result<Subscription, ApiError> {
+    let prefix = parse_key(params.prefix.clone(), params.prefix_b64.clone(), "prefix")?;
     let prefix = prefix.unwrap_or_default();
-    caller.require(Need::Read(&prefix))?;
+    caller.require(Permission::Read(&prefix))?;
     let progress_interval =
         headers.get(KV_PROGRESS_INTERVAL_MS).map(progress_interval).transpose()?;
-    Ok(Interest { prefix, all: params.all, needs_full_resume: false, progress_interval })
+    Ok(Subscription { prefix, all: params.all, needs_full_resume: false, progress_interval })
 }
 
 fn progress_interval(value: &HeaderValue) -> Result<Duration, ApiError> {
@@ -181,7 +182,7 @@ fn progress_interval(value: &HeaderValue) -> Result<Duration, ApiError> {
         let (min, max) =
             (PROGRESS_INTERVALS.start().as_millis(), PROGRESS_INTERVALS.end().as_millis());
         let detail = format!("`KV-Progress-Interval-Ms` must be a number from {min} to {max}");
-        refuse(ProblemCode::MalformedRequest, detail)
+        reject(ProblemCode::MalformedRequest, detail)
     })
 }
 
@@ -189,7 +190,7 @@ fn accepts_partial_resume(headers: &HeaderMap) -> Result<bool, ApiError> {
     let Some(value) = headers.get(KV_PARTIAL_RESUME) else { return Ok(false) };
     let detail = "`KV-Partial-Resume` must be `true` or `false`";
     let parsed = value.to_str().ok().and_then(|text| text.parse().ok());
-    parsed.ok_or_else(|| refuse(ProblemCode::MalformedRequest, detail))
+    parsed.ok_or_else(|| reject(ProblemCode::MalformedRequest, detail))
 }
 
 /// Returns whether a resume token includes an anchor. A client that sends an anchor skips the events that it has seen since the token. Clients of version 0.2.0 do so only until the first `progress` event.
@@ -198,24 +199,24 @@ fn has_anchor(token: Option<&str>) -> bool {
 }
 
 /// A parsed watch request.
-struct Wanted {
-    interest: Interest,
+struct WatchRequest {
+    interest: Subscription,
     token: Option<String>,
     values: bool,
 }
 
-async fn begin(
+async fn start_watch(
     app: Arc<App>,
     deadline: Instant,
     caller: Caller,
-    Wanted { interest, token, values }: Wanted,
+    WatchRequest { interest, token, values }: WatchRequest,
     extensions: &Extensions,
 ) -> Result<Response, ApiError> {
     let needed = if interest.all { Level::TOUCH_EVENTS } else { Level::WATCHES_AND_TOKENS };
     app.require_level(needed, "watching for changes")?;
-    let from = token.map(|token| Position::decode(&token).ok_or_else(no_token)).transpose()?;
-    let Some(place) = app.quotas_of(extensions).watchers.take(1) else {
-        return Err(refuse(
+    let from = token.map(|token| Position::decode(&token).ok_or_else(invalid_token)).transpose()?;
+    let Some(slot) = app.quotas_of(extensions).watchers.take(1) else {
+        return Err(reject(
             ProblemCode::Overloaded,
             "too many watches are open on this node (watchers_max)",
         ));
@@ -223,11 +224,11 @@ async fn begin(
     let (prefix, interval) = (interest.prefix.clone(), interest.progress_interval);
     let started_at = clock::now();
     let watching = app.service().watch(interest, from, deadline).await;
-    let watching = watching.map_err(|error| refusal(&app, error))?;
+    let watching = watching.map_err(|error| watch_rejection(&app, error))?;
     let stopping = app.stopping();
-    let beat = Beat::new(interval);
+    let keepalive = Keepalive::new(interval);
     let interval = interval.map(|it| [(KV_PROGRESS_INTERVAL_MS, it.as_millis().to_string())]);
-    let open = extensions.get::<Arc<OpenRequest>>().cloned();
+    let open_request = extensions.get::<Arc<OpenRequest>>().cloned();
     let window = watching.window();
     let unchecked = watching.has_unchecked_token().then_some([(KV_TOKEN_UNCHECKED, "true")]);
     // Boxed because the stream moves its state for each frame.
@@ -238,17 +239,17 @@ async fn begin(
         unfinished: None,
         stopping,
         values,
-        beat,
+        keepalive,
         started_at,
         caller,
         prefix,
-        _place: place,
-        _open: open,
+        _slot: slot,
+        _open_request: open_request,
     });
     let events = stream::unfold(body, async |mut body| {
         let frame = body.next().await?;
-        let may_know = body.caller.may_still(&body.app, Need::Read(&body.prefix));
-        may_know.then_some((Ok::<_, Infallible>(frame), body))
+        let is_allowed = body.caller.is_still_allowed(&body.app, Permission::Read(&body.prefix));
+        is_allowed.then_some((Ok::<_, Infallible>(frame), body))
     });
     let headers = [
         (CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE_EVENTS)),
@@ -259,21 +260,21 @@ async fn begin(
     Ok((headers, unchecked, interval, Body::from_stream(events)).into_response())
 }
 
-fn no_token() -> ApiError {
-    refuse(
+fn invalid_token() -> ApiError {
+    reject(
         ProblemCode::MalformedRequest,
         "invalid resume token: `from` must be the token of a `progress` event",
     )
 }
 
-fn refusal(app: &App, error: WatchError) -> ApiError {
+fn watch_rejection(app: &App, error: WatchError) -> ApiError {
     match error {
-        WatchError::Request(error) => of_request(error, app.service().view().as_deref()),
+        WatchError::Request(error) => request_rejection(error, app.service().view().as_deref()),
         WatchError::CutOff { partition } => {
             let problem = Problem::new(ProblemCode::NoLeader, error.to_string());
             problem.with_partition(partition).with_hint("kvctl status").into()
         }
-        WatchError::OtherKeys => refuse(ProblemCode::MalformedRequest, error.to_string()),
+        WatchError::OtherKeys => reject(ProblemCode::MalformedRequest, error.to_string()),
         WatchError::TooOld { now, is_rolled_back: rolled_back } => {
             let cause = match rolled_back {
                 true => {
@@ -291,24 +292,24 @@ fn refusal(app: &App, error: WatchError) -> ApiError {
 /// The timer for keepalive comments. Only a write detects that a client has disconnected.
 ///
 /// The pauses grow with the age of the watch, so a short-lived client holds its connection for no longer than it used it.
-struct Beat {
+struct Keepalive {
     pause: Duration,
     /// The longest silence that the client asked for. Keepalives fill it while a resumed watch catches up and sends no token.
     interval: Option<Duration>,
     sleep: Pin<Box<Sleep>>,
 }
 
-impl Beat {
-    const FIRST: Duration = Duration::from_millis(100);
+impl Keepalive {
+    const PAUSE_INITIAL: Duration = Duration::from_millis(100);
     /// Keepalives stop once the pause exceeds this, because `progress` events are frequent enough by then.
-    const LAST: Duration = Duration::from_secs(5);
+    const PAUSE_MAX: Duration = Duration::from_secs(5);
 
     fn new(interval: Option<Duration>) -> Self {
-        Self { pause: Self::FIRST, interval, sleep: Box::pin(sleep(Self::FIRST)) }
+        Self { pause: Self::PAUSE_INITIAL, interval, sleep: Box::pin(sleep(Self::PAUSE_INITIAL)) }
     }
 
     async fn next(&mut self) {
-        if self.pause > Self::LAST && self.interval.is_none() {
+        if self.pause > Self::PAUSE_MAX && self.interval.is_none() {
             return std::future::pending().await;
         }
         self.sleep.as_mut().await;
@@ -320,19 +321,19 @@ impl Beat {
 /// The body of a watch response.
 struct EventStream {
     app: Arc<App>,
-    watching: Watching,
+    watching: WatchHandle,
     window: Window,
     /// The large value that is being sent, and the rest of its event.
     unfinished: Option<(ValueField, Vec<u8>)>,
     stopping: Receiver<bool>,
     values: bool,
-    beat: Beat,
+    keepalive: Keepalive,
     started_at: Time,
     caller: Caller,
     prefix: Bytes,
-    _place: Share,
+    _slot: Share,
     /// Keeps the request counted as open until the stream ends.
-    _open: Option<Arc<OpenRequest>>,
+    _open_request: Option<Arc<OpenRequest>>,
 }
 
 impl EventStream {
@@ -354,18 +355,18 @@ impl EventStream {
                 biased;
                 _ = self.stopping.wait_for(|is_stopping| *is_stopping) => return None,
                 notice = self.watching.next() => notice?,
-                () = self.beat.next() => return Some(Bytes::from_static(COMMENT)),
+                () = self.keepalive.next() => return Some(Bytes::from_static(COMMENT)),
             };
             match notice {
-                Notice::Progress(progress) => {
+                Notification::Progress(progress) => {
                     let event = progress_event(&progress, true, self.started_at);
                     return Some(self.window.send(event));
                 }
-                Notice::Freshness(progress) => {
+                Notification::Freshness(progress) => {
                     let event = progress_event(&progress, false, self.started_at);
                     return Some(self.window.send(event));
                 }
-                Notice::Event(item) => match self.begin_event(&item).await {
+                Notification::Event(item) => match self.begin_event(&item).await {
                     Ok(frame) => return Some(self.window.send(frame)),
                     Err(Unavailable) => self.watching.postpone(&item),
                 },

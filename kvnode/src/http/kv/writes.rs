@@ -7,101 +7,110 @@ use kvapi::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW};
 use kvapi::problem::{Outcome, Problem, Retry};
 use kvapi::{ProblemCode, Ttl};
 use kvcore::Level;
-use kvcore::partition::{Lifetime, Once, OnceRefusal, WriteResult};
+use kvcore::partition::{IdempotencyError, IdempotencyKey, Lifetime, WriteResult};
 
-use crate::frontend::rejection::{ApiError, refuse};
+use crate::frontend::rejection::{ApiError, reject};
 use crate::http::server::app::App;
 
 /// Default retention of an idempotency key, in seconds.
-const WINDOW_SECONDS: u64 = 600;
+const WINDOW_SECONDS_DEFAULT: u64 = 600;
 
 /// Requires feature level 3, which added TTLs, idempotency keys and batches. Older nodes cannot decode such writes.
-pub fn require_writes(app: &App, what: &str) -> Result<(), ApiError> {
-    app.require_level(Level::TTL_AND_BATCHES, what)
+pub fn require_extended_writes(app: &App, feature: &str) -> Result<(), ApiError> {
+    app.require_level(Level::TTL_AND_BATCHES, feature)
 }
 
 /// Parses the `Idempotency-Key` and `KV-Idempotency-Window` headers. Returns `None` if the request has no idempotency key.
-pub fn once_of(app: &App, headers: &HeaderMap) -> Result<Option<Once>, ApiError> {
-    let Some(name) = text_of(headers, &IDEMPOTENCY_KEY)? else {
+pub fn parse_idempotency_key(
+    app: &App,
+    headers: &HeaderMap,
+) -> Result<Option<IdempotencyKey>, ApiError> {
+    let Some(name) = single_header(headers, &IDEMPOTENCY_KEY)? else {
         return match headers.contains_key(KV_IDEMPOTENCY_WINDOW) {
             true => {
                 let detail = format!("`{KV_IDEMPOTENCY_WINDOW}` requires an `{IDEMPOTENCY_KEY}`");
-                Err(refuse(ProblemCode::MalformedRequest, detail))
+                Err(reject(ProblemCode::MalformedRequest, detail))
             }
             false => Ok(None),
         };
     };
-    let window = match text_of(headers, &KV_IDEMPOTENCY_WINDOW)? {
-        None => WINDOW_SECONDS,
+    let window = match single_header(headers, &KV_IDEMPOTENCY_WINDOW)? {
+        None => WINDOW_SECONDS_DEFAULT,
         Some(text) => {
             let seconds = u64::from_str(text).ok().filter(|it| text == it.to_string());
-            seconds.filter(|it| (1..=Once::WINDOW_MS_MAX / 1000).contains(it)).ok_or_else(|| {
-                let most = Once::WINDOW_MS_MAX / 1000;
-                let detail =
-                    format!("`{KV_IDEMPOTENCY_WINDOW}` must be between 1 and {most} seconds");
-                refuse(ProblemCode::MalformedRequest, detail)
-            })?
+            seconds
+                .filter(|it| (1..=IdempotencyKey::WINDOW_MS_MAX / 1000).contains(it))
+                .ok_or_else(|| {
+                    let max = IdempotencyKey::WINDOW_MS_MAX / 1000;
+                    let detail =
+                        format!("`{KV_IDEMPOTENCY_WINDOW}` must be between 1 and {max} seconds");
+                    reject(ProblemCode::MalformedRequest, detail)
+                })?
         }
     };
     // Strip the quotes only from keys that would be too long with them. Earlier releases store shorter keys with their quotes, and a retry must find those records.
     let unquoted = name.strip_prefix('"').and_then(|name| name.strip_suffix('"'));
-    let name = unquoted.filter(|_| name.len() > Once::NAME_BYTES_MAX).unwrap_or(name);
-    let (name, window_ms) = (name.to_owned(), window * 1000);
-    let once = Once { name, place: 0, taken_ms: app.service().clock_ms(), window_ms };
-    if !once.is_legal() || once.spelled() != once.name {
-        let most = Once::NAME_BYTES_MAX;
-        let detail = format!("`{IDEMPOTENCY_KEY}` must be 1 to {most} visible ASCII characters");
-        return Err(refuse(ProblemCode::MalformedRequest, detail));
+    let name = unquoted.filter(|_| name.len() > IdempotencyKey::BYTES_MAX).unwrap_or(name);
+    let (text, window_ms) = (name.to_owned(), window * 1000);
+    let idempotency_key =
+        IdempotencyKey { text, position: 0, received_ms: app.service().clock_ms(), window_ms };
+    if !idempotency_key.is_valid() || idempotency_key.as_sent() != idempotency_key.text {
+        let max = IdempotencyKey::BYTES_MAX;
+        let detail = format!("`{IDEMPOTENCY_KEY}` must be 1 to {max} visible ASCII characters");
+        return Err(reject(ProblemCode::MalformedRequest, detail));
     }
-    require_writes(app, "the header `Idempotency-Key`")?;
+    require_extended_writes(app, "the header `Idempotency-Key`")?;
     let is_upgraded = app
         .service()
         .view()
         .is_some_and(|view| view.state.level >= Level::UNQUOTED_IDEMPOTENCY_KEYS);
-    Ok(Some(if is_upgraded { once.in_any_spelling() } else { once }))
+    Ok(Some(if is_upgraded { idempotency_key.in_any_spelling() } else { idempotency_key }))
 }
 
-fn text_of<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, ApiError> {
+fn single_header<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> Result<Option<&'a str>, ApiError> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else { return Ok(None) };
     let text = value.to_str().ok().filter(|_| values.next().is_none());
     text.map(Some).ok_or_else(|| {
         let detail = format!("invalid `{name}` header");
-        refuse(ProblemCode::MalformedRequest, detail)
+        reject(ProblemCode::MalformedRequest, detail)
     })
 }
 
 /// The keyword that an operation accepts as a TTL, besides a number or a timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TtlWord {
+pub enum TtlKeyword {
     /// `keep`.
     Keep,
     /// `none`.
     None,
     /// No keyword is accepted.
-    No,
+    Disallowed,
 }
 
 /// Parses a TTL. The error is a message for the client.
-pub fn ttl_of(text: &str, word: TtlWord) -> Result<Lifetime, String> {
-    match (text, word) {
-        ("keep", TtlWord::Keep) => return Ok(Lifetime::Kept),
-        ("none", TtlWord::None) => return Ok(Lifetime::Unlimited),
+pub fn parse_ttl(text: &str, keyword: TtlKeyword) -> Result<Lifetime, String> {
+    match (text, keyword) {
+        ("keep", TtlKeyword::Keep) => return Ok(Lifetime::Kept),
+        ("none", TtlKeyword::None) => return Ok(Lifetime::Unlimited),
         _ => {}
     }
     match Ttl::parse(text) {
         Ok(Ttl::Millis(millis)) => Ok(Lifetime::Millis(millis)),
         Ok(Ttl::Until(at_ms)) => Ok(Lifetime::Until(at_ms)),
         Ok(Ttl::Keep | Ttl::Unlimited) | Err(_) => {
-            let words = match word {
-                TtlWord::Keep => ", or `keep`",
-                TtlWord::None => ", or `none`",
-                TtlWord::No => "",
+            let keyword_hint = match keyword {
+                TtlKeyword::Keep => ", or `keep`",
+                TtlKeyword::None => ", or `none`",
+                TtlKeyword::Disallowed => "",
             };
-            let most = kvapi::ttl::TTL_MAX.as_secs();
+            let max = kvapi::ttl::TTL_MAX.as_secs();
             Err(format!(
                 "`ttl` must be a timestamp (`@UNIX_MS`) or a number of seconds from 0.001 to \
-                 {most}{words}"
+                 {max}{keyword_hint}"
             ))
         }
     }
@@ -114,11 +123,11 @@ pub fn problem_of(result: &WriteResult) -> Option<Problem> {
     match *result {
         WriteResult::Put(_)
         | WriteResult::Deleted(_)
-        | WriteResult::Counted { .. }
+        | WriteResult::Incremented { .. }
         | WriteResult::Touched(_)
         | WriteResult::Read(_)
         | WriteResult::Checked => None,
-        WriteResult::Unread => {
+        WriteResult::ReadSkipped => {
             let detail = "the value does not fit in the batch response: read the key separately";
             problem(ProblemCode::ValueTooLarge, detail.to_owned())
         }
@@ -149,19 +158,19 @@ pub fn problem_of(result: &WriteResult) -> Option<Problem> {
 
 /// Returns the problem for a write that was rejected because of its idempotency key.
 #[must_use]
-pub fn not_taken(refusal: OnceRefusal) -> Problem {
-    match refusal {
-        OnceRefusal::OtherWrite => {
+pub fn idempotency_problem(rejection: IdempotencyError) -> Problem {
+    match rejection {
+        IdempotencyError::KeyReused => {
             let detail = "the `Idempotency-Key` was already used for a different write to this key";
             Problem::new(ProblemCode::IdempotencyKeyReused, detail)
         }
-        OnceRefusal::TooLate => {
+        IdempotencyError::WindowExpired => {
             let detail =
                 "the write took longer than its idempotency window: read the key before you retry";
             let problem = Problem::new(ProblemCode::OutcomeUnknown, detail);
             problem.with_outcome(Outcome::Unknown, Retry::ReadFirst)
         }
-        OnceRefusal::Full => {
+        IdempotencyError::Full => {
             let detail = "the partition has reached its limit of idempotency keys: retry later";
             Problem::new(ProblemCode::Overloaded, detail)
         }

@@ -26,11 +26,11 @@ use crate::service::AdminService;
 pub struct App {
     frontend: Arc<Frontend>,
     admin: Arc<dyn AdminService>,
-    name_value: HeaderValue,
+    node_name_header: HeaderValue,
     pub(crate) rendered_ring: RenderedRing,
-    pub(crate) last_look: ui::LastLook,
+    pub(crate) cluster_cache: ui::ClusterCache,
     pub(super) offload: Offload,
-    pub(super) slow: SlowRequests,
+    pub(super) slow_log: SlowRequests,
     pub(super) security: HttpSecurity,
 }
 
@@ -58,13 +58,14 @@ impl App {
     pub fn new(frontend: Arc<Frontend>, admin: Arc<dyn AdminService>) -> Self {
         let name = admin.node_name().as_str();
         Self {
-            name_value: HeaderValue::from_str(name).expect("node names are valid header values"),
+            node_name_header: HeaderValue::from_str(name)
+                .expect("node names are valid header values"),
             frontend,
             admin,
             rendered_ring: RenderedRing::default(),
-            last_look: ui::LastLook::default(),
+            cluster_cache: ui::ClusterCache::default(),
             offload: Offload::new(),
-            slow: SlowRequests::default(),
+            slow_log: SlowRequests::default(),
             security: HttpSecurity::default(),
         }
     }
@@ -90,13 +91,13 @@ impl App {
     }
 
     /// Returns this node's name as a header value.
-    pub fn name_value(&self) -> &HeaderValue {
-        &self.name_value
+    pub fn node_name_header(&self) -> &HeaderValue {
+        &self.node_name_header
     }
 
     /// Renders a rejection into `response`, and keeps the response's other headers. A problem without an epoch gets this node's current epoch.
-    pub fn write_problem(&self, refusal: ApiError, answer: &mut Response) {
-        let mut problem = refusal.into_problem();
+    pub fn write_problem(&self, rejection: ApiError, response: &mut Response) {
+        let mut problem = rejection.into_problem();
         if problem.epoch == Epoch::ZERO {
             problem.epoch = self.service().epoch();
         }
@@ -108,9 +109,9 @@ impl App {
             problem.hint = Some(SEED_HINT.to_owned());
         }
         let (head, body) = problem.to_response(RETRY_AFTER_SECONDS).into_parts();
-        *answer.status_mut() = head.status;
-        answer.headers_mut().extend(head.headers);
-        answer.headers_mut().remove(CONTENT_LENGTH);
-        *answer.body_mut() = Body::from(body);
+        *response.status_mut() = head.status;
+        response.headers_mut().extend(head.headers);
+        response.headers_mut().remove(CONTENT_LENGTH);
+        *response.body_mut() = Body::from(body);
     }
 }

@@ -16,7 +16,7 @@ use serde::Serialize;
 use tokio::sync::Mutex;
 
 use crate::frontend::auth::Caller;
-use crate::frontend::rejection::{ApiError, refuse};
+use crate::frontend::rejection::{ApiError, reject};
 use crate::observability::log_once::LogOnce;
 use crate::runtime::clock;
 
@@ -36,7 +36,7 @@ pub struct AuditLog {
 
 /// One line of the audit log.
 #[derive(Clone, Debug, Serialize)]
-pub struct AuditedCall {
+pub struct AuditEntry {
     time: String,
     /// The token's ID in hexadecimal.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -50,17 +50,17 @@ pub struct AuditedCall {
     outcome: String,
 }
 
-impl AuditedCall {
+impl AuditEntry {
     /// Creates the entry for the start of a request.
     pub fn new(head: &Parts, caller: &Caller, address: Option<SocketAddr>) -> Self {
         let token = caller.token();
         // Omit the query, which may contain a secret.
         let path: String = head.uri.path().chars().take(PATH_CHARACTERS_MAX).collect();
         let name = match caller {
-            Caller::Nobody => "nobody",
-            Caller::Anybody => "anybody",
+            Caller::Anonymous => "nobody",
+            Caller::Unrestricted => "anybody",
             Caller::Operator => "operator",
-            Caller::Holder(..) => token.map_or("revoked", |(_, token)| &token.name),
+            Caller::TokenHolder(..) => token.map_or("revoked", |(_, token)| &token.name),
         };
         Self {
             time: utc(clock::wall_ms()),
@@ -74,7 +74,7 @@ impl AuditedCall {
 
     /// Returns the entry for the end of the same request.
     #[must_use]
-    pub fn answered(self, status: u16) -> Self {
+    pub fn completed(self, status: u16) -> Self {
         Self { time: utc(clock::wall_ms()), outcome: status.to_string(), ..self }
     }
 }
@@ -90,13 +90,13 @@ impl AuditLog {
     ///
     /// # Errors
     /// `not-audited` if the write fails or times out.
-    pub async fn write(&self, call: &AuditedCall) -> Result<(), ApiError> {
+    pub async fn write(&self, call: &AuditEntry) -> Result<(), ApiError> {
         let mut line = serde_json::to_vec(call).expect("an audit entry has only strings");
         line.push(b'\n');
         let file = Arc::clone(&self.file);
         let written = tokio::time::timeout(WRITE_TIMEOUT, async {
-            let turn = Arc::clone(&self.writing).lock_owned().await;
-            let write = move || (append(&file, &line), turn).0;
+            let guard = Arc::clone(&self.writing).lock_owned().await;
+            let write = move || (append(&file, &line), guard).0;
             tokio::task::spawn_blocking(write).await?
         });
         match written.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
@@ -113,7 +113,7 @@ impl AuditLog {
                 }
                 let detail =
                     "the admin request was rejected because the node cannot write to its audit log";
-                Err(refuse(ProblemCode::NotAudited, detail))
+                Err(reject(ProblemCode::NotAudited, detail))
             }
         }
     }
@@ -132,11 +132,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn calls_are_rejected_while_a_write_is_stuck() {
+    async fn requests_are_rejected_while_an_audit_write_is_stuck() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("audit");
         let log = AuditLog::open(file.clone()).unwrap();
-        let call = AuditedCall::new(&http::Request::new(()).into_parts().0, &Caller::Anybody, None);
+        let call =
+            AuditEntry::new(&http::Request::new(()).into_parts().0, &Caller::Unrestricted, None);
         let stuck = log.writing.lock().await;
         let problem = log.write(&call).await.unwrap_err().into_problem();
         assert_eq!(problem.code, ProblemCode::NotAudited);

@@ -15,24 +15,26 @@ use kvapi::contents::CONTENTS_PATH;
 use kvapi::token::Token;
 
 use super::app::App;
-use crate::frontend::auth::{Caller, Need, unauthenticated};
-use crate::frontend::rejection::{ApiError, refuse};
+use crate::frontend::auth::{Caller, Permission, unauthenticated};
+use crate::frontend::rejection::{ApiError, reject};
 use crate::http::admin::ui;
-use crate::tls::Entrance;
+use crate::tls::ConnectionSecurity;
 
 /// Returns the permission for any request except a single-key request, or `None` for an unknown path. Handlers of multi-key requests also check the permissions for their keys.
-pub fn need_of(method: &Method, path: &str) -> Option<Need<'static>> {
-    let is_look = matches!(*method, Method::GET | Method::HEAD);
+pub fn required_permission(method: &Method, path: &str) -> Option<Permission<'static>> {
+    let is_read = matches!(*method, Method::GET | Method::HEAD);
     match path {
-        "/livez" | "/readyz" => Some(Need::Nothing),
-        "/metrics" => Some(Need::Metrics),
+        "/livez" | "/readyz" => Some(Permission::Public),
+        "/metrics" => Some(Permission::Metrics),
         "/version" | "/openapi.json" | "/v1/ring" | "/v1/kv" | "/v1/batch" | "/v1/watch" => {
-            Some(Need::Token)
+            Some(Permission::AnyToken)
         }
         // The contents include all keys and values, so the `view` scope is not enough.
-        CONTENTS_PATH if is_look => Some(Need::Read(b"")),
-        _ if path.starts_with("/v1/admin/") => Some(if is_look { Need::View } else { Need::Admin }),
-        _ => ui::need_of(method, path),
+        CONTENTS_PATH if is_read => Some(Permission::Read(b"")),
+        _ if path.starts_with("/v1/admin/") => {
+            Some(if is_read { Permission::View } else { Permission::Admin })
+        }
+        _ => ui::required_permission(method, path),
     }
 }
 
@@ -41,18 +43,22 @@ impl Caller {
     ///
     /// # Errors
     /// 401 if the request has an invalid token, and `tls-required` if it should have been encrypted.
-    pub async fn of(app: &App, entrance: Entrance, head: &Parts) -> Result<Self, ApiError> {
+    pub async fn authenticate(
+        app: &App,
+        entrance: ConnectionSecurity,
+        head: &Parts,
+    ) -> Result<Self, ApiError> {
         match entrance {
-            Entrance::Open => Ok(Self::Anybody),
-            Entrance::Operator => Ok(Self::Operator),
-            Entrance::Unencrypted => {
+            ConnectionSecurity::Open => Ok(Self::Unrestricted),
+            ConnectionSecurity::Operator => Ok(Self::Operator),
+            ConnectionSecurity::Unencrypted => {
                 let detail = "this node accepts only TLS connections: use https://";
-                Err(refuse(ProblemCode::TlsRequired, detail))
+                Err(reject(ProblemCode::TlsRequired, detail))
             }
-            Entrance::Encrypted => match one_of(&head.headers)? {
-                None => Ok(Self::Nobody),
+            ConnectionSecurity::Encrypted => match authorization_header(&head.headers)? {
+                None => Ok(Self::Anonymous),
                 Some(value) => {
-                    let token = token_in(value, head);
+                    let token = parse_token(value, head);
                     let token = token.ok_or_else(|| {
                         unauthenticated("invalid token: expected `rk_<id>_<secret>`")
                     })?;
@@ -73,27 +79,27 @@ impl<S: Sync> FromRequestParts<S> for Caller {
 }
 
 /// Returns the only `Authorization` header. Several headers are rejected, because a proxy may have checked a different one.
-fn one_of(headers: &HeaderMap) -> Result<Option<&HeaderValue>, ApiError> {
-    let mut shown = headers.get_all(AUTHORIZATION).iter();
-    let first = shown.next();
-    match shown.next() {
+fn authorization_header(headers: &HeaderMap) -> Result<Option<&HeaderValue>, ApiError> {
+    let mut credentials = headers.get_all(AUTHORIZATION).iter();
+    let first = credentials.next();
+    match credentials.next() {
         None => Ok(first),
         Some(_) => Err(unauthenticated("the request has several tokens: send only one")),
     }
 }
 
 /// Parses the token in an `Authorization` header. The web UI also accepts Basic credentials from the browser's login prompt.
-fn token_in(value: &HeaderValue, head: &Parts) -> Option<Token> {
-    let (scheme, shown) = value.to_str().ok()?.split_once(' ')?;
+fn parse_token(value: &HeaderValue, head: &Parts) -> Option<Token> {
+    let (scheme, credentials) = value.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
-        return Token::parse(shown.trim());
+        return Token::parse(credentials.trim());
     }
     // Browsers attach Basic credentials to requests that any site triggers, so accept them only for reads of the web UI.
-    let is_look = matches!(head.method, Method::GET | Method::HEAD);
-    if !scheme.eq_ignore_ascii_case("basic") || !is_look || !ui::is_page(head.uri.path()) {
+    let is_read = matches!(head.method, Method::GET | Method::HEAD);
+    if !scheme.eq_ignore_ascii_case("basic") || !is_read || !ui::is_ui_path(head.uri.path()) {
         return None;
     }
-    let login = String::from_utf8(STANDARD.decode(shown.trim()).ok()?).ok()?;
+    let login = String::from_utf8(STANDARD.decode(credentials.trim()).ok()?).ok()?;
     let (name, password) = login.split_once(':')?;
     Token::parse_login(name, password)
 }

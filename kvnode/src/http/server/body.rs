@@ -17,14 +17,14 @@ use tokio::time::timeout;
 
 use crate::frontend::limits::{ClientLimits, DRAIN_BYTES_MAX, DRAIN_TIME_MAX};
 use crate::frontend::quotas::{Quota, Share};
-use crate::frontend::reading::{BodyError, Pieces};
+use crate::frontend::reading::{BodyError, ChunkTimer};
 
 /// Initial memory for a body, regardless of its declared length. The body gets more as its bytes arrive.
-const BYTES_AT_FIRST: usize = 16 << 10;
+const INITIAL_BYTES: usize = 16 << 10;
 
 /// A fully received body, and its share of the request buffer.
 #[derive(Debug)]
-pub struct WholeBody {
+pub struct BufferedBody {
     /// The body, in an allocation of exactly its size.
     pub bytes: Bytes,
     /// Must be held for as long as the bytes are in use.
@@ -36,14 +36,14 @@ pub struct WholeBody {
 pub struct RequestBody {
     incoming: Option<Incoming>,
     /// The client sent `Expect` and has not received `100 Continue`, so there is nothing to drain.
-    is_held_back: bool,
+    awaits_continue: bool,
 }
 
 impl RequestBody {
     #[must_use]
     pub fn new(head: &Parts, incoming: Incoming) -> Self {
         Self {
-            is_held_back: !incoming.is_end_stream() && head.headers.contains_key(header::EXPECT),
+            awaits_continue: !incoming.is_end_stream() && head.headers.contains_key(header::EXPECT),
             incoming: Some(incoming),
         }
     }
@@ -57,7 +57,7 @@ impl Body for RequestBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        self.is_held_back = false;
+        self.awaits_continue = false;
         match &mut self.incoming {
             Some(incoming) => Pin::new(incoming).poll_frame(context),
             None => Poll::Ready(None),
@@ -77,7 +77,7 @@ impl Drop for RequestBody {
     fn drop(&mut self) {
         if let Some(incoming) = self.incoming.take()
             && !incoming.is_end_stream()
-            && !self.is_held_back
+            && !self.awaits_continue
         {
             tokio::spawn(timeout(DRAIN_TIME_MAX, drain(incoming)));
         }
@@ -91,7 +91,7 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
     bytes_max: usize,
     quota: &Arc<Quota>,
     limits: &ClientLimits,
-) -> Result<WholeBody, BodyError> {
+) -> Result<BufferedBody, BodyError> {
     let too_large = BodyError::TooLarge { bytes_max };
     let declared = match body.size_hint().exact() {
         None => None,
@@ -101,16 +101,16 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
         },
     };
     let length_max = declared.unwrap_or(bytes_max);
-    let reserved = BYTES_AT_FIRST.min(length_max);
+    let reserved = INITIAL_BYTES.min(length_max);
     let mut share = quota.empty_share();
     if !share.try_resize(reserved) {
         share = wait_for_memory(quota, reserved, limits).await?;
     }
     let mut bytes = Vec::with_capacity(reserved);
-    let mut pieces = Pieces::new(limits);
+    let mut timer = ChunkTimer::new(limits);
     while !body.is_end_stream() {
-        let Some(piece) = next_piece(&mut pieces, body, &share).await? else { break };
-        let length = bytes.len() + piece.len();
+        let Some(chunk) = next_chunk(&mut timer, body, &share).await? else { break };
+        let length = bytes.len() + chunk.len();
         if length > bytes_max {
             return Err(too_large);
         }
@@ -131,10 +131,10 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
             }
             bytes.reserve_exact(capacity - bytes.len());
         }
-        bytes.extend_from_slice(&piece);
+        bytes.extend_from_slice(&chunk);
     }
     share.shrink_to(bytes.len());
-    Ok(WholeBody { bytes: Bytes::from(bytes.into_boxed_slice()), share })
+    Ok(BufferedBody { bytes: Bytes::from(bytes.into_boxed_slice()), share })
 }
 
 async fn wait_for_memory(
@@ -146,21 +146,21 @@ async fn wait_for_memory(
     quota.reserve(bytes, deadline).await.ok_or(BodyError::Overloaded)
 }
 
-async fn next_piece<B: Body<Data = Bytes> + Unpin>(
-    pieces: &mut Pieces,
+async fn next_chunk<B: Body<Data = Bytes> + Unpin>(
+    timer: &mut ChunkTimer,
     body: &mut B,
     share: &Share,
 ) -> Result<Option<Bytes>, BodyError> {
     loop {
-        match pieces.next_piece(body.frame(), Some(share)).await {
+        match timer.next_chunk(body.frame(), Some(share)).await {
             None => return Err(BodyError::TooSlow),
             Some(None) => return Ok(None),
-            Some(Some(Err(_))) => return Err(BodyError::Broken),
+            Some(Some(Err(_))) => return Err(BodyError::Malformed),
             // Trailers are ignored.
             Some(Some(Ok(frame))) => {
-                if let Ok(piece) = frame.into_data() {
-                    pieces.note(piece.len());
-                    return Ok(Some(piece));
+                if let Ok(chunk) = frame.into_data() {
+                    timer.record_chunk(chunk.len());
+                    return Ok(Some(chunk));
                 }
             }
         }
@@ -172,7 +172,7 @@ async fn drain(mut incoming: Incoming) {
     while drained < DRAIN_BYTES_MAX
         && let Some(Ok(frame)) = incoming.frame().await
     {
-        drained += frame.data_ref().map_or(0, |piece| piece.len() as u64);
+        drained += frame.data_ref().map_or(0, |chunk| chunk.len() as u64);
     }
 }
 

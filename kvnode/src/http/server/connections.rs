@@ -23,90 +23,93 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::app::App;
-use super::dispatch::{Arrival, HttpServer};
-use super::slots::{Place, Slots};
+use super::dispatch::{ConnectionInfo, HttpServer};
+use super::slots::{Slot, Slots};
 use super::slow_readers;
-use super::watchdog::{Activity, Verdict, Watchdog, Watched};
-use crate::frontend::accept::{enter, farewell, pause_after, raised};
+use super::watchdog::{Activity, MonitoredStream, Verdict, Watchdog};
+use crate::frontend::accept::{handshake, pause_after, shutdown_grace, signaled};
 use crate::frontend::limits::{
-    FAREWELL, HEAD_BYTES_MAX, LARGE_ANSWER_BYTES, REFUSALS_AT_ONCE_MAX, STREAMS_PER_CONNECTION_MAX,
+    CONCURRENT_REJECTIONS_MAX, HEAD_BYTES_MAX, LARGE_RESPONSE_BYTES, SHUTDOWN_GRACE,
+    STREAMS_PER_CONNECTION_MAX,
 };
 use crate::frontend::quotas::{ConnectionQuotas, Quota};
-use crate::frontend::rejection::refuse;
+use crate::frontend::rejection::reject;
 use crate::observability::log_once::LogOnce;
 use crate::observability::metrics::{Closed, Operation};
 
 /// Interval of keepalive pings on a silent HTTP/2 connection, and the timeout for their acknowledgments.
 const HTTP2_PING: Duration = Duration::from_secs(20);
 /// The connection limit divided by this is kept free, if necessary by closing unused connections.
-const RESERVE: usize = 16;
+const RESERVE_DIVISOR: usize = 16;
 /// Maximum time spent on sending an error to a connection over the limit.
-const REFUSAL_TIME_MAX: Duration = Duration::from_secs(1);
+const REJECTION_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Serves connections until `stop` is true, then gives in-flight requests up to `drain_timeout` to finish.
 ///
 /// Returns when all connections are closed.
-pub async fn serve(listener: TcpListener, face: Arc<HttpServer>, stop: watch::Receiver<bool>) {
+pub async fn serve(listener: TcpListener, server: Arc<HttpServer>, stop: watch::Receiver<bool>) {
     let builder = Arc::new(builder());
-    let app = Arc::clone(&face.app);
+    let app = Arc::clone(&server.app);
     let connections = Quota::new(app.limits().connections_max);
-    let refusals = Quota::new(REFUSALS_AT_ONCE_MAX);
-    let accepts = LogOnce::default();
+    let rejections = Quota::new(CONCURRENT_REJECTIONS_MAX);
+    let accept_errors = LogOnce::default();
     let mut tasks = JoinSet::new();
-    let mut farewell = pin!(farewell(stop.clone()));
+    let mut shutdown_grace = pin!(shutdown_grace(stop.clone()));
     let (close, closing) = watch::channel(false);
-    let mut places = Slots::default();
+    let mut slots = Slots::default();
     let mut admit = |stream: TcpStream, tasks: &mut JoinSet<()>| {
         let builder = Arc::clone(&builder);
-        let face = Arc::clone(&face);
+        let server = Arc::clone(&server);
         // Closing a connection takes time, so free a slot before the last one is taken.
-        let most = app.limits().connections_max;
-        if connections.used() + 1 + most / RESERVE >= most {
-            places.make_room();
+        let connections_max = app.limits().connections_max;
+        if connections.used() + 1 + connections_max / RESERVE_DIVISOR >= connections_max {
+            slots.free_one();
         }
-        if let Some(place) = connections.take(1) {
+        if let Some(slot) = connections.take(1) {
             let (stop, closing) = (stop.clone(), closing.clone());
-            let (activity, leave) = (Arc::<Activity>::default(), Arc::new(Notify::new()));
+            let (activity, close_when_idle) = (Arc::<Activity>::default(), Arc::new(Notify::new()));
             let signals = Signals {
                 stop,
                 closing,
-                leave: Arc::clone(&leave),
+                close_when_idle: Arc::clone(&close_when_idle),
                 activity: Arc::clone(&activity),
             };
             let task = tasks.spawn(async move {
-                let _counted = Counted::new(&face.app);
-                connection(stream, &face, &builder, signals).await;
-                drop(place);
+                let _guard = ConnectionGuard::new(&server.app);
+                connection(stream, &server, &builder, signals).await;
+                drop(slot);
             });
-            places.add(Place { since: Instant::now(), task, activity, leave });
+            slots.add(Slot { opened_at: Instant::now(), task, activity, close_when_idle });
         } else {
-            app.metrics().http.note_closed(Closed::Refused);
-            if let Some(place) = refusals.take(1) {
+            app.metrics().http.note_closed(Closed::Rejected);
+            if let Some(slot) = rejections.take(1) {
                 tasks.spawn(async move {
                     // Best effort: the timeout covers both the handshake and the response.
-                    let _ = timeout(REFUSAL_TIME_MAX, turn_away(stream, &face, &builder)).await;
-                    drop(place);
+                    let _ =
+                        timeout(REJECTION_TIME_MAX, reject_connection(stream, &server, &builder))
+                            .await;
+                    drop(slot);
                 });
             }
         }
     };
     loop {
         let accepted = tokio::select! {
-            () = &mut farewell => break,
+            () = &mut shutdown_grace => break,
             accepted = listener.accept() => accepted,
             // Reap the tasks of finished connections.
             Some(_) = tasks.join_next() => continue,
         };
         match accepted {
             Ok((stream, _)) => {
-                accepts.succeeded(&());
+                accept_errors.succeeded(&());
                 admit(stream, &mut tasks);
             }
-            Err(error) => pause_after(&error, &accepts).await,
+            Err(error) => pause_after(&error, &accept_errors).await,
         }
     }
     // Close the listener first, so that disconnected clients cannot reconnect to a node that is stopping.
-    waiting(listener).into_iter().for_each(|stream| admit(stream, &mut tasks));
+    drain_backlog(listener).into_iter().for_each(|stream| admit(stream, &mut tasks));
     close.send_replace(true);
     let all_ended = async { while tasks.join_next().await.is_some() {} };
     if timeout(app.limits().drain_timeout, all_ended).await.is_err() {
@@ -119,16 +122,16 @@ pub async fn serve(listener: TcpListener, face: Arc<HttpServer>, stop: watch::Re
 }
 
 /// A guard that counts a connection in the metrics while it is open.
-struct Counted<'a>(&'a App);
+struct ConnectionGuard<'a>(&'a App);
 
-impl<'a> Counted<'a> {
+impl<'a> ConnectionGuard<'a> {
     fn new(app: &'a App) -> Self {
         app.metrics().http.note_opened();
         Self(app)
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
         self.0.metrics().http.note_ended();
     }
@@ -138,12 +141,12 @@ impl Drop for Counted<'_> {
 struct Signals {
     stop: watch::Receiver<bool>,
     closing: watch::Receiver<bool>,
-    leave: Arc<Notify>,
+    close_when_idle: Arc<Notify>,
     activity: Arc<Activity>,
 }
 
 /// Closes the listener, and returns the connections in its backlog. Those clients may already have sent requests, and a reset would leave the outcome unknown to them.
-fn waiting(listener: TcpListener) -> Vec<TcpStream> {
+fn drain_backlog(listener: TcpListener) -> Vec<TcpStream> {
     let Ok(listener) = listener.into_std() else { return Vec::new() };
     let accept = || {
         let (stream, _) = listener.accept().ok()?;
@@ -177,62 +180,71 @@ fn builder() -> Builder<TokioExecutor> {
 /// Serves one connection until it closes.
 async fn connection(
     stream: TcpStream,
-    face: &Arc<HttpServer>,
+    server: &Arc<HttpServer>,
     builder: &Builder<TokioExecutor>,
-    Signals { stop, closing, leave, activity }: Signals,
+    Signals { stop, closing, close_when_idle, activity }: Signals,
 ) {
     // Fails only if the connection is already closed.
     let _ = stream.set_nodelay(true);
     let address = stream.peer_addr().ok();
-    let Some((stream, entrance)) = enter(stream, &face.app).await else { return };
-    let arrival = Arc::new(Arrival { entrance, address, quotas: ConnectionQuotas::default() });
-    let app = &*face.app;
+    let Some((stream, entrance)) = handshake(stream, &server.app).await else { return };
+    let connection_info =
+        Arc::new(ConnectionInfo { entrance, address, quotas: ConnectionQuotas::default() });
+    let app = &*server.app;
     let mut watchdog = Watchdog::new(Arc::clone(&activity), app.limits(), Instant::now());
     let mut ticks = interval(watchdog.interval());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let io = TokioIo::new(Watched::new(stream, Arc::clone(&activity), app.read_buffers().clone()));
+    let io = TokioIo::new(MonitoredStream::new(
+        stream,
+        Arc::clone(&activity),
+        app.read_buffers().clone(),
+    ));
     let service = service_fn(|mut request: Request<Incoming>| {
         let is_multiplexed = request.version() == Version::HTTP_2;
-        let open = activity.begin(is_multiplexed);
-        let (face, arrival) = (Arc::clone(face), Arc::clone(&arrival));
+        let open_request = activity.begin(is_multiplexed);
+        let (server, connection_info) = (Arc::clone(server), Arc::clone(&connection_info));
         let is_last = *stop.borrow() && !is_multiplexed;
         if request.uri().path() == WATCH_PATH {
             // A watch's response outlives its handler, so the stream gets its own guard.
-            let open = Arc::new(activity.begin(is_multiplexed));
-            request.extensions_mut().insert(open);
+            let open_request = Arc::new(activity.begin(is_multiplexed));
+            request.extensions_mut().insert(open_request);
         }
-        let is_cut = !is_multiplexed && activity.first_line().was_cut(&request);
+        let is_truncated = !is_multiplexed && activity.first_line().was_truncated(&request);
         async move {
-            let mut answer = if is_cut {
-                refused(&face, ProblemCode::MalformedKey, "encode `#` as `%23` in a path")
+            let mut response = if is_truncated {
+                closing_response(
+                    &server,
+                    ProblemCode::MalformedKey,
+                    "encode `#` as `%23` in a path",
+                )
             } else if lacks_length(&request) {
                 let detail = "an HTTP/1.0 request with a body requires `Content-Length`";
-                refused(&face, ProblemCode::MalformedRequest, detail)
+                closing_response(&server, ProblemCode::MalformedRequest, detail)
             } else {
-                face.answer(request, &arrival).await
+                server.handle(request, &connection_info).await
             };
             if is_last {
-                answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            if answer.body().size_hint().lower() >= LARGE_ANSWER_BYTES as u64
-                || arrival.quotas.response_bytes() >= LARGE_ANSWER_BYTES
+            if response.body().size_hint().lower() >= LARGE_RESPONSE_BYTES as u64
+                || connection_info.quotas.response_bytes() >= LARGE_RESPONSE_BYTES
             {
-                open.note_large_response();
+                open_request.record_large_response();
             }
-            drop(open);
-            Ok::<_, Infallible>(answer)
+            drop(open_request);
+            Ok::<_, Infallible>(response)
         }
     });
     let mut closing = pin!(async {
-        raised(closing).await;
+        signaled(closing).await;
         if activity.is_silent() {
             // The connection's first request may have arrived but not been read yet.
-            sleep(FAREWELL).await;
+            sleep(SHUTDOWN_GRACE).await;
         }
     });
     let mut connection = pin!(builder.serve_connection(io, service));
-    let mut stalled = pin!(slow_readers::stalled(app, &activity, &arrival.quotas));
-    let mut is_ending = false;
+    let mut stalled = pin!(slow_readers::stalled(app, &activity, &connection_info.quotas));
+    let mut is_closing = false;
     loop {
         tokio::select! {
             biased;
@@ -242,11 +254,11 @@ async fn connection(
                 }
                 return;
             }
-            _ = ticks.tick() => match watchdog.judge(Instant::now()) {
+            _ = ticks.tick() => match watchdog.check(Instant::now()) {
                 Verdict::Keep => {}
-                Verdict::Close(Closed::Idle) if !is_ending => {
+                Verdict::Close(Closed::Idle) if !is_closing => {
                     app.metrics().http.note_closed(Closed::Idle);
-                    is_ending = true;
+                    is_closing = true;
                     connection.as_mut().graceful_shutdown();
                 }
                 Verdict::Close(reason) => {
@@ -260,14 +272,14 @@ async fn connection(
                 tracing::debug!("closed a connection whose unread responses held up other requests");
                 return;
             }
-            () = leave.notified(), if !is_ending => {
+            () = close_when_idle.notified(), if !is_closing => {
                 app.metrics().http.note_closed(Closed::Idle);
-                is_ending = true;
-                watchdog.shorten_idle_timeout(FAREWELL);
+                is_closing = true;
+                watchdog.shorten_idle_timeout(SHUTDOWN_GRACE);
                 connection.as_mut().graceful_shutdown();
             }
-            () = &mut closing, if !is_ending => {
-                is_ending = true;
+            () = &mut closing, if !is_closing => {
+                is_closing = true;
                 connection.as_mut().graceful_shutdown();
             }
         }
@@ -288,20 +300,25 @@ fn lacks_length(request: &Request<Incoming>) -> bool {
 }
 
 /// Returns an error response that bypasses dispatch and closes the connection.
-fn refused(face: &HttpServer, code: ProblemCode, detail: &str) -> Response {
-    let mut answer = Response::default();
-    face.app.write_problem(refuse(code, detail), &mut answer);
-    answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-    answer
+fn closing_response(server: &HttpServer, code: ProblemCode, detail: &str) -> Response {
+    let mut response = Response::default();
+    server.app.write_problem(reject(code, detail), &mut response);
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    response
 }
 
 /// Responds with `overloaded` to any request on a connection over the limit.
-async fn turn_away(stream: TcpStream, face: &Arc<HttpServer>, builder: &Builder<TokioExecutor>) {
+async fn reject_connection(
+    stream: TcpStream,
+    server: &Arc<HttpServer>,
+    builder: &Builder<TokioExecutor>,
+) {
     let service = service_fn(|_: Request<Incoming>| {
-        let answer = refused(face, ProblemCode::Overloaded, "too many connections are open");
-        async move { Ok::<_, Infallible>(answer) }
+        let response =
+            closing_response(server, ProblemCode::Overloaded, "too many connections are open");
+        async move { Ok::<_, Infallible>(response) }
     });
-    let Some((stream, _)) = enter(stream, &face.app).await else { return };
+    let Some((stream, _)) = handshake(stream, &server.app).await else { return };
     // Best effort: an error here concerns only this client.
     let _ = builder.serve_connection(TokioIo::new(stream), service).await;
 }
@@ -311,14 +328,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_has_connected_before_the_end_is_served() {
+    async fn connections_in_the_backlog_are_served_at_shutdown() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut clients = Vec::new();
         for _ in 0..3 {
             clients.push(TcpStream::connect(address).await.unwrap());
         }
-        assert_eq!(waiting(listener).len(), clients.len());
+        assert_eq!(drain_backlog(listener).len(), clients.len());
         TcpStream::connect(address).await.unwrap_err();
     }
 }

@@ -37,7 +37,7 @@ pub fn preflight(origins: &[String], head: &Parts) -> Option<Response> {
 }
 
 /// Adds the CORS headers that allow a page from `origin` to read a response, including an error.
-pub fn share(response: &mut Response, origin: Option<HeaderValue>) {
+pub fn add_headers(response: &mut Response, origin: Option<HeaderValue>) {
     let headers = response.headers_mut();
     headers.append(VARY, HeaderValue::from_static("origin"));
     if let Some(origin) = origin {

@@ -11,7 +11,7 @@ use kvapi::ProblemCode;
 
 use super::app::App;
 use super::cors;
-use crate::frontend::rejection::{ApiError, refuse};
+use crate::frontend::rejection::{ApiError, reject};
 
 /// Rejects a request for an unknown host name, or from a page of another site.
 pub fn check(app: &App, head: &Parts) -> Result<(), ApiError> {
@@ -19,23 +19,23 @@ pub fn check(app: &App, head: &Parts) -> Result<(), ApiError> {
     let host = authority.or_else(|| text(head.headers.get(HOST)));
     // Browsers always send a host, so this client is not a browser.
     let Some(host) = host else { return Ok(()) };
-    if !is_own(app, host_of(host)) {
+    if !is_allowed_host(app, host_of(host)) {
         let detail =
             format!("unknown host name {:?}: allow it with `kvnode --host-names`", host_of(host));
-        return Err(refuse(ProblemCode::ForeignSite, detail));
+        return Err(reject(ProblemCode::ForeignSite, detail));
     }
-    let foreign = || {
-        Err(refuse(
+    let reject_cross_site = || {
+        Err(reject(
             ProblemCode::ForeignSite,
             "cross-site requests are not allowed: see `kvnode --allow-origin`",
         ))
     };
     let Some(origin) = head.headers.get(ORIGIN) else {
         // Requests for images and scripts have no `Origin`. Following a link is the user's action, not the page's, and is allowed.
-        let says = |name: &str, word: &str| text(head.headers.get(name)) == Some(word);
-        let is_foreign =
-            says("sec-fetch-site", "cross-site") && !says("sec-fetch-mode", "navigate");
-        return if is_foreign { foreign() } else { Ok(()) };
+        let header_is = |name: &str, expected: &str| text(head.headers.get(name)) == Some(expected);
+        let is_cross_site =
+            header_is("sec-fetch-site", "cross-site") && !header_is("sec-fetch-mode", "navigate");
+        return if is_cross_site { reject_cross_site() } else { Ok(()) };
     };
     let site = text(Some(origin)).and_then(|origin| origin.split_once("://"));
     if site.is_some_and(|(_, site)| site.eq_ignore_ascii_case(host))
@@ -43,7 +43,7 @@ pub fn check(app: &App, head: &Parts) -> Result<(), ApiError> {
     {
         return Ok(());
     }
-    foreign()
+    reject_cross_site()
 }
 
 fn text(value: Option<&HeaderValue>) -> Option<&str> {
@@ -60,7 +60,7 @@ fn host_of(authority: &str) -> &str {
 }
 
 /// Returns whether the node accepts a host name. IP addresses and `localhost` are always safe. The owner of any other name could point it at this node (DNS rebinding), so other names must be known.
-fn is_own(app: &App, host: &str) -> bool {
+fn is_allowed_host(app: &App, host: &str) -> bool {
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     if bare.parse::<IpAddr>().is_ok() || host.eq_ignore_ascii_case("localhost") {
         return true;
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_port_is_no_part_of_a_name() {
+    fn the_port_is_stripped_from_the_host() {
         for (authority, host) in
             [("n1:7400", "n1"), ("n1", "n1"), ("[::1]:7400", "[::1]"), ("[::1]", "[::1]"), ("", "")]
         {

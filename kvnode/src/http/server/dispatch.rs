@@ -18,26 +18,26 @@ use kvapi::{KeyCall, KeyPath, ProblemCode};
 use tower_service::Service as _;
 
 use super::app::App;
-use super::audit::AuditedCall;
-use super::authorization::need_of;
+use super::audit::AuditEntry;
+use super::authorization::required_permission;
 use super::body::RequestBody;
 use super::values::decimal;
 use super::{cors, cross_site, history, routes};
-use crate::frontend::auth::{Caller, Need};
+use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::limits::HEADERS_MAX;
 use crate::frontend::quotas::{ConnectionQuotas, Share};
 use crate::frontend::reading::BodyError;
-use crate::frontend::rejection::{ApiError, of_body, refuse};
+use crate::frontend::rejection::{ApiError, body_rejection, reject};
 use crate::http::admin::ui;
 use crate::http::kv::{keys, ring};
 use crate::observability::metrics::Operation;
-use crate::tls::Entrance;
+use crate::tls::ConnectionSecurity;
 
 /// The connection that a request arrived on.
 #[derive(Debug)]
-pub struct Arrival {
+pub struct ConnectionInfo {
     /// Whether the connection is encrypted, and whether it has an operator's certificate.
-    pub entrance: Entrance,
+    pub entrance: ConnectionSecurity,
     /// The client's address.
     pub address: Option<SocketAddr>,
     pub quotas: ConnectionQuotas,
@@ -57,52 +57,57 @@ impl HttpServer {
     }
 
     /// Handles one request.
-    pub async fn answer(&self, request: Request<Incoming>, arrival: &Arrival) -> Response {
+    pub async fn handle(
+        &self,
+        request: Request<Incoming>,
+        connection: &ConnectionInfo,
+    ) -> Response {
         let origins = &self.app.security.allowed_origins;
         let origin = (!origins.is_empty())
             .then(|| cors::allowed_origin(origins, request.headers()).cloned());
-        let mut answer = self.dispatch(request, arrival).await;
+        let mut response = self.dispatch(request, connection).await;
         if let Some(origin) = origin {
-            cors::share(&mut answer, origin);
+            cors::add_headers(&mut response, origin);
         }
-        answer
+        response
     }
 
-    async fn dispatch(&self, request: Request<Incoming>, arrival: &Arrival) -> Response {
+    async fn dispatch(&self, request: Request<Incoming>, connection: &ConnectionInfo) -> Response {
         let (app, started) = (&*self.app, Instant::now());
         let (mut head, incoming) = request.into_parts();
         let mut body = RequestBody::new(&head, incoming);
-        if let Some(answer) = cors::preflight(&app.security.allowed_origins, &head) {
-            return self.finished(answer, &head.method, Operation::Other, started);
+        if let Some(response) = cors::preflight(&app.security.allowed_origins, &head) {
+            return self.finish(response, &head.method, Operation::Other, started);
         }
         let caller = match cross_site::check(app, &head) {
-            Ok(()) => Caller::of(app, arrival.entrance, &head).await,
-            Err(refusal) => Err(refusal),
+            Ok(()) => Caller::authenticate(app, connection.entrance, &head).await,
+            Err(rejection) => Err(rejection),
         };
         let token = caller.as_ref().ok().and_then(Caller::token_id);
         // An HTTP/1 connection has one request at a time, so without a token it needs only the node's quotas.
         if token.is_some() || head.version == Version::HTTP_2 {
-            head.extensions.insert(app.quotas_of_client(&arrival.quotas, token));
+            head.extensions.insert(app.quotas_of_client(&connection.quotas, token));
         }
-        let _held_until_answered = match memory_for_headers(app, &head) {
+        let _header_memory = match reserve_header_memory(app, &head) {
             Ok(share) => share,
-            Err(refusal) => {
+            Err(rejection) => {
                 let operation = operation_of(&head);
-                let answer = refusal.into_response();
-                return self.finished(answer, &head.method, operation, started);
+                let response = rejection.into_response();
+                return self.finish(response, &head.method, operation, started);
             }
         };
         let Some(key) = KeyPath::split(head.uri.path()) else {
             let (method, operation) = (head.method.clone(), operation_of(&head));
-            let page = ui::is_page(head.uri.path()).then(|| head.uri.path().to_owned());
+            let page = ui::is_ui_path(head.uri.path()).then(|| head.uri.path().to_owned());
             // Boxed to keep the future of key requests small.
-            let answer = Box::pin(self.answer_other(head, body, caller, arrival.address)).await;
-            let answer = answer.unwrap_or_else(ApiError::into_response);
-            let answer = match page {
-                Some(path) => ui::explained(answer, &path),
-                None => answer,
+            let response =
+                Box::pin(self.handle_other(head, body, caller, connection.address)).await;
+            let response = response.unwrap_or_else(ApiError::into_response);
+            let response = match page {
+                Some(path) => ui::render_rejection(response, &path),
+                None => response,
             };
-            return self.finished(answer, &method, operation, started);
+            return self.finish(response, &method, operation, started);
         };
         let operation = match key.call {
             KeyCall::Locate => Operation::Ring,
@@ -110,34 +115,35 @@ impl HttpServer {
         };
         let check = |caller: Caller| {
             if head.headers.contains_key(KV_CLUSTER) {
-                caller.require(Need::Token)?;
+                caller.require(Permission::AnyToken)?;
                 history::require(app, &head.headers)?;
             }
             Ok(caller)
         };
         let caller = match caller.and_then(check) {
             Ok(caller) => caller,
-            Err(refusal) => {
-                return self.finished(refusal.into_response(), &head.method, operation, started);
+            Err(rejection) => {
+                return self.finish(rejection.into_response(), &head.method, operation, started);
             }
         };
         if key.call == KeyCall::Locate {
-            let located = caller.require(Need::Token).and_then(|()| ring::locate(app, &head, key));
-            return self.finished(located.into_response(), &head.method, operation, started);
+            let located =
+                caller.require(Permission::AnyToken).and_then(|()| ring::locate(app, &head, key));
+            return self.finish(located.into_response(), &head.method, operation, started);
         }
-        let (answer, complete_at) = keys::answer(app, &head, &mut body, key, &caller).await;
+        let (response, received_at) = keys::handle(app, &head, &mut body, key, &caller).await;
         // The time that a client takes to send its value does not count as latency.
-        let started = complete_at.unwrap_or(started);
+        let started = received_at.unwrap_or(started);
         let took = started.elapsed();
-        let answer = self.finished(answer, &head.method, operation, started);
+        let response = self.finish(response, &head.method, operation, started);
         if took >= app.limits().slow_request {
-            app.slow.tell(&head, &answer, took);
+            app.slow_log.log(&head, &response, took);
         }
-        answer
+        response
     }
 
     /// Handles any request except a single-key request: authorizes it, audits it and passes it to the router.
-    async fn answer_other(
+    async fn handle_other(
         &self,
         mut head: Parts,
         body: RequestBody,
@@ -145,11 +151,13 @@ impl HttpServer {
         address: Option<SocketAddr>,
     ) -> Result<Response, ApiError> {
         // An unknown path needs any token, because only the fact that it does not exist needs protection.
-        let need = need_of(&head.method, head.uri.path()).unwrap_or(Need::Token);
+        let permission =
+            required_permission(&head.method, head.uri.path()).unwrap_or(Permission::AnyToken);
         let caller = match caller {
             // Public endpoints need no token, so they ignore an invalid one.
-            Err(refusal)
-                if need == Need::Nothing && refusal.code == ProblemCode::Unauthenticated =>
+            Err(rejection)
+                if permission == Permission::Public
+                    && rejection.code == ProblemCode::Unauthenticated =>
             {
                 Caller::default()
             }
@@ -157,19 +165,19 @@ impl HttpServer {
         };
         let is_audited = head.uri.path().starts_with("/v1/admin/");
         let audit = self.app.security.audit.as_ref().filter(|_| is_audited);
-        let audit = audit.map(|log| (log, AuditedCall::new(&head, &caller, address)));
-        if let Err(refusal) = caller.require(need) {
+        let audit = audit.map(|log| (log, AuditEntry::new(&head, &caller, address)));
+        if let Err(rejection) = caller.require(permission) {
             // Unauthenticated requests are not audited.
-            if refusal.code == ProblemCode::Forbidden
+            if rejection.code == ProblemCode::Forbidden
                 && let Some((log, call)) = audit
             {
-                log.write(&call.answered(refusal.status)).await?;
+                log.write(&call.completed(rejection.status)).await?;
             }
-            return Err(refusal);
+            return Err(rejection);
         }
         // Do not reveal the cluster's ID to callers without a token.
-        let names_cluster = need != Need::Nothing;
-        if names_cluster {
+        let reveals_cluster = permission != Permission::Public;
+        if reveals_cluster {
             history::require(&self.app, &head.headers)?;
         }
         if let Some((log, call)) = &audit {
@@ -177,74 +185,74 @@ impl HttpServer {
         }
         head.extensions.insert(caller);
         let request = Request::from_parts(head, Body::new(body));
-        let Ok(mut answer) = self.router.clone().call(request).await;
-        if let Some(Ok(methods)) = answer.headers().get(ALLOW).map(HeaderValue::to_str) {
+        let Ok(mut response) = self.router.clone().call(request).await;
+        if let Some(Ok(methods)) = response.headers().get(ALLOW).map(HeaderValue::to_str) {
             // axum separates the methods without a space.
             let methods = HeaderValue::try_from(methods.replace(',', ", "));
-            answer
+            response
                 .headers_mut()
                 .insert(ALLOW, methods.expect("adding spaces keeps the header valid"));
         }
-        if let Some(history) = history::current(&self.app).filter(|_| names_cluster) {
-            answer.headers_mut().insert(KV_CLUSTER, history.header());
+        if let Some(history) = history::current(&self.app).filter(|_| reveals_cluster) {
+            response.headers_mut().insert(KV_CLUSTER, history.header());
         }
         if let Some((log, call)) = audit {
-            let refusal = answer.extensions().get::<ApiError>();
-            let status = refusal.map_or(answer.status().as_u16(), |refusal| refusal.status);
+            let rejection = response.extensions().get::<ApiError>();
+            let status = rejection.map_or(response.status().as_u16(), |rejection| rejection.status);
             // The request has already run, so ignore a failure. The missing line shows that the outcome was not recorded.
-            let _ = log.write(&call.answered(status)).await;
+            let _ = log.write(&call.completed(status)).await;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Renders a rejection, adds the headers that all responses have, and records the request in the metrics.
-    fn finished(
+    fn finish(
         &self,
-        mut answer: Response,
+        mut response: Response,
         method: &Method,
         operation: Operation,
         started: Instant,
     ) -> Response {
-        if let Some(refusal) = answer.extensions_mut().remove::<ApiError>() {
-            self.app.write_problem(refusal, &mut answer);
+        if let Some(rejection) = response.extensions_mut().remove::<ApiError>() {
+            self.app.write_problem(rejection, &mut response);
         }
-        if !answer.headers().contains_key(KV_RING_EPOCH) {
+        if !response.headers().contains_key(KV_RING_EPOCH) {
             let epoch = decimal(self.app.service().epoch().get());
-            answer.headers_mut().insert(KV_RING_EPOCH, epoch);
+            response.headers_mut().insert(KV_RING_EPOCH, epoch);
         }
         if method == Method::HEAD {
-            leave_out_body(&mut answer);
+            strip_body(&mut response);
         }
-        self.app.metrics().http.note(operation, answer.status(), started.elapsed());
-        answer
+        self.app.metrics().http.note(operation, response.status(), started.elapsed());
+        response
     }
 }
 
 /// Limits the number of headers. Over HTTP/2, where one client can have hundreds of requests in flight, also charges the headers to the request buffer.
-fn memory_for_headers(app: &App, head: &Parts) -> Result<Option<Share>, ApiError> {
+fn reserve_header_memory(app: &App, head: &Parts) -> Result<Option<Share>, ApiError> {
     if head.headers.len() > HEADERS_MAX {
         let detail = format!("too many headers: the limit is {HEADERS_MAX}");
-        return Err(refuse(ProblemCode::HeadersTooLarge, detail));
+        return Err(reject(ProblemCode::HeadersTooLarge, detail));
     }
     if head.version != Version::HTTP_2 {
         return Ok(None);
     }
     let bytes = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     let share = app.quotas_of(&head.extensions).bodies.try_reserve(bytes);
-    share.map(Some).ok_or_else(|| of_body(BodyError::Overloaded))
+    share.map(Some).ok_or_else(|| body_rejection(BodyError::Overloaded))
 }
 
 /// Turns a response into a `HEAD` response: drops the body, and keeps its length.
-fn leave_out_body(answer: &mut Response) {
+fn strip_body(response: &mut Response) {
     let has_no_length =
-        matches!(answer.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
-    if let Some(length) = answer.body().size_hint().exact()
+        matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
+    if let Some(length) = response.body().size_hint().exact()
         && !has_no_length
-        && !answer.headers().contains_key(CONTENT_LENGTH)
+        && !response.headers().contains_key(CONTENT_LENGTH)
     {
-        answer.headers_mut().insert(CONTENT_LENGTH, decimal(length));
+        response.headers_mut().insert(CONTENT_LENGTH, decimal(length));
     }
-    *answer.body_mut() = Body::empty();
+    *response.body_mut() = Body::empty();
 }
 
 /// Returns the metrics label for any request except a single-key request.

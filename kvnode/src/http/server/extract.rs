@@ -22,11 +22,11 @@ use super::app::App;
 use super::body::read;
 use crate::frontend::limits::{ClientLimits, JSON_BYTES_MAX};
 use crate::frontend::quotas::Share;
-use crate::frontend::rejection::{ApiError, of_body, refuse};
+use crate::frontend::rejection::{ApiError, body_rejection, reject};
 use crate::runtime::clock::parse_duration;
 
 /// Time reserved for the response to reach the client.
-const ON_THE_WAY: Duration = Duration::from_millis(20);
+const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 
 /// The query parameters of a request. Unknown parameters are rejected, never ignored.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ pub fn parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
     if !uri.query().is_none_or(is_encoded_text) {
         let detail = "query parameters must be percent-encoded UTF-8; use the `_b64` parameters \
             for binary data";
-        return Err(refuse(ProblemCode::MalformedRequest, detail));
+        return Err(reject(ProblemCode::MalformedRequest, detail));
     }
     match Query::try_from_uri(uri) {
         Ok(Query(parameters)) => Ok(parameters),
@@ -58,7 +58,7 @@ pub fn parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
             let text = rejection.body_text();
             let reason = text.strip_prefix("Failed to deserialize query string: ").unwrap_or(&text);
             let detail = format!("invalid query parameters: {reason}");
-            Err(refuse(ProblemCode::MalformedRequest, detail))
+            Err(reject(ProblemCode::MalformedRequest, detail))
         }
     }
 }
@@ -79,14 +79,15 @@ pub struct Deadline(pub Instant);
 impl Deadline {
     /// Computes the deadline from `KV-Timeout-Ms`, starting now.
     pub fn of(headers: &HeaderMap, limits: &ClientLimits) -> Result<Self, ApiError> {
-        let patience = kvapi::headers::timeout(headers).map_err(|_| {
+        let client_timeout = kvapi::headers::timeout(headers).map_err(|_| {
             let detail = format!("`{KV_TIMEOUT_MS}` must be a positive number of milliseconds");
-            refuse(ProblemCode::MalformedRequest, detail)
+            reject(ProblemCode::MalformedRequest, detail)
         })?;
         // The response must arrive before the client times out.
-        let in_time = |patience: Duration| patience - (patience / 10).min(ON_THE_WAY);
+        let with_margin =
+            |client_timeout: Duration| client_timeout - (client_timeout / 10).min(RESPONSE_MARGIN);
         let longest = limits.request_timeout;
-        Ok(Self(Instant::now() + patience.map_or(longest, |it| in_time(it).min(longest))))
+        Ok(Self(Instant::now() + client_timeout.map_or(longest, |it| with_margin(it).min(longest))))
     }
 }
 
@@ -143,32 +144,33 @@ pub async fn json_with_share<T: DeserializeOwned + Send + 'static>(
     // Pages of other sites can send any other content type without a CORS preflight. That is why every admin `POST` requires JSON, even if the body is empty.
     if !is_json(request.headers()) {
         let detail = "the body must be JSON, with `Content-Type: application/json`";
-        return Err(refuse(ProblemCode::UnsupportedMediaType, detail));
+        return Err(reject(ProblemCode::UnsupportedMediaType, detail));
     }
     let (head, mut body) = request.into_parts();
     let quota = &app.quotas_of(&head.extensions).bodies;
-    let whole =
-        read(&mut body, head.version, bytes_max, quota, app.limits()).await.map_err(of_body)?;
-    let bytes = whole.bytes;
+    let buffered = read(&mut body, head.version, bytes_max, quota, app.limits())
+        .await
+        .map_err(body_rejection)?;
+    let bytes = buffered.bytes;
     let document = app.offload.run(bytes.len(), move || parse_json(&bytes)).await?;
-    Ok((document, whole.share))
+    Ok((document, buffered.share))
 }
 
 fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     // serde would also accept an array of the fields in order.
     let is_object = bytes.trim_ascii_start().starts_with(b"{");
     if !is_object {
-        return Err(refuse(ProblemCode::MalformedRequest, "the body must be a JSON object"));
+        return Err(reject(ProblemCode::MalformedRequest, "the body must be a JSON object"));
     }
     serde_json::from_slice::<T>(bytes).map_err(|error| {
-        let place = if error.is_data() { place_of_error::<T>(bytes) } else { String::new() };
-        let detail = format!("invalid request body: {place}{error}");
-        refuse(ProblemCode::MalformedRequest, detail)
+        let path = if error.is_data() { error_path::<T>(bytes) } else { String::new() };
+        let detail = format!("invalid request body: {path}{error}");
+        reject(ProblemCode::MalformedRequest, detail)
     })
 }
 
 /// Returns the path of the first invalid field, such as `ops[3].by`. Tracking the path slows parsing down, so this is a second pass that runs only after an error.
-fn place_of_error<T: DeserializeOwned>(document: &[u8]) -> String {
+fn error_path<T: DeserializeOwned>(document: &[u8]) -> String {
     let mut reader = serde_json::Deserializer::from_slice(document);
     match serde_path_to_error::deserialize::<_, T>(&mut reader) {
         Err(error) if error.path().iter().next().is_some() => format!("`{}`: ", error.path()),

@@ -19,20 +19,20 @@ pub struct FirstLine(Mutex<Line>);
 enum Line {
     /// Nothing to check until the next request.
     #[default]
-    Read,
+    Done,
     /// The part of the line that has arrived so far.
-    Begun(Vec<u8>),
+    Partial(Vec<u8>),
     /// The part of the line before a `#`.
-    Cut(Vec<u8>),
+    Truncated(Vec<u8>),
 }
 
 impl FirstLine {
     /// Inspects bytes read from the connection. `is_new` is true if they start a request.
-    pub fn look_at(&self, bytes: &[u8], is_new: bool) {
+    pub fn inspect(&self, bytes: &[u8], is_new: bool) {
         let mut line = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut begun = match std::mem::take(&mut *line) {
+        let mut partial = match std::mem::take(&mut *line) {
             _ if is_new => Vec::new(),
-            Line::Begun(begun) => begun,
+            Line::Partial(partial) => partial,
             other => {
                 *line = other;
                 return;
@@ -40,25 +40,27 @@ impl FirstLine {
         };
         let end = bytes.iter().position(|byte| matches!(byte, b'#' | b'\n'));
         *line = match end {
-            Some(end) if bytes[end] == b'\n' => Line::Read,
+            Some(end) if bytes[end] == b'\n' => Line::Done,
             Some(end) => {
-                begun.extend_from_slice(&bytes[..end]);
-                Line::Cut(begun)
+                partial.extend_from_slice(&bytes[..end]);
+                Line::Truncated(partial)
             }
-            None if begun.len() + bytes.len() > BYTES_MAX => Line::Read,
+            None if partial.len() + bytes.len() > BYTES_MAX => Line::Done,
             None => {
-                begun.extend_from_slice(bytes);
-                Line::Begun(begun)
+                partial.extend_from_slice(bytes);
+                Line::Partial(partial)
             }
         };
     }
 
     /// Returns whether hyper truncated this request's target at a `#`.
-    pub fn was_cut<B>(&self, request: &Request<B>) -> bool {
+    pub fn was_truncated<B>(&self, request: &Request<B>) -> bool {
         let mut line = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match std::mem::take(&mut *line) {
-            Line::Cut(cut) => cut == format!("{} {}", request.method(), request.uri()).into_bytes(),
-            Line::Read | Line::Begun(_) => false,
+            Line::Truncated(truncated) => {
+                truncated == format!("{} {}", request.method(), request.uri()).into_bytes()
+            }
+            Line::Done | Line::Partial(_) => false,
         }
     }
 }

@@ -7,7 +7,7 @@ use kvcore::ClusterId;
 use kvcore::cluster::ClusterState;
 
 use super::app::App;
-use crate::frontend::rejection::{ApiError, not_initialised, refuse};
+use crate::frontend::rejection::{ApiError, not_initialised, reject};
 
 /// Returns this node's cluster and history, or `None` before the bootstrap.
 pub fn current(app: &App) -> Option<History> {
@@ -24,23 +24,23 @@ fn recoveries(state: &ClusterState) -> u64 {
 pub fn require(app: &App, headers: &HeaderMap) -> Result<(), ApiError> {
     let Some(header) = headers.get(KV_CLUSTER) else { return Ok(()) };
     let malformed = "`KV-Cluster` must be a cluster ID, optionally followed by `.RECOVERIES`";
-    let wanted =
-        History::parse(header).ok_or_else(|| refuse(ProblemCode::MalformedRequest, malformed))?;
+    let expected =
+        History::parse(header).ok_or_else(|| reject(ProblemCode::MalformedRequest, malformed))?;
     let view = app.service().view().ok_or_else(not_initialised)?;
     let (node, cluster) = (app.service().node_name(), view.state.cluster);
-    let conflict = |detail| Err(refuse(ProblemCode::Conflict, detail));
-    let here = recoveries(&view.state);
-    match wanted.recoveries {
-        _ if wanted.cluster != cluster.0 => {
-            let wanted = ClusterId(wanted.cluster);
+    let conflict = |detail| Err(reject(ProblemCode::Conflict, detail));
+    let local = recoveries(&view.state);
+    match expected.recoveries {
+        _ if expected.cluster != cluster.0 => {
+            let expected = ClusterId(expected.cluster);
             conflict(format!(
-                "node {node} belongs to cluster {cluster}, but the request is for cluster {wanted}"
+                "node {node} belongs to cluster {cluster}, but the request is for cluster {expected}"
             ))
         }
-        Some(wanted) if wanted < here => conflict(format!(
+        Some(expected) if expected < local => conflict(format!(
             "cluster {cluster} has been recovered from a lost majority, and may have lost acknowledged writes"
         )),
-        Some(wanted) if wanted > here => Err(refuse(
+        Some(expected) if expected > local => Err(reject(
             ProblemCode::NoLeader,
             format!("node {node} has not learned of the last recovery"),
         )),

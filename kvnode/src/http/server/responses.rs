@@ -7,30 +7,34 @@ use http::header::{CONTENT_TYPE, HeaderValue};
 use serde::Serialize;
 
 use super::app::App;
-use crate::frontend::limits::LARGE_ANSWER_BYTES;
+use crate::frontend::limits::LARGE_RESPONSE_BYTES;
 use crate::frontend::quotas::{Quotas, Share};
-use crate::frontend::rejection::{ApiError, too_many};
+use crate::frontend::rejection::{ApiError, response_buffer_full};
 use crate::frontend::response_memory::ResponseMemory;
 
 /// Charges a value to the response buffer until the client has read it. Small values are exempt if the request has no client quotas, because its connection then has one response at a time.
-pub fn counted(app: &App, extensions: &Extensions, value: Bytes) -> Result<Bytes, ApiError> {
-    if value.len() < LARGE_ANSWER_BYTES && extensions.get::<std::sync::Arc<Quotas>>().is_none() {
+pub fn charge(app: &App, extensions: &Extensions, value: Bytes) -> Result<Bytes, ApiError> {
+    if value.len() < LARGE_RESPONSE_BYTES && extensions.get::<std::sync::Arc<Quotas>>().is_none() {
         return Ok(value);
     }
-    let share = app.quotas_of(extensions).answers.try_reserve(value.len()).ok_or_else(too_many)?;
-    Ok(held(value, share))
+    let share = app
+        .quotas_of(extensions)
+        .responses
+        .try_reserve(value.len())
+        .ok_or_else(response_buffer_full)?;
+    Ok(with_share(value, share))
 }
 
 /// Like [`charge`], for a value that was read through `memory`.
-pub fn admitted(
+pub fn charge_read(
     app: &App,
     extensions: &Extensions,
     value: Bytes,
     memory: ResponseMemory<'_>,
 ) -> Result<Bytes, ApiError> {
     match memory.into_share() {
-        Some(share) => Ok(held(value, share)),
-        None => counted(app, extensions, value),
+        Some(share) => Ok(with_share(value, share)),
+        None => charge(app, extensions, value),
     }
 }
 
@@ -43,7 +47,7 @@ pub async fn document(
     let json = app.offload.run(share.count(), move || encode(&document)).await;
     // The operations have taken effect, so the document is sent even if its encoding does not fit.
     share.overdraw_to(json.len());
-    json_response(held(json, share))
+    json_response(with_share(json, share))
 }
 
 /// Encodes the JSON response that `build` creates from values read through `memory`. The response is rejected if its encoding does not fit, so the request must have had no effect.
@@ -55,18 +59,18 @@ pub async fn read_only_document<T: Serialize>(
 ) -> Result<Response, ApiError> {
     let json = app.offload.run(memory.bytes(), move || encode(&build())).await;
     let Some(mut share) = memory.into_share() else {
-        return counted(app, extensions, json).map(json_response);
+        return charge(app, extensions, json).map(json_response);
     };
     if !share.overdraw_to(json.len()) {
-        return Err(too_many());
+        return Err(response_buffer_full());
     }
-    Ok(json_response(held(json, share)))
+    Ok(json_response(with_share(json, share)))
 }
 
 fn encode(document: &impl Serialize) -> Bytes {
     let mut json = serde_json::to_vec(document).expect("documents have only strings and numbers");
     // The buffer can be twice as large as the document, and only the document is counted.
-    if json.len() >= LARGE_ANSWER_BYTES {
+    if json.len() >= LARGE_RESPONSE_BYTES {
         json.shrink_to_fit();
     }
     json.into()
@@ -77,15 +81,15 @@ fn json_response(json: Bytes) -> Response {
 }
 
 /// Attaches a share to bytes, so that dropping the bytes releases the share.
-fn held(bytes: Bytes, share: Share) -> Bytes {
-    struct Held {
+fn with_share(bytes: Bytes, share: Share) -> Bytes {
+    struct WithShare {
         bytes: Bytes,
         _share: Share,
     }
-    impl AsRef<[u8]> for Held {
+    impl AsRef<[u8]> for WithShare {
         fn as_ref(&self) -> &[u8] {
             &self.bytes
         }
     }
-    Bytes::from_owner(Held { bytes, _share: share })
+    Bytes::from_owner(WithShare { bytes, _share: share })
 }

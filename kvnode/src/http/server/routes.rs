@@ -22,10 +22,10 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::app::App;
-use super::authorization::need_of;
+use super::authorization::required_permission;
 use super::extract::{NoParams, Params};
 use super::problem::{method_not_allowed, no_such_path};
-use crate::frontend::auth::Need;
+use crate::frontend::auth::Permission;
 use crate::http::admin::{
     backup, cluster, compaction, hot_keys, maintenance, plans, probes, rate_limits, recovery,
     scrub, tokens, ui,
@@ -45,11 +45,11 @@ const BASE64_URL: &str =
     paths(keys::get, keys::put, keys::change, keys::delete, ring::locate),
     components(schemas(Problem, PartitionHead, KeyChange, Progress, Freshness))
 )]
-struct KeyCalls;
+struct KeyApi;
 
 /// Builds the router for all requests except key requests.
 pub fn router(app: Arc<App>) -> Router {
-    let (router, api) = calls(Arc::clone(&app));
+    let (router, api) = api_routes(Arc::clone(&app));
     let page = Router::new()
         .route("/", get(ui::root))
         .route("/ui", get(ui::redirect))
@@ -58,7 +58,7 @@ pub fn router(app: Arc<App>) -> Router {
         .route(ui::STYLE_PATH, get(ui::style))
         .route(ui::SCRIPT_PATH, get(ui::script))
         .with_state(app);
-    let description = Bytes::from(described(api));
+    let description = Bytes::from(finish_description(api));
     let document = async move |_: Params<NoParams>| {
         ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], description.clone())
     };
@@ -70,8 +70,8 @@ pub fn router(app: Arc<App>) -> Router {
 }
 
 /// Builds the API routes and their OpenAPI description.
-fn calls(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
-    OpenApiRouter::with_openapi(KeyCalls::openapi())
+fn api_routes(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
+    OpenApiRouter::with_openapi(KeyApi::openapi())
         .routes(routes!(ring::ring))
         .routes(routes!(scan::scan))
         .routes(routes!(batch::batch))
@@ -114,7 +114,7 @@ fn calls(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
 }
 
 /// Completes the OpenAPI description with what all operations have in common, and encodes it as JSON.
-fn described(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
+fn finish_description(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
     api.info = InfoBuilder::new()
         .title("ringkv")
         .version(env!("CARGO_PKG_VERSION"))
@@ -135,7 +135,7 @@ fn described(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
         let encoding = if path.contains("64/") { "_base64" } else { "" };
         for (method, operation) in operations(item) {
             operation.responses.responses.insert("default".to_owned(), problem().into());
-            if need_of(&Method::GET, path) == Some(Need::Nothing) {
+            if required_permission(&Method::GET, path) == Some(Permission::Public) {
                 operation.security = Some(Vec::new());
             }
             // A handler can serve several methods and paths, but generated clients need a unique ID for each operation.

@@ -10,45 +10,47 @@ use tokio::task::AbortHandle;
 use super::watchdog::Activity;
 
 /// The time within which a client is expected to send its first request.
-const TIME_TO_ASK: Duration = Duration::from_millis(500);
+const FIRST_REQUEST_WAIT: Duration = Duration::from_millis(500);
 
 /// An open connection.
 #[derive(Debug)]
-pub struct Place {
-    pub since: Instant,
+pub struct Slot {
+    pub opened_at: Instant,
     pub task: AbortHandle,
     pub activity: Arc<Activity>,
     /// Notified to close the connection as soon as no request is in progress.
-    pub leave: Arc<Notify>,
+    pub close_when_idle: Arc<Notify>,
 }
 
 /// Open connections, oldest first.
 #[derive(Debug, Default)]
-pub struct Slots(VecDeque<Place>);
+pub struct Slots(VecDeque<Slot>);
 
 impl Slots {
-    pub fn add(&mut self, place: Place) {
+    pub fn add(&mut self, slot: Slot) {
         if self.0.len() == self.0.capacity() {
             // Prune finished connections first, so that the queue grows only if that frees nothing.
-            self.0.retain(|place| !place.task.is_finished());
+            self.0.retain(|slot| !slot.task.is_finished());
         }
-        self.0.push_back(place);
+        self.0.push_back(slot);
     }
 
     /// Closes one connection to free its slot. Prefers a connection that has sent no request within `FIRST_REQUEST_WAIT`, then an idle one, and last one that has just opened.
-    pub fn make_room(&mut self) {
-        let is_new = |place: &Place| !place.activity.has_asked();
-        if let Some(silent) = self.take(|it| is_new(it) && it.since.elapsed() > TIME_TO_ASK) {
+    pub fn free_one(&mut self) {
+        let is_new = |slot: &Slot| !slot.activity.has_had_request();
+        if let Some(silent) =
+            self.take(|it| is_new(it) && it.opened_at.elapsed() > FIRST_REQUEST_WAIT)
+        {
             silent.task.abort();
         } else if let Some(idle) = self.take(|it| it.activity.is_idle()) {
-            idle.leave.notify_one();
-        } else if let Some(newcomer) = self.take(is_new) {
-            newcomer.task.abort();
+            idle.close_when_idle.notify_one();
+        } else if let Some(unused) = self.take(is_new) {
+            unused.task.abort();
         }
     }
 
-    fn take(&mut self, is_wanted: impl Fn(&Place) -> bool) -> Option<Place> {
-        let at = self.0.iter().position(|place| is_wanted(place) && !place.task.is_finished())?;
+    fn take(&mut self, predicate: impl Fn(&Slot) -> bool) -> Option<Slot> {
+        let at = self.0.iter().position(|slot| predicate(slot) && !slot.task.is_finished())?;
         self.0.remove(at)
     }
 }

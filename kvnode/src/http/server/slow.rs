@@ -23,25 +23,25 @@ pub struct SlowRequests {
 
 #[derive(Clone, Copy, Debug)]
 struct Second {
-    began: Instant,
+    started_at: Instant,
     requests: u32,
 }
 
 impl SlowRequests {
     /// Logs a slow request, subject to the rate limit. `took` is measured from when the request was fully received.
-    pub fn tell(&self, head: &Parts, answer: &Response, took: Duration) {
+    pub fn log(&self, head: &Parts, response: &Response, took: Duration) {
         let Some(untold) = self.admit(Instant::now()) else { return };
-        let header = |name| answer.headers().get(name).and_then(|value| value.to_str().ok());
+        let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
         tracing::info!(
             partition = header(KV_PARTITION).map(tracing::field::display),
             node = header(KV_SERVED_BY).map(tracing::field::display),
-            status = answer.status().as_u16(),
-            bytes = bytes_of(head, answer),
+            status = response.status().as_u16(),
+            bytes = value_bytes(head, response),
             untold = (untold > 0).then_some(untold),
             "slow request: {} took {:.3} s{}",
             head.method,
             took.as_secs_f64(),
-            answer.extensions().get().map(|spent| parts(spent, took)).unwrap_or_default(),
+            response.extensions().get().map(|timings| breakdown(timings, took)).unwrap_or_default(),
         );
     }
 
@@ -49,13 +49,13 @@ impl SlowRequests {
     fn admit(&self, now: Instant) -> Option<u32> {
         let mut second = self.second.lock().unwrap_or_else(PoisonError::into_inner);
         match second.as_mut() {
-            Some(current) if now.duration_since(current.began) < Duration::from_secs(1) => {
+            Some(current) if now.duration_since(current.started_at) < Duration::from_secs(1) => {
                 current.requests = current.requests.saturating_add(1);
                 (current.requests <= LINES_PER_SECOND_MAX).then_some(0)
             }
             last => {
                 let requests = last.map_or(0, |last| last.requests);
-                *second = Some(Second { began: now, requests: 1 });
+                *second = Some(Second { started_at: now, requests: 1 });
                 Some(requests.saturating_sub(LINES_PER_SECOND_MAX))
             }
         }
@@ -63,22 +63,22 @@ impl SlowRequests {
 }
 
 /// Formats the breakdown of a write's latency. Time that the leader did not measure is reported as queueing.
-fn parts(spent: &WriteTimings, took: Duration) -> String {
+fn breakdown(timings: &WriteTimings, took: Duration) -> String {
     let seconds = |millis: u32| f64::from(millis) / 1000.0;
     format!(
         " (queueing {:.3}, syncing {:.3}, replicating {:.3}, applying {:.3})",
-        took.saturating_sub(spent.total()).as_secs_f64(),
-        seconds(spent.syncing_ms),
-        seconds(spent.replicating_ms),
-        seconds(spent.applying_ms),
+        took.saturating_sub(timings.total()).as_secs_f64(),
+        seconds(timings.syncing_ms),
+        seconds(timings.replicating_ms),
+        seconds(timings.applying_ms),
     )
 }
 
 /// Returns the size of the value that was written or read.
-fn bytes_of(head: &Parts, answer: &Response) -> Option<u64> {
+fn value_bytes(head: &Parts, response: &Response) -> Option<u64> {
     match head.method {
         Method::PUT => head.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok(),
-        _ => answer.body().size_hint().exact(),
+        _ => response.body().size_hint().exact(),
     }
 }
 
@@ -87,14 +87,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parts_of_a_slow_write_add_up_to_the_whole() {
-        let spent = WriteTimings { syncing_ms: 500, replicating_ms: 1250, applying_ms: 50 };
-        let told = parts(&spent, Duration::from_millis(2000));
-        assert_eq!(told, " (queueing 0.200, syncing 0.500, replicating 1.250, applying 0.050)");
+    fn the_breakdown_of_a_slow_write_adds_up_to_its_latency() {
+        let timings = WriteTimings { syncing_ms: 500, replicating_ms: 1250, applying_ms: 50 };
+        let text = breakdown(&timings, Duration::from_millis(2000));
+        assert_eq!(text, " (queueing 0.200, syncing 0.500, replicating 1.250, applying 0.050)");
     }
 
     #[test]
-    fn ten_slow_requests_a_second_are_told_and_the_others_counted() {
+    fn ten_slow_requests_per_second_are_logged_and_the_rest_counted() {
         let slow = SlowRequests::default();
         let start = Instant::now();
         let admitted = |millis| slow.admit(start + Duration::from_millis(millis));

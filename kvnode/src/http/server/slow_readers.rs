@@ -20,7 +20,7 @@ pub async fn stalled(app: &App, activity: &Activity, quotas: &ConnectionQuotas) 
             }
             // An HTTP/2 client can also stall by not opening its flow control window.
             let waits_for_client = is_blocked || !activity.has_open_requests();
-            let responses = &quotas.get().unwrap_or(app.quotas()).answers;
+            let responses = &quotas.get().unwrap_or(app.quotas()).responses;
             let is_stalled = progress.is_stalled(activity.bytes_written());
             if is_stalled && waits_for_client && responses.is_contended() {
                 return;

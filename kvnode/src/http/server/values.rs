@@ -39,7 +39,7 @@ pub fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
 }
 
 /// Decodes bytes that a request sends either as text in the field `name` or as base64 in `name_b64`. The error is a message for the client.
-pub fn bytes_of(
+pub fn decode_text_or_base64(
     text: Option<String>,
     base64: Option<String>,
     name: &str,
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_stand_in_headers_as_everybody_writes_them() {
+    fn numbers_in_headers_match_standard_formatting() {
         for number in [0, 1, 9, 10, 99, 100, 12_345, u64::MAX - 1, u64::MAX] {
             assert_eq!(decimal(number), number.to_string().as_str());
             assert_eq!(etag(number), format!("\"{number}\"").as_str());

@@ -64,7 +64,7 @@ impl Activity {
     }
 
     /// Returns whether the connection has received any request.
-    pub fn has_asked(&self) -> bool {
+    pub fn has_had_request(&self) -> bool {
         self.requests_begun.load(Ordering::Relaxed) > 0
     }
 
@@ -91,7 +91,7 @@ impl Activity {
         &self.first_line
     }
 
-    fn note_read(&self, bytes: &[u8]) {
+    fn record_read(&self, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
         }
@@ -99,14 +99,14 @@ impl Activity {
         if !self.is_multiplexed.load(Ordering::Relaxed) {
             let is_new = self.requests_open.load(Ordering::Relaxed) == 0
                 && before == self.bytes_at_end.load(Ordering::Relaxed);
-            self.first_line.look_at(bytes, is_new);
+            self.first_line.inspect(bytes, is_new);
         }
     }
 }
 
 impl OpenRequest {
     /// Records that the response takes memory from the response buffer.
-    pub fn note_large_response(&self) {
+    pub fn record_large_response(&self) {
         self.activity.large_response.notify_one();
     }
 }
@@ -121,13 +121,13 @@ impl Drop for OpenRequest {
 
 /// A connection's stream, wrapped to record its activity.
 #[derive(Debug)]
-pub struct Watched {
+pub struct MonitoredStream {
     stream: Stream,
     activity: Arc<Activity>,
     reads: ReadLimiter,
 }
 
-impl Watched {
+impl MonitoredStream {
     /// Wraps `stream` to record its reads and writes in `activity`. A large read buffer counts against `read_buffers`.
     #[must_use]
     pub fn new(stream: Stream, activity: Arc<Activity>, read_buffers: Pool) -> Self {
@@ -144,7 +144,7 @@ impl Watched {
         write(Pin::new(&mut self.stream), context)
     }
 
-    fn note_write(&self, written: &Poll<io::Result<usize>>) {
+    fn record_write(&self, written: &Poll<io::Result<usize>>) {
         match written {
             Poll::Ready(Ok(count)) => {
                 self.activity.bytes_written.fetch_add(*count as u64, Ordering::Relaxed);
@@ -156,7 +156,7 @@ impl Watched {
     }
 }
 
-impl AsyncRead for Watched {
+impl AsyncRead for MonitoredStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -165,19 +165,19 @@ impl AsyncRead for Watched {
         let before = buffer.filled().len();
         let Self { stream, activity, reads } = &mut *self;
         let read = reads.poll_read(stream, context, buffer);
-        activity.note_read(&buffer.filled()[before..]);
+        activity.record_read(&buffer.filled()[before..]);
         read
     }
 }
 
-impl AsyncWrite for Watched {
+impl AsyncWrite for MonitoredStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = self.write_after_flush(context, |stream, cx| stream.poll_write(cx, buffer));
-        self.note_write(&written);
+        self.record_write(&written);
         written
     }
 
@@ -202,7 +202,7 @@ impl AsyncWrite for Watched {
         }
         let written =
             self.write_after_flush(context, |stream, cx| stream.poll_write_vectored(cx, buffers));
-        self.note_write(&written);
+        self.record_write(&written);
         written
     }
 
@@ -225,14 +225,14 @@ pub struct Watchdog {
     head_timeout: Duration,
     idle_timeout: Duration,
     stall_timeout: Duration,
-    seen: Seen,
+    state: ConnectionState,
     /// When the connection entered its current state.
     since: Instant,
 }
 
 /// The state of a connection at a watchdog check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Seen {
+enum ConnectionState {
     /// At least one request is in progress.
     Busy,
     /// The client is not reading. Any change of `bytes_written` restarts the timeout.
@@ -252,7 +252,7 @@ impl Watchdog {
             head_timeout: limits.head_timeout,
             idle_timeout: limits.idle_timeout,
             stall_timeout: limits.body_pause_max,
-            seen: Seen::HeadExpected { requests_begun: 0 },
+            state: ConnectionState::HeadExpected { requests_begun: 0 },
             since: now,
         }
     }
@@ -270,41 +270,45 @@ impl Watchdog {
     }
 
     /// Checks the connection against its timeouts.
-    pub fn judge(&mut self, now: Instant) -> Verdict {
-        let seen = self.look();
-        let is_idle = seen == self.seen && matches!(seen, Seen::Idle { .. });
+    pub fn check(&mut self, now: Instant) -> Verdict {
+        let state = self.current_state();
+        let is_idle = state == self.state && matches!(state, ConnectionState::Idle { .. });
         self.activity.is_idle.store(is_idle, Ordering::Relaxed);
-        if seen != self.seen {
-            self.seen = seen;
+        if state != self.state {
+            self.state = state;
             self.since = now;
         }
-        let (limit, reason) = match seen {
-            Seen::Busy => return Verdict::Keep,
-            Seen::WriteBlocked { bytes_written: _ } => (self.stall_timeout, Closed::Stalled),
-            Seen::HeadExpected { requests_begun: _ } => (self.head_timeout, Closed::SlowHead),
-            Seen::Idle { requests_begun: _ } => (self.idle_timeout, Closed::Idle),
+        let (limit, reason) = match state {
+            ConnectionState::Busy => return Verdict::Keep,
+            ConnectionState::WriteBlocked { bytes_written: _ } => {
+                (self.stall_timeout, Closed::Stalled)
+            }
+            ConnectionState::HeadExpected { requests_begun: _ } => {
+                (self.head_timeout, Closed::SlowHead)
+            }
+            ConnectionState::Idle { requests_begun: _ } => (self.idle_timeout, Closed::Idle),
         };
         if now.duration_since(self.since) >= limit { Verdict::Close(reason) } else { Verdict::Keep }
     }
 
-    fn look(&self) -> Seen {
+    fn current_state(&self) -> ConnectionState {
         let activity = &self.activity;
         let requests_begun = activity.requests_begun.load(Ordering::Relaxed);
         if activity.is_write_blocked.load(Ordering::Relaxed) {
-            return Seen::WriteBlocked {
+            return ConnectionState::WriteBlocked {
                 bytes_written: activity.bytes_written.load(Ordering::Relaxed),
             };
         }
         if activity.requests_open.load(Ordering::Relaxed) > 0 {
-            return Seen::Busy;
+            return ConnectionState::Busy;
         }
         let has_more = activity.bytes_read.load(Ordering::Relaxed)
             > activity.bytes_at_end.load(Ordering::Relaxed);
         let expects_head = has_more && !activity.is_multiplexed.load(Ordering::Relaxed);
         if requests_begun == 0 || expects_head {
-            Seen::HeadExpected { requests_begun }
+            ConnectionState::HeadExpected { requests_begun }
         } else {
-            Seen::Idle { requests_begun }
+            ConnectionState::Idle { requests_begun }
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of backup and restore requests: one node can restore what a client has read from another.
 
-use backup::{ContentDigest, Piece};
+use backup::{ContentDigest, StreamElement};
 use bytes::{Bytes, BytesMut};
 use kvapi::contents::ContentsParams;
 use kvapi::{Client, ClientOptions, ProblemCode};
@@ -36,36 +36,38 @@ async fn read(server: &TestServer, digest: bool) -> Bytes {
 }
 
 #[tokio::test]
-async fn what_one_node_tells_another_one_takes_under_higher_versions() {
-    let (server, other) = (TestServer::founded().await, TestServer::founded().await);
+async fn contents_of_one_node_are_restored_on_another_with_higher_versions() {
+    let (server, other) = (TestServer::bootstrapped().await, TestServer::bootstrapped().await);
     let mut connection = server.connect().await;
     let text = "Content-Type: text/plain\r\n";
-    connection.ask("PUT /v1/kv/a?ttl=3600", text, b"first").await;
-    connection.ask("PUT /v1/kv/%FF", "", b"").await;
-    let told = read(&server, false).await;
-    client(&other).0.restore(1 << 40, told.clone()).await.unwrap();
-    assert_eq!(read(&other, false).await, told);
+    connection.request("PUT /v1/kv/a?ttl=3600", text, b"first").await;
+    connection.request("PUT /v1/kv/%FF", "", b"").await;
+    let exported = read(&server, false).await;
+    client(&other).0.restore(1 << 40, exported.clone()).await.unwrap();
+    assert_eq!(read(&other, false).await, exported);
     assert_eq!(other.backend().record(b"a").unwrap().version, Version((1 << 40) + 1));
 
     let mut digest = ContentDigest::default();
-    let mut rest = told.clone();
-    while let Some(Piece::Item(item)) = Piece::take(&mut rest).unwrap() {
+    let mut rest = exported.clone();
+    while let Some(StreamElement::Item(item)) = StreamElement::take(&mut rest).unwrap() {
         digest.add(item.as_bytes());
     }
-    let end = Piece::take(&mut read(&other, true).await).unwrap();
-    assert_eq!(end, Some(Piece::End(digest)));
+    let end = StreamElement::take(&mut read(&other, true).await).unwrap();
+    assert_eq!(end, Some(StreamElement::End(digest)));
     assert_eq!(digest.records, 2);
 }
 
 #[tokio::test]
-async fn what_is_cut_off_or_changed_on_its_way_is_not_restored() {
-    let server = TestServer::founded().await;
-    server.connect().await.ask("PUT /v1/kv/a", "", b"first").await;
-    let told = read(&server, false).await;
+async fn truncated_or_corrupt_contents_are_not_restored() {
+    let server = TestServer::bootstrapped().await;
+    server.connect().await.request("PUT /v1/kv/a", "", b"first").await;
+    let exported = read(&server, false).await;
     let (client, address) = client(&server);
-    let mut changed = told.to_vec();
+    let mut changed = exported.to_vec();
     changed[5] ^= 1;
-    for wrong in [told.slice(..told.len() - 1), told.slice(..8), changed.into(), Bytes::new()] {
+    for wrong in
+        [exported.slice(..exported.len() - 1), exported.slice(..8), changed.into(), Bytes::new()]
+    {
         let error = client.restore(0, wrong).await.unwrap_err();
         assert_eq!(error.problem().unwrap().code, ProblemCode::MalformedRequest);
     }
@@ -75,11 +77,11 @@ async fn what_is_cut_off_or_changed_on_its_way_is_not_restored() {
 
 #[tokio::test]
 async fn versions_are_not_raised_to_the_end_of_their_range() {
-    let server = TestServer::founded().await;
+    let server = TestServer::bootstrapped().await;
     let highest = Version::RAISED_MAX.get();
     for (above, status) in [(highest, 204), (highest + 1, 400), (u64::MAX, 400)] {
         let line = format!("PUT /v1/admin/contents?above={above}");
-        let answer = server.connect().await.ask(&line, "", &[0; backup::END_BYTES]).await;
-        assert_eq!(answer.status, status, "{above}");
+        let response = server.connect().await.request(&line, "", &[0; backup::END_BYTES]).await;
+        assert_eq!(response.status, status, "{above}");
     }
 }

@@ -1,18 +1,23 @@
 //! Tests of cross-origin requests.
 
-use super::fake::Fake;
+use super::fake::FakeNode;
 use super::{ClientLimits, HttpSecurity, TestServer};
 
 const ALLOWED: &str = "https://app.example";
 const PREFLIGHT: &str = "Access-Control-Request-Method: PUT\r\nAccess-Control-Request-Headers: authorization,if-match\r\n";
 
 #[tokio::test]
-async fn only_pages_of_named_origins_may_call_the_api() {
+async fn only_allowed_origins_may_call_the_api() {
     let (host_names, allowed_origins) = (vec!["t".to_owned()], vec![ALLOWED.to_owned()]);
     let security = HttpSecurity { host_names, allowed_origins, audit: None };
-    let open =
-        TestServer::start_secured(Fake::founded(), ClientLimits::default(), None, security).await;
-    let closed = TestServer::founded().await;
+    let open = TestServer::start_secured(
+        FakeNode::bootstrapped(),
+        ClientLimits::default(),
+        None,
+        security,
+    )
+    .await;
+    let closed = TestServer::bootstrapped().await;
     for (server, origin, is_allowed) in [
         (&open, ALLOWED, true),
         (&open, "https://app.example.other.example", false),
@@ -26,7 +31,7 @@ async fn only_pages_of_named_origins_may_call_the_api() {
             ("GET /v1/kv/b", "", 404),
         ] {
             let headers = format!("Origin: {origin}\r\n{headers}");
-            let got = server.connect().await.ask(request, &headers, b"").await;
+            let got = server.connect().await.request(request, &headers, b"").await;
             let want = if is_allowed { (status, Some(origin)) } else { (403, None) };
             assert_eq!(
                 (got.status, got.header("access-control-allow-origin")),
@@ -36,7 +41,7 @@ async fn only_pages_of_named_origins_may_call_the_api() {
         }
     }
     let headers = format!("Origin: {ALLOWED}\r\n{PREFLIGHT}");
-    let got = open.connect().await.ask("OPTIONS /v1/batch", &headers, b"").await;
+    let got = open.connect().await.request("OPTIONS /v1/batch", &headers, b"").await;
     assert_eq!(got.header("access-control-allow-headers"), Some("authorization,if-match"));
     assert_eq!(
         (got.header("vary"), got.header("access-control-allow-credentials")),

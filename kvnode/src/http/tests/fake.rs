@@ -10,11 +10,11 @@ use futures_util::future::BoxFuture;
 use kvapi::admin::{NodeInfo, NodeStage};
 use kvapi::scan::ScanOrder;
 use kvcore::cluster::{self, ClusterCommand, ClusterOutcome, ClusterState};
-use kvcore::cluster::{Founder, Founding, found};
-use kvcore::decisions::bootstrap::{Founded, FoundingStart};
-use kvcore::decisions::bootstrap::{FoundingOptions, InitError};
-use kvcore::partition::{Command, PartitionState, Record, RecordMap, Restored, WriteOutcome};
-use kvcore::report::{NodeReport, Part, RaftReport, ReplicaReport};
+use kvcore::cluster::{BootstrapSpec, InitialNode, bootstrap_state};
+use kvcore::decisions::bootstrap::{BootstrapOptions, InitError};
+use kvcore::decisions::bootstrap::{BootstrapStart, BootstrapSummary};
+use kvcore::partition::{Command, PartitionState, Record, RecordMap, RestoredRecord, WriteOutcome};
+use kvcore::report::{NodeReport, RaftReport, RaftRole, ReplicaReport};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Version};
 use placement::{
     NodeId, NodeName, PartitionBits, PartitionId, ReplicationFactor, TokenPolicy, Weight, Zone,
@@ -22,22 +22,22 @@ use placement::{
 use tokio::sync::{mpsc, watch};
 
 use crate::observability::hot_keys::{HotKeys, HottestKeys};
-use crate::observability::traffic::Lately;
-use crate::router::contents::{Contents, ContentsWanted};
+use crate::observability::traffic::RecentTraffic;
+use crate::router::contents::{Contents, ContentsRequest};
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
 use crate::rpc::error::RequestError;
-use crate::rpc::listing::KeyRange;
+use crate::rpc::scan::KeyRange;
 use crate::service::{AdminService, KeyService, TransferError};
 use crate::view::{View, ViewHandle};
-use crate::watch::{Interest, Position, WatchError, Watching};
+use crate::watch::{Position, Subscription, WatchError, WatchHandle};
 
 /// Keys with this prefix are led by n2; this node is n1.
 pub const REMOTE: &[u8] = b"remote";
 
 /// The fake node, n1 of three.
 #[derive(Debug)]
-pub struct Fake {
+pub struct FakeNode {
     name: NodeName,
     views: ViewHandle,
     store: Mutex<Store>,
@@ -48,13 +48,13 @@ pub struct Fake {
     /// The arguments of each `replace_data` call.
     pub replaced: Mutex<Vec<(NodeId, Vec<PartitionId>)>>,
     /// While true, writes block, and `set_read_only` fails for one partition.
-    pub held: watch::Sender<bool>,
+    pub blocked: watch::Sender<bool>,
     /// Number of remaining `supported_levels` calls to which n3 does not respond.
-    pub asked_in_vain: AtomicUsize,
+    pub level_query_failures: AtomicUsize,
     /// The nodes that respond at the seed addresses.
     pub at_seeds: BTreeSet<NodeId>,
     /// Number of remaining `confirm_view` calls that fail.
-    pub unconfirmed: AtomicUsize,
+    pub confirm_failures: AtomicUsize,
     /// A command that group 0 has applied, and that this node sees once its view is confirmed.
     pub unseen: Mutex<Option<ClusterCommand>>,
     /// Number of remaining commands that are applied but whose response is lost.
@@ -67,7 +67,7 @@ struct Store {
     rows: RecordMap,
 }
 
-impl Fake {
+impl FakeNode {
     /// Returns a node whose cluster is not bootstrapped.
     pub fn uninitialised() -> Self {
         Self {
@@ -77,17 +77,17 @@ impl Fake {
             writes: AtomicUsize::new(0),
             reports: Mutex::default(),
             replaced: Mutex::default(),
-            held: watch::Sender::new(false),
-            asked_in_vain: AtomicUsize::new(0),
+            blocked: watch::Sender::new(false),
+            level_query_failures: AtomicUsize::new(0),
             at_seeds: BTreeSet::new(),
-            unconfirmed: AtomicUsize::new(0),
+            confirm_failures: AtomicUsize::new(0),
             unseen: Mutex::default(),
             lost_responses: AtomicUsize::new(0),
         }
     }
 
     /// Returns a node of a cluster with three nodes in three zones.
-    pub fn founded() -> Self {
+    pub fn bootstrapped() -> Self {
         let fake = Self::uninitialised();
         fake.publish();
         fake
@@ -112,7 +112,7 @@ impl Fake {
     }
 
     /// Advances the partitions' clock.
-    pub fn wait(&self, millis: u64) {
+    pub fn advance_clock(&self, millis: u64) {
         let mut store = self.store.lock().unwrap();
         let now_ms = store.state.clock_ms + millis;
         store.state.advance_clock(now_ms);
@@ -151,12 +151,12 @@ impl Fake {
             served_by: leader,
             epoch: self.epoch(),
             staleness_ms: None,
-            spent: None,
+            timings: None,
         })
     }
 }
 
-impl KeyService for Fake {
+impl KeyService for FakeNode {
     fn node_name(&self) -> &NodeName {
         &self.name
     }
@@ -177,8 +177,8 @@ impl KeyService for Fake {
     ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
         Box::pin(async move {
             self.writes.fetch_add(1, Ordering::SeqCst);
-            let mut held = self.held.subscribe();
-            held.wait_for(|held| !held).await.expect("the fake node owns the sender");
+            let mut blocked = self.blocked.subscribe();
+            blocked.wait_for(|blocked| !blocked).await.expect("the fake node owns the sender");
             let key = command.key().cloned().unwrap_or_default();
             self.fail(&key, options)?;
             let outcome = {
@@ -228,10 +228,10 @@ impl KeyService for Fake {
                 range.after.as_ref().is_none_or(|after| key > after)
                     && range.before.as_ref().is_none_or(|before| key < before)
             };
-            let wanted =
+            let requested =
                 keys.into_iter().filter(|it| it.starts_with(&range.prefix) && is_within(it));
             let mut records: Vec<_> =
-                wanted.filter_map(|key| self.record(&key).map(|record| (key, record))).collect();
+                requested.filter_map(|key| self.record(&key).map(|record| (key, record))).collect();
             if range.reverse {
                 records.reverse();
             }
@@ -244,10 +244,10 @@ impl KeyService for Fake {
 
     fn watch(
         &self,
-        _: Interest,
+        _: Subscription,
         _: Option<Position>,
         _: Instant,
-    ) -> BoxFuture<'_, Result<Watching, WatchError>> {
+    ) -> BoxFuture<'_, Result<WatchHandle, WatchError>> {
         Box::pin(async { Err(WatchError::TooOld { now: "now".to_owned(), is_rolled_back: false }) })
     }
 
@@ -265,14 +265,14 @@ fn count_down(times: &AtomicUsize) -> bool {
     times.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
 }
 
-impl AdminService for Fake {
+impl AdminService for FakeNode {
     fn view_age(&self) -> Duration {
         Duration::from_millis(20)
     }
 
     fn confirm_view(&self, deadline: Instant) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            if count_down(&self.unconfirmed) {
+            if count_down(&self.confirm_failures) {
                 return false;
             }
             let unseen = self.unseen.lock().unwrap().take();
@@ -294,13 +294,17 @@ impl AdminService for Fake {
         }
     }
 
-    fn reports(&self, others: bool, _: Instant) -> BoxFuture<'_, BTreeMap<NodeId, NodeReport>> {
+    fn reports(
+        &self,
+        include_peers: bool,
+        _: Instant,
+    ) -> BoxFuture<'_, BTreeMap<NodeId, NodeReport>> {
         Box::pin(async move {
             let mut reports = self.reports.lock().unwrap().clone();
             if reports.is_empty() {
                 reports = self.view().map(|view| self::reports(&view, &[])).unwrap_or_default();
             }
-            reports.retain(|node, _| others || *node == NodeId::from_u128(1));
+            reports.retain(|node, _| include_peers || *node == NodeId::from_u128(1));
             reports
         })
     }
@@ -329,8 +333,8 @@ impl AdminService for Fake {
         })
     }
 
-    fn answered_lately(&self, _: Instant) -> BoxFuture<'_, Lately> {
-        Box::pin(async { Lately::default() })
+    fn recent_traffic(&self, _: Instant) -> BoxFuture<'_, RecentTraffic> {
+        Box::pin(async { RecentTraffic::default() })
     }
 
     fn supported_levels(&self, _: Instant) -> BoxFuture<'_, BTreeMap<NodeId, Level>> {
@@ -340,7 +344,7 @@ impl AdminService for Fake {
                 .iter()
                 .flat_map(|view| view.state.nodes.keys().map(|node| (*node, Level::NEWEST)))
                 .collect();
-            if count_down(&self.asked_in_vain) {
+            if count_down(&self.level_query_failures) {
                 levels.remove(&NodeId::from_u128(3));
             }
             levels
@@ -354,15 +358,15 @@ impl AdminService for Fake {
     fn recover_group0(
         &self,
         node: NodeId,
-        gone: BTreeSet<NodeId>,
+        lost: BTreeSet<NodeId>,
         _deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(async move {
             let view = self.view().ok_or(RequestError::NotInitialised)?;
-            self.views.publish(Arc::new(cluster::refounded(
+            self.views.publish(Arc::new(cluster::recover_cluster_state(
                 &view.state,
                 (node, Default::default()),
-                &gone,
+                &lost,
                 0,
             )));
             Ok(())
@@ -401,12 +405,12 @@ impl AdminService for Fake {
 
     fn contents(
         &self,
-        wanted: ContentsWanted,
+        requested: ContentsRequest,
         _: Instant,
     ) -> BoxFuture<'_, Result<Contents, RequestError>> {
         Box::pin(async move {
             let store = self.store.lock().unwrap();
-            let (sender, pieces) = mpsc::channel(1);
+            let (sender, chunks) = mpsc::channel(1);
             let (mut piece, mut digest) =
                 (bytes::BytesMut::new(), backup::ContentDigest::default());
             for (key, record) in &store.rows.records {
@@ -414,24 +418,24 @@ impl AdminService for Fake {
                     Record::decode(record.clone()).unwrap();
                 let content_type = content_type.as_deref();
                 let content = backup::Content { value: &value, content_type, expires_at_ms };
-                let begins = piece.len();
+                let start = piece.len();
                 backup::encode(&mut piece, key, Some(content));
-                digest.add(&piece[begins..]);
-                if wanted.is_digest {
+                digest.add(&piece[start..]);
+                if requested.is_digest_only {
                     piece.clear();
                 }
             }
             backup::encode_end(&mut piece, &digest);
             sender.try_send(piece.freeze()).unwrap();
             let PartitionState { version, clock_ms, .. } = store.state;
-            Ok(Contents { index: LogIndex(7), version, clock_ms, pieces })
+            Ok(Contents { index: LogIndex(7), version, clock_ms, chunks })
         })
     }
 
     fn restore(
         &self,
         above: Version,
-        records: Vec<Restored>,
+        records: Vec<RestoredRecord>,
         _: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(async move {
@@ -451,7 +455,7 @@ impl AdminService for Fake {
             let mut store = self.store.lock().unwrap();
             let Store { state, rows } = &mut *store;
             rows.apply(state, Command::SetReadOnly { millis });
-            if *self.held.borrow() {
+            if *self.blocked.borrow() {
                 return Err(RequestError::NoLeader { partition: PartitionId::new(1) });
             }
             Ok(vec![state.version])
@@ -490,24 +494,24 @@ impl AdminService for Fake {
 
     fn init(
         &self,
-        founders: Vec<String>,
-        _: FoundingOptions,
-    ) -> BoxFuture<'_, Result<Founded, InitError>> {
+        initial_nodes: Vec<String>,
+        _: BootstrapOptions,
+    ) -> BoxFuture<'_, Result<BootstrapSummary, InitError>> {
         Box::pin(async move {
-            if let Some(address) = founders.iter().find(|address| address.contains("away")) {
+            if let Some(address) = initial_nodes.iter().find(|address| address.contains("away")) {
                 let reason = "connection refused".to_owned();
                 return Err(InitError::Unreachable { address: address.clone(), reason });
             }
             let start = match self.view() {
-                None => FoundingStart::Fresh,
-                Some(_) => FoundingStart::Complete,
+                None => BootstrapStart::Fresh,
+                Some(_) => BootstrapStart::Complete,
             };
             self.publish();
             let view = self.view().unwrap();
-            Ok(Founded {
+            Ok(BootstrapSummary {
                 cluster: view.state.cluster,
                 epoch: view.epoch(),
-                founders: self
+                initial_nodes: self
                     .view()
                     .unwrap()
                     .state
@@ -545,15 +549,15 @@ impl AdminService for Fake {
 /// Returns the reports of the nodes that are not `down`. Each group with a majority is led by its first live voter.
 pub fn reports(view: &View, down: &[u128]) -> BTreeMap<NodeId, NodeReport> {
     let is_live = |node: &NodeId| !down.contains(&node.as_u128());
-    let raft = |group: GroupId, here: NodeId| {
+    let raft = |group: GroupId, local: NodeId| {
         let voters: Vec<NodeId> = view.state.members(group).iter().map(|it| it.node).collect();
         let live: Vec<NodeId> = voters.iter().copied().filter(is_live).collect();
         let has_majority = live.len() > voters.len() / 2;
         let leader = live.first().copied().filter(|_| has_majority);
-        let part = if leader == Some(here) { Part::Leader } else { Part::Follower };
-        let own = view.state.members(group).iter().find(|member| member.node == here)?;
+        let role = if leader == Some(local) { RaftRole::Leader } else { RaftRole::Follower };
+        let own = view.state.members(group).iter().find(|member| member.node == local)?;
         let (replica, applied) = (own.replica.get(), 1);
-        Some(RaftReport { part, leader, voters, replica, applied, ..RaftReport::default() })
+        Some(RaftReport { role, leader, voters, replica, applied, ..RaftReport::default() })
     };
     let report = |node: NodeId| {
         let partitions = view.ring.partition_bits().partitions();
@@ -581,7 +585,7 @@ pub fn name(text: &str) -> NodeName {
 
 /// Returns the view of a cluster with three nodes in three zones, at epoch 1.
 pub fn first_view() -> View {
-    let founder = |number: u16| Founder {
+    let initial_node = |number: u16| InitialNode {
         id: NodeId::from_u128(u128::from(number)),
         name: name(&format!("n{number}")),
         zone: Zone::parse(&format!("z{number}")).unwrap(),
@@ -589,9 +593,9 @@ pub fn first_view() -> View {
         client_address: format!("127.0.0.1:{}", 7390 + 10 * number),
         peer_address: format!("127.0.0.1:{}", 7391 + 10 * number),
     };
-    let founding = Founding {
+    let bootstrap = BootstrapSpec {
         cluster: ClusterId(0xc1),
-        founders: (1..=3).map(founder).collect(),
+        initial_nodes: (1..=3).map(initial_node).collect(),
         partition_bits: PartitionBits::new(4).unwrap(),
         replication_factor: ReplicationFactor::DEFAULT,
         vnodes_per_node: 16,
@@ -599,5 +603,5 @@ pub fn first_view() -> View {
         now_ms: 1_700_000_000_000,
         level: Level::NEWEST,
     };
-    View::new(Arc::new(found(&founding).unwrap()))
+    View::new(Arc::new(bootstrap_state(&bootstrap).unwrap()))
 }

@@ -7,29 +7,29 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use super::fake::Fake;
-use super::raw::{Raw, RawAnswer};
+use super::fake::FakeNode;
+use super::raw::{RawClient, RawResponse};
 use super::{ClientLimits, TestServer};
 
 /// A longer body is written to the file as `...`.
 const BODY_SHOWN_MAX: usize = 1000;
 
 #[tokio::test]
-async fn conversations_go_as_written() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/http");
+async fn responses_match_the_golden_files() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/http");
     let mut names: Vec<_> =
-        std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+        std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     names.sort();
-    assert!(!names.is_empty(), "no golden files in {}", folder.display());
+    assert!(!names.is_empty(), "no golden files in {}", dir.display());
     for path in names {
         let text = std::fs::read_to_string(&path).unwrap();
         let fake = if path.ends_with("uninitialised.txt") {
-            Fake::uninitialised()
+            FakeNode::uninitialised()
         } else {
-            Fake::founded()
+            FakeNode::bootstrapped()
         };
         let server = TestServer::start(fake, ClientLimits::default()).await;
-        let got = converse(&server, &text).await;
+        let got = run_requests(&server, &text).await;
         if std::env::var_os("REWRITE").is_some() {
             std::fs::write(&path, &got).unwrap();
             continue;
@@ -42,7 +42,7 @@ async fn conversations_go_as_written() {
 }
 
 /// Runs the requests in `text`, and returns the text with the actual responses.
-async fn converse(server: &TestServer, text: &str) -> String {
+async fn run_requests(server: &TestServer, text: &str) -> String {
     let mut out = String::new();
     let mut request: Vec<&str> = Vec::new();
     for line in text.lines().filter(|line| !line.starts_with('<')).chain([""]) {
@@ -53,8 +53,8 @@ async fn converse(server: &TestServer, text: &str) -> String {
         }
         if !request.is_empty() {
             let mut connection = server.connect().await;
-            let answer = exchange(&mut connection, &request).await;
-            show(&answer, &mut out);
+            let response = exchange(&mut connection, &request).await;
+            show(&response, &mut out);
             request.clear();
         }
         writeln!(out, "{line}").unwrap();
@@ -65,7 +65,7 @@ async fn converse(server: &TestServer, text: &str) -> String {
     out
 }
 
-async fn exchange(connection: &mut Raw, request: &[&str]) -> RawAnswer {
+async fn exchange(connection: &mut RawClient, request: &[&str]) -> RawResponse {
     let mut parts = request.splitn(2, |line| line.is_empty());
     let head = parts.next().unwrap();
     let body: Vec<Vec<u8>> =
@@ -84,7 +84,7 @@ async fn exchange(connection: &mut Raw, request: &[&str]) -> RawAnswer {
     bytes.extend_from_slice(b"\r\n");
     bytes.extend(body);
     connection.send(bytes).await;
-    connection.answer(line.starts_with("HEAD")).await
+    connection.response(line.starts_with("HEAD")).await
 }
 
 fn expand(line: &str) -> Vec<u8> {
@@ -112,11 +112,11 @@ fn repetition(rest: &str) -> Option<(&str, usize, &str)> {
     Some((text, count.parse().ok()?, after))
 }
 
-fn show(answer: &RawAnswer, out: &mut String) {
-    writeln!(out, "< {}", answer.status).unwrap();
-    let mut headers = answer.headers.clone();
+fn show(response: &RawResponse, out: &mut String) {
+    writeln!(out, "< {}", response.status).unwrap();
+    let mut headers = response.headers.clone();
     headers.sort();
-    let is_long = answer.body.len() > BODY_SHOWN_MAX;
+    let is_long = response.body.len() > BODY_SHOWN_MAX;
     for (name, value) in headers {
         let is_variable = name == "date" || (is_long && name == "content-length");
         if !is_variable {
@@ -125,9 +125,9 @@ fn show(answer: &RawAnswer, out: &mut String) {
     }
     if is_long {
         writeln!(out, "<\n< ...").unwrap();
-    } else if !answer.body.is_empty() {
+    } else if !response.body.is_empty() {
         writeln!(out, "<").unwrap();
-        for line in String::from_utf8_lossy(&answer.body).lines() {
+        for line in String::from_utf8_lossy(&response.body).lines() {
             writeln!(out, "< {line}").unwrap();
         }
     }

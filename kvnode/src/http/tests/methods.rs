@@ -3,19 +3,19 @@
 use super::TestServer;
 
 #[tokio::test]
-async fn a_wrong_method_is_named_before_anything_else_that_is_wrong() {
-    let server = TestServer::founded().await;
+async fn a_wrong_method_is_reported_before_any_other_error() {
+    let server = TestServer::bootstrapped().await;
     for line in ["POST /v1/admin/status", "PATCH /v1/kv64/0"] {
-        let answer = server.connect().await.ask(line, "", b"").await;
-        assert_eq!(answer.status, 405, "{line}");
-        assert!(answer.header("allow").is_some(), "{line}");
+        let response = server.connect().await.request(line, "", b"").await;
+        assert_eq!(response.status, 405, "{line}");
+        assert!(response.header("allow").is_some(), "{line}");
     }
 }
 
 #[tokio::test]
-async fn every_post_of_an_operator_takes_json_alone_and_is_described_so() {
-    let server = TestServer::founded().await;
-    let api = server.connect().await.ask("GET /openapi.json", "", b"").await;
+async fn every_admin_post_accepts_only_json_and_documents_that() {
+    let server = TestServer::bootstrapped().await;
+    let api = server.connect().await.request("GET /openapi.json", "", b"").await;
     let api: serde_json::Value = serde_json::from_slice(&api.body).unwrap();
     for (path, item) in api["paths"].as_object().unwrap() {
         if !path.starts_with("/v1/admin/") || item["post"].is_null() {
@@ -24,8 +24,9 @@ async fn every_post_of_an_operator_takes_json_alone_and_is_described_so() {
         assert!(item["post"]["requestBody"]["content"]["application/json"].is_object(), "{path}");
         for (kind, status) in [("text/plain", 415), ("application/json", 400)] {
             let (line, headers) = (format!("POST {path}"), format!("Content-Type: {kind}\r\n"));
-            let answer = server.connect().await.ask(&line, &headers, br#"{"unknown":1}"#).await;
-            assert_eq!(answer.status, status, "{path} {kind}");
+            let response =
+                server.connect().await.request(&line, &headers, br#"{"unknown":1}"#).await;
+            assert_eq!(response.status, status, "{path} {kind}");
         }
     }
 }

@@ -7,6 +7,7 @@ mod cors;
 pub(crate) mod fake;
 mod golden;
 mod keys;
+mod maintenance;
 mod methods;
 mod page;
 mod plans;
@@ -14,7 +15,6 @@ mod problems;
 mod raw;
 mod scans;
 mod secured;
-mod upkeep;
 mod writes;
 
 use std::net::SocketAddr;
@@ -29,25 +29,25 @@ use crate::frontend::limits::ClientLimits;
 use crate::frontend::state::Frontend;
 use crate::observability::metrics::Metrics;
 use crate::tls::Credentials;
-use fake::Fake;
-use raw::Raw;
+use fake::FakeNode;
+use raw::RawClient;
 
 /// An in-process HTTP server on a fake node.
 struct TestServer {
     app: Arc<App>,
-    fake: Arc<Fake>,
+    fake: Arc<FakeNode>,
     address: SocketAddr,
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
 impl TestServer {
-    async fn start(fake: Fake, limits: ClientLimits) -> Self {
+    async fn start(fake: FakeNode, limits: ClientLimits) -> Self {
         Self::start_with(fake, limits, None, None).await
     }
 
     async fn start_with(
-        fake: Fake,
+        fake: FakeNode,
         limits: ClientLimits,
         credentials: Option<Credentials>,
         audit: Option<AuditLog>,
@@ -59,7 +59,7 @@ impl TestServer {
     }
 
     async fn start_secured(
-        fake: Fake,
+        fake: FakeNode,
         limits: ClientLimits,
         credentials: Option<Credentials>,
         security: HttpSecurity,
@@ -76,15 +76,15 @@ impl TestServer {
         Self { app, fake, address, stop, task }
     }
 
-    async fn founded() -> Self {
-        Self::start(Fake::founded(), ClientLimits::default()).await
+    async fn bootstrapped() -> Self {
+        Self::start(FakeNode::bootstrapped(), ClientLimits::default()).await
     }
 
-    async fn connect(&self) -> Raw {
-        Raw::connect(self.address).await
+    async fn connect(&self) -> RawClient {
+        RawClient::connect(self.address).await
     }
 
-    fn backend(&self) -> &Fake {
+    fn backend(&self) -> &FakeNode {
         &self.fake
     }
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, Health, Registration};
-use kvcore::report::{NodeReport, OTHER_NODE, Part, RaftReport, ReplicaReport};
+use kvcore::report::{NodeReport, OTHER_NODE, RaftReport, RaftRole, ReplicaReport};
 use migration::{Advance, MoveId, Obstacle, Progress, Step, Transition};
 use placement::{NodeId, PartitionId, Weight, Zone};
 use serde_json::{Value, json};
 
 use super::TestServer;
-use super::fake::{Fake, name, reports};
-use super::raw::RawAnswer;
+use super::fake::{FakeNode, name, reports};
+use super::raw::RawResponse;
 use crate::frontend::limits::ClientLimits;
 use crate::service::{AdminService, KeyService};
 
@@ -22,7 +22,7 @@ pub(super) struct Operator {
 
 impl Operator {
     pub async fn new() -> Self {
-        let server = TestServer::founded().await;
+        let server = TestServer::bootstrapped().await;
         let operator = Self { server };
         operator.register(4, "z1").await;
         operator
@@ -32,10 +32,10 @@ impl Operator {
         self.register_as(number, &format!("n{number}"), zone).await;
     }
 
-    async fn register_as(&self, number: u128, called: &str, zone: &str) {
-        self.order(ClusterCommand::Register(Registration {
+    async fn register_as(&self, number: u128, node_name: &str, zone: &str) {
+        self.execute(ClusterCommand::Register(Registration {
             id: NodeId::from_u128(number),
-            name: name(called),
+            name: name(node_name),
             zone: Zone::parse(zone).unwrap(),
             weight: Weight::ONE,
             client_address: format!("127.0.0.1:{}", 7390 + 10 * number),
@@ -44,46 +44,46 @@ impl Operator {
         .await;
     }
 
-    fn fake(&self) -> &Fake {
+    fn fake(&self) -> &FakeNode {
         self.server.backend()
     }
 
     /// Applies a command directly to group 0, for changes that the admin API cannot make.
-    async fn order(&self, command: ClusterCommand) -> ClusterOutcome {
+    async fn execute(&self, command: ClusterCommand) -> ClusterOutcome {
         let outcome = self.fake().cluster(command, std::time::Instant::now()).await.unwrap();
-        assert!(!matches!(outcome, ClusterOutcome::Refused(_)), "{outcome:?}");
+        assert!(!matches!(outcome, ClusterOutcome::Rejected(_)), "{outcome:?}");
         outcome
     }
 
-    async fn send(&self, line: &str, body: Option<Value>) -> RawAnswer {
+    async fn send(&self, line: &str, body: Option<Value>) -> RawResponse {
         let mut connection = self.server.connect().await;
         match body {
-            None => connection.ask(line, "", b"").await,
+            None => connection.request(line, "", b"").await,
             Some(body) => {
                 let headers = "Content-Type: application/json\r\n";
-                connection.ask(line, headers, body.to_string().as_bytes()).await
+                connection.request(line, headers, body.to_string().as_bytes()).await
             }
         }
     }
 
     pub async fn get(&self, path: &str) -> Value {
-        let answer = self.send(&format!("GET {path}"), None).await;
-        assert_eq!(answer.status, 200, "{path}: {}", String::from_utf8_lossy(&answer.body));
-        serde_json::from_slice(&answer.body).unwrap()
+        let response = self.send(&format!("GET {path}"), None).await;
+        assert_eq!(response.status, 200, "{path}: {}", String::from_utf8_lossy(&response.body));
+        serde_json::from_slice(&response.body).unwrap()
     }
 
     pub async fn post(&self, path: &str, body: Value) -> Value {
-        let answer = self.send(&format!("POST {path}"), Some(body)).await;
-        assert_eq!(answer.status, 200, "{path}: {}", String::from_utf8_lossy(&answer.body));
-        serde_json::from_slice(&answer.body).unwrap()
+        let response = self.send(&format!("POST {path}"), Some(body)).await;
+        assert_eq!(response.status, 200, "{path}: {}", String::from_utf8_lossy(&response.body));
+        serde_json::from_slice(&response.body).unwrap()
     }
 
     /// Posts a request, and asserts that it is rejected with this status, code and rule.
-    async fn refused(&self, path: &str, body: Value, want: (u16, &str, Option<&str>)) -> Value {
-        let answer = self.send(&format!("POST {path}"), Some(body.clone())).await;
-        let problem: Value = serde_json::from_slice(&answer.body).unwrap();
-        assert_eq!(answer.code(), want.1, "{body}: {problem}");
-        assert_eq!((answer.status, problem["rule"].as_str()), (want.0, want.2), "{problem}");
+    async fn rejected(&self, path: &str, body: Value, want: (u16, &str, Option<&str>)) -> Value {
+        let response = self.send(&format!("POST {path}"), Some(body.clone())).await;
+        let problem: Value = serde_json::from_slice(&response.body).unwrap();
+        assert_eq!(response.code(), want.1, "{body}: {problem}");
+        assert_eq!((response.status, problem["rule"].as_str()), (want.0, want.2), "{problem}");
         assert_eq!(problem["outcome"], "not_applied", "{problem}");
         problem
     }
@@ -92,18 +92,18 @@ impl Operator {
         self.post("/v1/admin/plan/stage", json!({ "changes": changes })).await
     }
 
-    async fn stage_refused(&self, change: Value, want: (u16, &str, Option<&str>)) -> Value {
+    async fn stage_rejected(&self, change: Value, want: (u16, &str, Option<&str>)) -> Value {
         let before = self.fake().view().unwrap().state.draft.clone();
         let body = json!({ "changes": [change] });
-        let problem = self.refused("/v1/admin/plan/stage", body, want).await;
+        let problem = self.rejected("/v1/admin/plan/stage", body, want).await;
         assert_eq!(self.fake().view().unwrap().state.draft, before, "nothing was staged");
         problem
     }
 
     async fn join_n4(&self) -> u64 {
         let draft = self.stage(json!([{ "change": "join", "node": "n4" }])).await;
-        let answer = self.post("/v1/admin/plan/apply", applying(&draft)).await;
-        answer["plan"].as_u64().unwrap()
+        let response = self.post("/v1/admin/plan/apply", apply_request(&draft)).await;
+        response["plan"].as_u64().unwrap()
     }
 
     /// Advances all moves that are at the step `from`.
@@ -114,7 +114,7 @@ impl Operator {
         let moves: Vec<(MoveId, _, _)> =
             at.map(|(id, _)| (id, Some(from), advance.clone())).collect();
         let epoch = view.epoch();
-        self.order(ClusterCommand::Advance { moves, epoch, at_ms: 1_700_000_002_000 }).await;
+        self.execute(ClusterCommand::Advance { moves, epoch, at_ms: 1_700_000_002_000 }).await;
     }
 
     /// Advances the last plan through publication and the voter swap.
@@ -126,18 +126,18 @@ impl Operator {
         let plan = view.state.last_plan().unwrap().id;
         let base_epoch = view.epoch();
         let at_ms = 1_700_000_003_000;
-        self.order(ClusterCommand::Publish { plan, base_epoch, at_ms }).await;
+        self.execute(ClusterCommand::Publish { plan, base_epoch, at_ms }).await;
         self.advance(Step::Swapping, Advance::to(Transition::Swapped)).await;
     }
 }
 
 /// Other nodes run the transfers and report their sizes, so any value is possible.
 #[tokio::test]
-async fn no_size_is_too_large_to_be_told() {
+async fn huge_reported_sizes_do_not_overflow() {
     let operator = Operator::new().await;
-    let mut told = reports(&operator.fake().view().unwrap(), &[]);
-    told.values_mut().flat_map(|it| &mut it.replicas).for_each(|it| it.bytes = u64::MAX);
-    *operator.fake().reports.lock().unwrap() = told;
+    let mut reported = reports(&operator.fake().view().unwrap(), &[]);
+    reported.values_mut().flat_map(|it| &mut it.replicas).for_each(|it| it.bytes = u64::MAX);
+    *operator.fake().reports.lock().unwrap() = reported;
     operator.join_n4().await;
     operator.advance(Step::Pending, Advance::to(Transition::Admit)).await;
     let (bytes_done, bytes_total, bytes_per_second) = (u64::MAX, u64::MAX, u64::MAX);
@@ -148,17 +148,17 @@ async fn no_size_is_too_large_to_be_told() {
     operator.get("/v1/admin/status").await;
 }
 
-fn applying(draft: &Value) -> Value {
+fn apply_request(draft: &Value) -> Value {
     json!({
         "base_epoch": draft["preview"]["base_epoch"],
         "digest": draft["preview"]["digest"],
     })
 }
 
-fn replica(number: u32, part: Part, bytes: u64) -> ReplicaReport {
+fn replica(number: u32, role: RaftRole, bytes: u64) -> ReplicaReport {
     ReplicaReport {
         partition: PartitionId::new(number),
-        raft: RaftReport { part, ..RaftReport::default() },
+        raft: RaftReport { role, ..RaftReport::default() },
         keys: bytes / 100,
         bytes,
         millireads: 2500,
@@ -166,7 +166,7 @@ fn replica(number: u32, part: Part, bytes: u64) -> ReplicaReport {
     }
 }
 
-fn report(available: u64, part: Part) -> NodeReport {
+fn report(available: u64, part: RaftRole) -> NodeReport {
     NodeReport {
         disk_available: available,
         disk_total: 1 << 40,
@@ -177,13 +177,13 @@ fn report(available: u64, part: Part) -> NodeReport {
 }
 
 #[tokio::test]
-async fn what_is_staged_is_shown_with_its_price_and_forgotten_on_request() {
+async fn staged_changes_are_previewed_with_their_cost_and_can_be_cleared() {
     let operator = Operator::new().await;
     let empty = operator.get("/v1/admin/plan").await;
     assert_eq!(empty, json!({ "changes": [], "preview": null, "refusal": null }));
     let mut reports = BTreeMap::new();
     for number in 1..=3 {
-        reports.insert(NodeId::from_u128(number), report(1 << 30, Part::Follower));
+        reports.insert(NodeId::from_u128(number), report(1 << 30, RaftRole::Follower));
     }
     *operator.fake().reports.lock().unwrap() = reports;
 
@@ -223,40 +223,40 @@ async fn what_is_staged_is_shown_with_its_price_and_forgotten_on_request() {
 }
 
 #[tokio::test]
-async fn a_change_that_breaks_a_rule_is_refused_by_its_name_and_not_staged() {
+async fn a_change_that_violates_a_rule_is_rejected_with_the_rule_name_and_not_staged() {
     let operator = Operator::new().await;
     let drain = |node: &str| json!({ "change": "drain", "node": node });
     let join = |node: &str| json!({ "change": "join", "node": node });
-    let refused = |rule| (409, "plan-refused", Some(rule));
-    operator.stage_refused(join("n9"), (404, "no-such-node", None)).await;
-    operator.stage_refused(join("n1"), refused("already-member")).await;
-    operator.stage_refused(drain("n4"), refused("unknown-node")).await;
-    let problem = operator.stage_refused(drain("n1"), refused("redundancy")).await;
+    let rejected = |rule| (409, "plan-refused", Some(rule));
+    operator.stage_rejected(join("n9"), (404, "no-such-node", None)).await;
+    operator.stage_rejected(join("n1"), rejected("already-member")).await;
+    operator.stage_rejected(drain("n4"), rejected("unknown-node")).await;
+    let problem = operator.stage_rejected(drain("n1"), rejected("redundancy")).await;
     let detail = problem["detail"].as_str().unwrap();
     assert!(detail.starts_with("redundancy: ") && !detail.contains("0000-"), "{detail}");
     let remove = json!({ "change": "remove", "node": "n1" });
-    let problem = operator.stage_refused(remove, refused("live-node")).await;
+    let problem = operator.stage_rejected(remove, rejected("live-node")).await;
     assert_eq!(problem["hint"], "start another node, then `kvctl replace n1 NEW`");
     let reweight = |weight: u32| json!({ "change": "reweight", "node": "n1", "weight": weight });
-    operator.stage_refused(reweight(0), (400, "malformed-request", None)).await;
-    operator.stage_refused(reweight(1), refused("nothing-to-do")).await;
+    operator.stage_rejected(reweight(0), (400, "malformed-request", None)).await;
+    operator.stage_rejected(reweight(1), rejected("nothing-to-do")).await;
     let replace = json!({ "change": "replace", "old": "n2", "new": "n4" });
-    operator.stage_refused(replace, refused("zone-cover")).await;
+    operator.stage_rejected(replace, rejected("zone-cover")).await;
     let unknown = json!({ "change": "explode", "node": "n1" });
-    operator.stage_refused(unknown, (400, "malformed-request", None)).await;
+    operator.stage_rejected(unknown, (400, "malformed-request", None)).await;
     let more = json!({ "change": "drain", "node": "n1", "force": true });
-    operator.stage_refused(more, (400, "malformed-request", None)).await;
+    operator.stage_rejected(more, (400, "malformed-request", None)).await;
     let none = json!({ "changes": [] });
-    operator.refused("/v1/admin/plan/stage", none, (400, "malformed-request", None)).await;
+    operator.rejected("/v1/admin/plan/stage", none, (400, "malformed-request", None)).await;
 
     operator.stage(json!([join("n4")])).await;
-    operator.stage_refused(join("n4"), refused("duplicate-change")).await;
+    operator.stage_rejected(join("n4"), rejected("duplicate-change")).await;
     // The draft is validated as a whole: with n4 joining its zone, n1 can be drained.
     let draft = operator.stage(json!([drain("n1")])).await;
     assert_eq!(draft["changes"], json!(["join n4 in zone z1", "drain n1"]));
 
     let health = vec![(NodeId::from_u128(2), Health::Down)];
-    operator.order(ClusterCommand::SetHealth(health)).await;
+    operator.execute(ClusterCommand::SetHealth(health)).await;
     operator.post("/v1/admin/plan/clear", json!({})).await;
     // The replicas on n2 are already lost, so evicting it does not reduce redundancy.
     let draft = operator.stage(json!([{ "change": "remove", "node": "n2" }])).await;
@@ -268,7 +268,7 @@ async fn a_change_that_breaks_a_rule_is_refused_by_its_name_and_not_staged() {
 
     operator.post("/v1/admin/plan/clear", json!({})).await;
     let health = vec![(NodeId::from_u128(1), Health::Down), (NodeId::from_u128(2), Health::Up)];
-    operator.order(ClusterCommand::SetHealth(health)).await;
+    operator.execute(ClusterCommand::SetHealth(health)).await;
     *operator.fake().reports.lock().unwrap() = reports(&operator.fake().view().unwrap(), &[1]);
     let risks = operator.stage(json!([join("n4")])).await["preview"]["risks"].to_string();
     assert!(risks.contains("move from n1 (down) are copied from other nodes"), "{risks}");
@@ -282,34 +282,35 @@ async fn a_dead_node_outside_the_ring_is_removed_without_a_plan_and_never_by_sta
     let n4 = json!({ "node": "n4" });
     let staged = json!({ "change": "remove", "node": "n4" });
     let live = (409, "plan-refused", Some("live-node"));
-    operator.refused(path, n4.clone(), live).await;
-    operator.stage_refused(staged.clone(), live).await;
+    operator.rejected(path, n4.clone(), live).await;
+    operator.stage_rejected(staged.clone(), live).await;
     let health = [2, 4].map(|number| (NodeId::from_u128(number), Health::Down));
-    operator.order(ClusterCommand::SetHealth(health.to_vec())).await;
-    operator.stage_refused(staged, (409, "plan-refused", Some("unknown-node"))).await;
-    operator.refused(path, json!({ "node": "n2" }), (409, "conflict", None)).await;
-    operator.refused(path, json!({ "node": "n9" }), (404, "no-such-node", None)).await;
+    operator.execute(ClusterCommand::SetHealth(health.to_vec())).await;
+    operator.stage_rejected(staged, (409, "plan-refused", Some("unknown-node"))).await;
+    operator.rejected(path, json!({ "node": "n2" }), (409, "conflict", None)).await;
+    operator.rejected(path, json!({ "node": "n9" }), (404, "no-such-node", None)).await;
     assert_eq!(operator.post(path, n4).await, json!({}));
     let status = operator.get("/v1/admin/status").await;
     assert_eq!(status["nodes"].as_array().unwrap().len(), 3, "{status}");
 }
 
 #[tokio::test]
-async fn a_dead_member_gives_way_to_a_new_node_of_its_name() {
+async fn a_dead_member_is_replaced_by_a_new_node_with_its_name() {
     let operator = Operator::new().await;
     let replace = json!({ "change": "replace", "old": "n2", "new": "n2" });
     let live = (409, "plan-refused", Some("live-node"));
-    let problem = operator.stage_refused(replace.clone(), live).await;
+    let problem = operator.stage_rejected(replace.clone(), live).await;
     assert!(problem["hint"].as_str().unwrap().contains("already been replaced"), "{problem}");
     let health = vec![(NodeId::from_u128(2), Health::Down)];
-    operator.order(ClusterCommand::SetHealth(health)).await;
-    operator.stage_refused(replace.clone(), (404, "no-such-node", None)).await;
+    operator.execute(ClusterCommand::SetHealth(health)).await;
+    operator.stage_rejected(replace.clone(), (404, "no-such-node", None)).await;
 
     operator.register_as(5, "n2", "z2").await;
-    let told = reports(&operator.fake().view().unwrap(), &[2]);
-    *operator.fake().reports.lock().unwrap() = told;
+    let reported = reports(&operator.fake().view().unwrap(), &[2]);
+    *operator.fake().reports.lock().unwrap() = reported;
     let join = json!({ "change": "join", "node": "n2" });
-    let problem = operator.stage_refused(join, (409, "plan-refused", Some("already-member"))).await;
+    let problem =
+        operator.stage_rejected(join, (409, "plan-refused", Some("already-member"))).await;
     assert_eq!(problem["hint"], "kvctl replace n2");
     let status = operator.get("/v1/admin/status").await;
     let named = status["nodes"].as_array().unwrap().iter().filter(|node| node["name"] == "n2");
@@ -327,19 +328,19 @@ async fn a_dead_member_gives_way_to_a_new_node_of_its_name() {
 }
 
 #[tokio::test]
-async fn what_does_not_fit_on_a_disk_is_refused_at_every_stage() {
+async fn a_plan_that_does_not_fit_on_a_disk_is_rejected_at_every_step() {
     let operator = Operator::new().await;
     let set = |available| {
         let mut reports = operator.fake().reports.lock().unwrap();
-        reports.insert(NodeId::from_u128(1), report(1 << 30, Part::Leader));
-        let spare = NodeReport { replicas: Vec::new(), ..report(available, Part::Follower) };
+        reports.insert(NodeId::from_u128(1), report(1 << 30, RaftRole::Leader));
+        let spare = NodeReport { replicas: Vec::new(), ..report(available, RaftRole::Follower) };
         reports.insert(NodeId::from_u128(4), spare);
     };
     let join = json!({ "change": "join", "node": "n4" });
     // Eight replicas of 1 MiB each, plus the reserve of 1 MiB.
     set((9 << 20) - 1);
-    let refused = (409, "plan-refused", Some("disk-space"));
-    let problem = operator.stage_refused(join.clone(), refused).await;
+    let rejected = (409, "plan-refused", Some("disk-space"));
+    let problem = operator.stage_rejected(join.clone(), rejected).await;
     let detail = problem["detail"].as_str().unwrap();
     assert!(detail.contains("node n4 would receive 8.0 MiB"), "{detail}");
     set(9 << 20);
@@ -350,19 +351,19 @@ async fn what_does_not_fit_on_a_disk_is_refused_at_every_stage() {
     // The disk fills up between the review and the apply.
     set(1 << 20);
     assert_eq!(operator.get("/v1/admin/plan").await["refusal"]["code"], "disk-space");
-    operator.refused("/v1/admin/plan/apply", applying(&draft), refused).await;
+    operator.rejected("/v1/admin/plan/apply", apply_request(&draft), rejected).await;
 }
 
 /// n1 reports 16 replicas of 1 MiB each before compression, and the node `spare` has 3 MiB above its reserve.
 fn report_sizes(operator: &Operator, spare: u128, change: impl Fn(&mut NodeReport)) {
-    let mut told = operator.fake().reports.lock().unwrap();
-    let source = told.entry(NodeId::from_u128(1)).or_default();
+    let mut reported = operator.fake().reports.lock().unwrap();
+    let source = reported.entry(NodeId::from_u128(1)).or_default();
     if source.replicas.is_empty() {
-        *source = report(1 << 30, Part::Leader);
+        *source = report(1 << 30, RaftRole::Leader);
     }
     source.replicas.iter_mut().for_each(|it| it.bytes = 1 << 20);
     change(source);
-    let spare = told.entry(NodeId::from_u128(spare)).or_default();
+    let spare = reported.entry(NodeId::from_u128(spare)).or_default();
     (spare.disk_available, spare.disk_reserve, spare.disk_total) = (4 << 20, 1 << 20, 1 << 30);
 }
 
@@ -389,8 +390,8 @@ async fn an_operator_overrides_the_disk_space_rule_for_each_request() {
     let hint = operator.get("/v1/admin/status").await["hint"].to_string();
     assert!(hint.contains("`kvctl join --all-spares --now --ignore-disk-space`"), "{hint}");
     let join = json!({ "change": "join", "node": "n4" });
-    let refused = (409, "plan-refused", Some("disk-space"));
-    let problem = operator.stage_refused(join.clone(), refused).await;
+    let rejected = (409, "plan-refused", Some("disk-space"));
+    let problem = operator.stage_rejected(join.clone(), rejected).await;
     assert!(problem["detail"].to_string().contains("?ignore_disk_space=true"), "{problem}");
 
     let changes = json!({ "changes": [join] });
@@ -398,14 +399,14 @@ async fn an_operator_overrides_the_disk_space_rule_for_each_request() {
     assert!(draft["preview"]["warnings"].to_string().contains("disk-space"), "{draft}");
     assert_eq!(operator.get("/v1/admin/plan?ignore_disk_space=true").await, draft);
     assert_eq!(operator.get("/v1/admin/plan").await["refusal"]["code"], "disk-space");
-    operator.refused("/v1/admin/plan/apply", applying(&draft), refused).await;
-    operator.post("/v1/admin/plan/apply?ignore_disk_space=true", applying(&draft)).await;
+    operator.rejected("/v1/admin/plan/apply", apply_request(&draft), rejected).await;
+    operator.post("/v1/admin/plan/apply?ignore_disk_space=true", apply_request(&draft)).await;
 }
 
 #[tokio::test]
 async fn status_does_not_advise_a_replacement_that_would_be_rejected() {
     let operator = Operator::new().await;
-    operator.order(ClusterCommand::SetHealth(vec![(NodeId::from_u128(2), Health::Down)])).await;
+    operator.execute(ClusterCommand::SetHealth(vec![(NodeId::from_u128(2), Health::Down)])).await;
     operator.register_as(5, "n2", "z2").await;
     *operator.fake().reports.lock().unwrap() = reports(&operator.fake().view().unwrap(), &[2]);
     report_sizes(&operator, 5, |_| {});
@@ -430,18 +431,18 @@ async fn a_transfer_rate_without_its_unit_is_raised() {
 }
 
 #[tokio::test]
-async fn of_two_who_apply_one_plan_one_wins_and_no_other_epoch_or_digest_does() {
+async fn only_one_concurrent_apply_wins_and_a_stale_epoch_or_digest_fails() {
     let operator = Operator::new().await;
     let apply = "/v1/admin/plan/apply";
     let stale = (412, "stale-plan", None);
     let nothing = json!({ "base_epoch": 1, "digest": "00" });
-    operator.refused(apply, nothing.clone(), stale).await;
+    operator.rejected(apply, nothing.clone(), stale).await;
     let draft = operator.stage(json!([{ "change": "join", "node": "n4" }])).await;
-    operator.refused(apply, nothing, stale).await;
-    let mut other_epoch = applying(&draft);
+    operator.rejected(apply, nothing, stale).await;
+    let mut other_epoch = apply_request(&draft);
     other_epoch["base_epoch"] = json!(0);
-    operator.refused(apply, other_epoch, stale).await;
-    let bodies = [applying(&draft), applying(&draft)].map(Some);
+    operator.rejected(apply, other_epoch, stale).await;
+    let bodies = [apply_request(&draft), apply_request(&draft)].map(Some);
     let line = format!("POST {apply}");
     let [one, two] = bodies.map(|body| operator.send(&line, body));
     let (one, two) = tokio::join!(one, two);
@@ -453,8 +454,8 @@ async fn of_two_who_apply_one_plan_one_wins_and_no_other_epoch_or_digest_does() 
     // The next plan must wait until this plan is serving.
     operator.register(5, "z2").await;
     let next = operator.stage(json!([{ "change": "join", "node": "n5" }])).await;
-    let under_way = (409, "plan-under-way", None);
-    let problem = operator.refused(apply, applying(&next), under_way).await;
+    let in_progress = (409, "plan-under-way", None);
+    let problem = operator.rejected(apply, apply_request(&next), in_progress).await;
     assert_eq!(problem["hint"], "plan 1 is in progress: `kvctl migrate watch`");
 }
 
@@ -466,41 +467,41 @@ async fn a_plan_is_paused_resumed_cancelled_rolled_back_and_finished_when_its_ph
     let no_plan = (404, "no-such-plan", None);
     let wrong = (409, "wrong-phase", None);
     for verb in ["pause", "resume", "cancel", "rollback", "finish"] {
-        operator.refused(path, order(verb), no_plan).await;
+        operator.rejected(path, order(verb), no_plan).await;
     }
-    operator.refused(path, order("explode"), (400, "malformed-request", None)).await;
+    operator.rejected(path, order("explode"), (400, "malformed-request", None)).await;
 
     let first = operator.join_n4().await;
-    operator.refused(path, json!({ "order": "pause", "plan": 77 }), no_plan).await;
-    operator.refused(path, order("rollback"), wrong).await;
-    operator.refused(path, order("finish"), wrong).await;
+    operator.rejected(path, json!({ "order": "pause", "plan": 77 }), no_plan).await;
+    operator.rejected(path, order("rollback"), wrong).await;
+    operator.rejected(path, order("finish"), wrong).await;
     assert_eq!(operator.post(path, order("pause")).await, json!({ "plan": first }));
     assert_eq!(operator.get("/v1/admin/migrations").await["plans"][0]["paused"], true);
     let status = operator.get("/v1/admin/status").await;
     assert!(status["hint"].as_str().unwrap().contains("kvctl migrate resume"), "{status}");
     operator.post(path, order("resume")).await;
     operator.post(path, order("cancel")).await;
-    operator.refused(path, order("cancel"), wrong).await;
-    let told = operator.get("/v1/admin/migrations").await;
+    operator.rejected(path, order("cancel"), wrong).await;
+    let reported = operator.get("/v1/admin/migrations").await;
     assert_eq!(
-        (&told["plans"][0]["phase"], &told["plans"][0]["reason"]),
+        (&reported["plans"][0]["phase"], &reported["plans"][0]["reason"]),
         (&json!("aborted"), &json!("cancelled"))
     );
 
     let second = operator.join_n4().await;
     operator.serve().await;
-    operator.refused(path, order("cancel"), wrong).await;
-    let back = operator.post(path, order("rollback")).await["plan"].as_u64().unwrap();
-    assert!(back > second);
+    operator.rejected(path, order("cancel"), wrong).await;
+    let rollback = operator.post(path, order("rollback")).await["plan"].as_u64().unwrap();
+    assert!(rollback > second);
     operator.post(path, json!({ "order": "finish", "plan": second })).await;
-    let told = operator.get("/v1/admin/migrations").await;
-    assert_eq!(told["plans"][0]["kind"], json!(format!("rollback of plan {second}")));
-    let ids = told["plans"].as_array().unwrap().iter().map(|plan| plan["id"].as_u64().unwrap());
-    assert_eq!(ids.collect::<Vec<_>>(), [back, second, first], "newest first");
+    let reported = operator.get("/v1/admin/migrations").await;
+    assert_eq!(reported["plans"][0]["kind"], json!(format!("rollback of plan {second}")));
+    let ids = reported["plans"].as_array().unwrap().iter().map(|plan| plan["id"].as_u64().unwrap());
+    assert_eq!(ids.collect::<Vec<_>>(), [rollback, second, first], "newest first");
 }
 
 #[tokio::test]
-async fn a_draft_tells_what_becomes_of_the_plan_before_it() {
+async fn a_draft_reports_its_effect_on_the_previous_plan() {
     let operator = Operator::new().await;
     operator.register(5, "z2").await;
     let ends = |draft: &Value| {
@@ -508,7 +509,7 @@ async fn a_draft_tells_what_becomes_of_the_plan_before_it() {
     };
     let first = operator.join_n4().await;
     let health = vec![(NodeId::from_u128(3), Health::Down)];
-    operator.order(ClusterCommand::SetHealth(health)).await;
+    operator.execute(ClusterCommand::SetHealth(health)).await;
     let repair = operator.stage(json!([{ "change": "remove", "node": "n3" }])).await;
     assert_eq!(ends(&repair), (Value::Null, json!(first)), "a repair goes first");
     operator.post("/v1/admin/plan/clear", json!({})).await;
@@ -524,12 +525,12 @@ async fn a_draft_tells_what_becomes_of_the_plan_before_it() {
     assert_eq!(ends(&join), (Value::Null, Value::Null));
     operator.post("/v1/admin/settings", json!({ "grace_ms": 3_153_600_000_000_u64 })).await;
     assert_eq!(ends(&operator.get("/v1/admin/plan").await), (json!(first), Value::Null));
-    let told = operator.get("/v1/admin/migrations").await;
-    assert_eq!(told["plans"][0]["can_roll_back"], true);
+    let reported = operator.get("/v1/admin/migrations").await;
+    assert_eq!(reported["plans"][0]["can_roll_back"], true);
 }
 
 #[tokio::test]
-async fn a_grace_is_told_with_its_end_and_a_plan_that_gives_up_a_node_has_none() {
+async fn the_end_of_a_grace_period_is_reported_and_an_eviction_has_none() {
     let operator = Operator::new().await;
     let hint = async || operator.get("/v1/admin/status").await["hint"].to_string();
     let why = async || operator.get("/v1/admin/migrations/why").await;
@@ -545,15 +546,15 @@ async fn a_grace_is_told_with_its_end_and_a_plan_that_gives_up_a_node_has_none()
     assert!(why().await["plan"]["command"].to_string().contains("rollback"), "{}", why().await);
 
     let health = vec![(NodeId::from_u128(4), Health::Down)];
-    operator.order(ClusterCommand::SetHealth(health)).await;
+    operator.execute(ClusterCommand::SetHealth(health)).await;
     let draft = operator.stage(json!([{ "change": "remove", "node": "n4" }])).await;
-    operator.post("/v1/admin/plan/apply", applying(&draft)).await;
+    operator.post("/v1/admin/plan/apply", apply_request(&draft)).await;
     operator.serve().await;
     let plan = &operator.get("/v1/admin/migrations").await["plans"][0];
     assert_eq!((&plan["phase"], &plan["can_roll_back"]), (&json!("published"), &json!(false)));
     assert_eq!(plan["grace_ends_at"], Value::Null);
-    for told in [hint().await, why().await.to_string()] {
-        assert!(!told.contains("rollback") && !told.contains("grace"), "{told}");
+    for reported in [hint().await, why().await.to_string()] {
+        assert!(!reported.contains("rollback") && !reported.contains("grace"), "{reported}");
     }
 }
 
@@ -565,11 +566,11 @@ async fn a_node_that_lost_its_disk_while_joining_joins_again() {
         let join = json!([{ "change": "join", "node": "x" }]);
         operator.register_as(old, "x", "z1").await;
         let draft = operator.stage(join.clone()).await;
-        operator.post("/v1/admin/plan/apply", applying(&draft)).await;
+        operator.post("/v1/admin/plan/apply", apply_request(&draft)).await;
         let health = vec![(NodeId::from_u128(old), Health::Down)];
-        operator.order(ClusterCommand::SetHealth(health)).await;
+        operator.execute(ClusterCommand::SetHealth(health)).await;
         let replace = json!({ "change": "replace", "old": "x", "new": "x" });
-        let problem = operator.stage_refused(replace, (404, "no-such-node", None)).await;
+        let problem = operator.stage_rejected(replace, (404, "no-such-node", None)).await;
         assert_eq!(problem["detail"], "x is not in the ring, so there is nothing to replace");
         operator.register_as(new, "x", "z1").await;
 
@@ -590,17 +591,17 @@ async fn a_node_that_lost_its_disk_while_joining_joins_again() {
 #[tokio::test]
 async fn a_dead_node_whose_address_has_a_new_disk_must_be_removed_before_it_joins() {
     let (operator, n4) = (Operator::new().await, NodeId::from_u128(4));
-    operator.order(ClusterCommand::SetHealth(vec![(n4, Health::Down)])).await;
-    let mut told = reports(&operator.fake().view().unwrap(), &[4]);
-    for report in told.values_mut() {
+    operator.execute(ClusterCommand::SetHealth(vec![(n4, Health::Down)])).await;
+    let mut reported = reports(&operator.fake().view().unwrap(), &[4]);
+    for report in reported.values_mut() {
         report.unreachable.insert(n4, format!("{OTHER_NODE}, is listening there"));
     }
-    *operator.fake().reports.lock().unwrap() = told;
+    *operator.fake().reports.lock().unwrap() = reported;
     let join = json!({ "change": "join", "node": "n4" });
     let replace = json!({ "change": "replace", "old": "n1", "new": "n4" });
     for change in [join, replace] {
         let problem =
-            operator.stage_refused(change, (409, "plan-refused", Some("lost-node"))).await;
+            operator.stage_rejected(change, (409, "plan-refused", Some("lost-node"))).await;
         assert!(problem["hint"].to_string().contains("`kvctl remove n4`"), "{problem}");
     }
     let hint = operator.get("/v1/admin/status").await["hint"].to_string();
@@ -612,7 +613,7 @@ async fn why_names_the_replacement_of_a_node_that_blocks_a_plan() {
     let (operator, n4) = (Operator::new().await, NodeId::from_u128(4));
     operator.join_n4().await;
     operator.serve().await;
-    operator.order(ClusterCommand::SetHealth(vec![(n4, Health::Down)])).await;
+    operator.execute(ClusterCommand::SetHealth(vec![(n4, Health::Down)])).await;
     let block = Advance::to(Transition::Block(Obstacle::VoterDown(n4)));
     operator.advance(Step::Serving, block).await;
     operator.register_as(5, "n4", "z1").await;
@@ -628,7 +629,7 @@ async fn a_published_plan_is_too_late_to_cancel_or_pause() {
     operator.serve().await;
     for order in ["cancel", "pause"] {
         let body = json!({ "order": order });
-        let problem = operator.refused(path, body, (409, "wrong-phase", None)).await;
+        let problem = operator.rejected(path, body, (409, "wrong-phase", None)).await;
         assert!(problem["detail"].to_string().contains("ring is already in use"), "{problem}");
         assert_eq!(problem["hint"], "kvctl migrate rollback");
     }
@@ -653,7 +654,7 @@ async fn a_cancelled_plan_does_not_hide_an_earlier_one_that_is_still_in_progress
     operator.serve().await;
     operator.register(5, "z2").await;
     let draft = operator.stage(json!([{ "change": "join", "node": "n5" }])).await;
-    operator.post("/v1/admin/plan/apply", applying(&draft)).await;
+    operator.post("/v1/admin/plan/apply", apply_request(&draft)).await;
     operator.advance(Step::Pending, Advance::to(Transition::Admit)).await;
     operator.post(path, json!({ "order": "cancel" })).await;
     let plans = operator.fake().view().unwrap().state.plans.clone();
@@ -668,7 +669,7 @@ async fn a_cancelled_plan_cannot_be_resumed_while_its_replicas_are_deleted() {
     operator.advance(Step::Pending, Advance::to(Transition::Admit)).await;
     let order = |action: &str| json!({ "order": action, "plan": plan });
     operator.post(path, order("cancel")).await;
-    operator.refused(path, order("resume"), (409, "wrong-phase", None)).await;
+    operator.rejected(path, order("resume"), (409, "wrong-phase", None)).await;
 }
 
 #[tokio::test]
@@ -679,7 +680,7 @@ async fn no_rollback_is_advised_to_old_replicas_that_are_down_or_being_deleted()
     operator.join_n4().await;
     operator.serve().await;
     for health in [Health::Down, Health::Up] {
-        operator.order(ClusterCommand::SetHealth(vec![(NodeId::from_u128(1), health)])).await;
+        operator.execute(ClusterCommand::SetHealth(vec![(NodeId::from_u128(1), health)])).await;
         assert_eq!(is_advised().await, health == Health::Up);
     }
     operator.advance(Step::Serving, Advance::to(Transition::Retire)).await;
@@ -687,14 +688,14 @@ async fn no_rollback_is_advised_to_old_replicas_that_are_down_or_being_deleted()
 }
 
 #[tokio::test]
-async fn a_target_that_one_node_cannot_reach_is_not_said_to_be_down() {
+async fn a_target_that_one_node_cannot_reach_is_not_reported_as_down() {
     let operator = Operator::new().await;
     operator.join_n4().await;
     operator.advance(Step::Pending, Advance::to(Transition::Admit)).await;
-    let mut told = reports(&operator.fake().view().unwrap(), &[]);
-    let n2 = told.get_mut(&NodeId::from_u128(2)).unwrap();
+    let mut reported = reports(&operator.fake().view().unwrap(), &[]);
+    let n2 = reported.get_mut(&NodeId::from_u128(2)).unwrap();
     n2.unreachable.insert(NodeId::from_u128(4), "timed out".to_owned());
-    *operator.fake().reports.lock().unwrap() = told;
+    *operator.fake().reports.lock().unwrap() = reported;
     let why = operator.get("/v1/admin/migrations/why").await;
     let cause = &why["causes"][0];
     assert_eq!(cause["reason"], "n4 is up, but n2 cannot reach it: timed out");
@@ -702,27 +703,30 @@ async fn a_target_that_one_node_cannot_reach_is_not_said_to_be_down() {
 }
 
 #[tokio::test]
-async fn a_request_may_say_how_long_its_client_waits() {
+async fn admin_requests_accept_a_valid_client_timeout() {
     let operator = Operator::new().await;
     for (timeout, status) in [("1500", 200), ("0", 400), ("soon", 400)] {
         let headers = format!("Content-Type: application/json\r\nKV-Timeout-Ms: {timeout}\r\n");
         let mut connection = operator.server.connect().await;
-        let answer = connection.ask("POST /v1/admin/plan/clear", &headers, b"{}").await;
-        assert_eq!(answer.status, status, "{timeout}");
+        let response = connection.request("POST /v1/admin/plan/clear", &headers, b"{}").await;
+        assert_eq!(response.status, status, "{timeout}");
     }
 }
 
 #[tokio::test]
-async fn an_order_without_a_body_is_taken_if_it_says_that_it_is_json() {
+async fn a_command_without_a_body_needs_the_json_content_type() {
     let operator = Operator::new().await;
     for (headers, status) in [("Content-Type: application/json\r\n", 200), ("", 415)] {
         let mut connection = operator.server.connect().await;
-        assert_eq!(connection.ask("POST /v1/admin/plan/clear", headers, b"").await.status, status);
+        assert_eq!(
+            connection.request("POST /v1/admin/plan/clear", headers, b"").await.status,
+            status
+        );
     }
 }
 
 #[tokio::test]
-async fn moves_are_told_with_their_progress_and_what_they_wait_for() {
+async fn moves_report_their_progress_and_what_they_wait_for() {
     let operator = Operator::new().await;
     let plan = operator.join_n4().await;
     let why = "/v1/admin/migrations/why";
@@ -742,8 +746,8 @@ async fn moves_are_told_with_their_progress_and_what_they_wait_for() {
     };
     let advance = Advance { progress: Some(progress), ..Advance::default() };
     operator.advance(Step::Copying, advance).await;
-    let told = operator.get("/v1/admin/migrations").await;
-    let record = &told["plans"][0];
+    let reported = operator.get("/v1/admin/migrations").await;
+    let record = &reported["plans"][0];
     assert_eq!((&record["bytes_done"], &record["bytes_total"]), (&json!(8000), &json!(32000)));
     let first = &record["moves"][0];
     assert_eq!((&first["gain"], &first["lose"]), (&json!("n4"), &json!("n1")));
@@ -766,7 +770,7 @@ async fn moves_are_told_with_their_progress_and_what_they_wait_for() {
     assert_eq!((&cause["stage"], &cause["moves"]), (&json!("blocked"), &json!(8)));
     assert!(cause["reason"].as_str().unwrap().contains("n4 is down"), "{cause}");
     assert!(cause["command"].as_str().unwrap().contains("kvctl migrate cancel"), "{cause}");
-    let partition = told["plans"][0]["moves"][0]["partition"].as_u64().unwrap();
+    let partition = reported["plans"][0]["moves"][0]["partition"].as_u64().unwrap();
     let one = operator.get(&format!("{why}?plan={plan}&partition={partition}")).await;
     assert_eq!(one["moves"][0]["record"]["partition"], partition);
     let status = operator.get("/v1/admin/status").await;
@@ -789,7 +793,7 @@ async fn moves_are_told_with_their_progress_and_what_they_wait_for() {
 }
 
 #[tokio::test]
-async fn status_shows_each_node_s_state_and_the_ring_s_history_its_plans() {
+async fn status_shows_node_states_and_the_ring_history_shows_plans() {
     let operator = Operator::new().await;
     let state = async |name: &str| {
         let status = operator.get("/v1/admin/status").await;
@@ -807,10 +811,10 @@ async fn status_shows_each_node_s_state_and_the_ring_s_history_its_plans() {
     assert_eq!(status["plan"]["phase"], "published");
 
     let history = operator.get("/v1/admin/ring").await;
-    let [founding, joined] = history["entries"].as_array().unwrap().as_slice() else {
+    let [bootstrap, joined] = history["entries"].as_array().unwrap().as_slice() else {
         panic!("{history}");
     };
-    assert_eq!((&founding["kind"], &founding["kept"]), (&json!("founding"), &json!(true)));
+    assert_eq!((&bootstrap["kind"], &bootstrap["kept"]), (&json!("founding"), &json!(true)));
     assert_eq!((&joined["plan"], &joined["kind"]), (&json!(plan), &json!("changes")));
     assert_eq!(joined["changes"], json!(["join n4 in zone z1"]));
     let old = operator.get("/v1/ring?epoch=1").await;
@@ -824,7 +828,7 @@ async fn status_shows_each_node_s_state_and_the_ring_s_history_its_plans() {
 }
 
 #[tokio::test]
-async fn settings_change_one_by_one() {
+async fn settings_can_be_changed_individually() {
     let operator = Operator::new().await;
     let path = "/v1/admin/settings";
     let before = operator.get(path).await;
@@ -834,11 +838,11 @@ async fn settings_change_one_by_one() {
     assert_eq!(operator.post(path, json!({ "grace_ms": 5 })).await["grace_ms"], 5);
     assert_eq!(operator.get(path).await["copy_bytes_per_second"], 0);
     let malformed = (400, "malformed-request", None);
-    operator.refused(path, json!({ "moves_per_node": 0 }), malformed).await;
-    operator.refused(path, json!({ "moves_per_nod": 1 }), malformed).await;
-    operator.refused(path, json!({ "grace_ms": -1 }), malformed).await;
-    operator.refused(path, json!({ "repair_after_ms": 5 }), malformed).await;
-    operator.refused(path, json!({ "membership_voters": 4 }), malformed).await;
+    operator.rejected(path, json!({ "moves_per_node": 0 }), malformed).await;
+    operator.rejected(path, json!({ "moves_per_nod": 1 }), malformed).await;
+    operator.rejected(path, json!({ "grace_ms": -1 }), malformed).await;
+    operator.rejected(path, json!({ "repair_after_ms": 5 }), malformed).await;
+    operator.rejected(path, json!({ "membership_voters": 4 }), malformed).await;
     assert_eq!(after["repair_after_ms"], 600_000);
     assert_eq!(operator.post(path, json!({ "repair_after_ms": 0 })).await["repair_after_ms"], 0);
     // At a transfer rate of 0, the plan never finishes, so the preview has no estimate.
@@ -856,22 +860,22 @@ async fn rate_limits_are_set_changed_and_removed() {
     assert_eq!(operator.post(path, first.clone()).await, json!({ "limits": [first] }));
     assert_eq!(operator.post(path, second.clone()).await, json!({ "limits": [first, second] }));
     let malformed = (400, "malformed-request", None);
-    operator.refused(path, json!({ "reads": 1 }), malformed).await;
-    operator.refused(path, json!({ "prefix": "a", "read": 1 }), malformed).await;
-    operator.refused(path, json!({ "prefix": "a", "reads": -1 }), malformed).await;
-    operator.refused(path, json!({ "prefix": "a".repeat(257), "reads": 1 }), malformed).await;
+    operator.rejected(path, json!({ "reads": 1 }), malformed).await;
+    operator.rejected(path, json!({ "prefix": "a", "read": 1 }), malformed).await;
+    operator.rejected(path, json!({ "prefix": "a", "reads": -1 }), malformed).await;
+    operator.rejected(path, json!({ "prefix": "a".repeat(257), "reads": 1 }), malformed).await;
     assert_eq!(operator.post(path, json!({ "prefix": "a/" })).await, json!({ "limits": [second] }));
 }
 
 #[tokio::test]
-async fn partitions_are_told_by_leader_by_replica_and_for_the_whole_cluster() {
+async fn partitions_are_reported_by_leader_by_replica_and_for_the_whole_cluster() {
     let operator = Operator::new().await;
     let path = "/v1/admin/partitions";
     {
         let mut reports = operator.fake().reports.lock().unwrap();
-        let replicas = vec![replica(3, Part::Leader, 500), replica(4, Part::Learner, 700)];
+        let replicas = vec![replica(3, RaftRole::Leader, 500), replica(4, RaftRole::Learner, 700)];
         reports.insert(NodeId::from_u128(1), NodeReport { replicas, ..NodeReport::default() });
-        let replicas = vec![replica(3, Part::Follower, 500)];
+        let replicas = vec![replica(3, RaftRole::Follower, 500)];
         reports.insert(NodeId::from_u128(2), NodeReport { replicas, ..NodeReport::default() });
     }
     let led = operator.get(path).await;
@@ -897,8 +901,8 @@ async fn partitions_are_told_by_leader_by_replica_and_for_the_whole_cluster() {
 }
 
 #[tokio::test]
-async fn without_a_cluster_every_call_names_the_command_that_founds_one() {
-    let server = TestServer::start(Fake::uninitialised(), ClientLimits::default()).await;
+async fn before_bootstrap_every_request_returns_cluster_not_initialised() {
+    let server = TestServer::start(FakeNode::uninitialised(), ClientLimits::default()).await;
     let operator = Operator { server };
     let calls = [
         ("GET /v1/admin/plan", None),
@@ -917,9 +921,9 @@ async fn without_a_cluster_every_call_names_the_command_that_founds_one() {
         ("GET /v1/ring?epoch=1", None),
     ];
     for (line, body) in calls {
-        let answer = operator.send(line, body).await;
+        let response = operator.send(line, body).await;
         assert_eq!(
-            (answer.status, answer.code().as_str()),
+            (response.status, response.code().as_str()),
             (503, "cluster-not-initialised"),
             "{line}"
         );
@@ -936,7 +940,7 @@ async fn a_node_that_is_still_connecting_shows_what_was_staged_through_another()
     let spec = operator.fake().view().unwrap().state.spec(NodeId::from_u128(4)).unwrap();
     let staged = ClusterCommand::StageAll(vec![placement::Change::Join(spec)]);
     *operator.fake().unseen.lock().unwrap() = Some(staged);
-    operator.fake().unconfirmed.store(2, Ordering::Relaxed);
+    operator.fake().confirm_failures.store(2, Ordering::Relaxed);
     let draft = operator.get("/v1/admin/plan").await;
     assert_eq!(draft["changes"].as_array().map(Vec::len), Some(1), "{draft}");
 }
@@ -945,9 +949,9 @@ async fn a_node_that_is_still_connecting_shows_what_was_staged_through_another()
 async fn a_node_that_may_be_behind_does_not_guess_the_last_plan() {
     let operator = Operator::new().await;
     operator.join_n4().await;
-    operator.fake().unconfirmed.store(usize::MAX, Ordering::Relaxed);
+    operator.fake().confirm_failures.store(usize::MAX, Ordering::Relaxed);
     let cancel = json!({ "order": "cancel" });
-    operator.refused(kvapi::plans::ORDER_PATH, cancel, (503, "no-leader", None)).await;
+    operator.rejected(kvapi::plans::ORDER_PATH, cancel, (503, "no-leader", None)).await;
     assert!(operator.fake().view().unwrap().state.last_plan().unwrap().is_moving());
 }
 
@@ -958,8 +962,8 @@ async fn a_command_whose_response_is_lost_gets_the_outcome_of_its_first_attempt(
     let plan = operator.join_n4().await;
     let order = async |order: &str| {
         lose_a_response();
-        let answer = operator.post(kvapi::plans::ORDER_PATH, json!({ "order": order })).await;
-        assert_eq!(answer["plan"], plan);
+        let response = operator.post(kvapi::plans::ORDER_PATH, json!({ "order": order })).await;
+        assert_eq!(response["plan"], plan);
     };
     order("pause").await;
     order("resume").await;
@@ -979,7 +983,7 @@ async fn moves_that_have_not_started_are_explained_by_the_throttle_and_by_a_targ
     operator.post("/v1/admin/settings", json!({ "copy_bytes_per_second": 0 })).await;
     operator.join_n4().await;
     assert_eq!(why().await["plan"]["reason"], "transfers are paused: the throttle is 0");
-    operator.order(ClusterCommand::SetHealth(vec![(NodeId::from_u128(4), Health::Down)])).await;
+    operator.execute(ClusterCommand::SetHealth(vec![(NodeId::from_u128(4), Health::Down)])).await;
     let cause = &why().await["causes"][0];
     assert_eq!(cause["reason"], "the target n4 is down");
     assert_eq!(cause["command"], "start n4, or kvctl migrate cancel");

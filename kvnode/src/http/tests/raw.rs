@@ -8,24 +8,24 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Timeout for any response or condition in these tests.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A client connection.
-pub struct Raw {
+pub struct RawClient {
     pub stream: TcpStream,
     buffer: Vec<u8>,
 }
 
 /// A response as read from the socket.
 #[derive(Debug)]
-pub struct RawAnswer {
+pub struct RawResponse {
     pub status: u16,
     /// In wire order, with lowercase names.
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
 }
 
-impl RawAnswer {
+impl RawResponse {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
     }
@@ -39,7 +39,7 @@ impl RawAnswer {
     }
 }
 
-impl Raw {
+impl RawClient {
     pub async fn connect(address: SocketAddr) -> Self {
         let stream = TcpStream::connect(address).await.unwrap();
         stream.set_nodelay(true).unwrap();
@@ -51,32 +51,32 @@ impl Raw {
     }
 
     /// Sends a request and reads its response.
-    pub async fn ask(&mut self, request_line: &str, headers: &str, body: &[u8]) -> RawAnswer {
+    pub async fn request(&mut self, request_line: &str, headers: &str, body: &[u8]) -> RawResponse {
         let length = match body.len() {
             0 => String::new(),
             length => format!("Content-Length: {length}\r\n"),
         };
         let head = format!("{request_line} HTTP/1.1\r\nHost: t\r\n{headers}{length}\r\n");
         self.send([head.as_bytes(), body].concat()).await;
-        self.answer(request_line.starts_with("HEAD")).await
+        self.response(request_line.starts_with("HEAD")).await
     }
 
     /// Reads the next response.
-    pub async fn answer(&mut self, is_head: bool) -> RawAnswer {
-        timeout(PATIENCE, self.read_answer(is_head)).await.expect("a response before the timeout")
+    pub async fn response(&mut self, is_head: bool) -> RawResponse {
+        timeout(TIMEOUT, self.read_response(is_head)).await.expect("a response before the timeout")
     }
 
     /// Waits until the server closes the connection, and returns the bytes that were not yet consumed.
-    pub async fn rest(&mut self) -> Vec<u8> {
+    pub async fn read_until_closed(&mut self) -> Vec<u8> {
         let read = async {
             // A reset counts as a close.
             let _ = self.stream.read_to_end(&mut self.buffer).await;
         };
-        timeout(PATIENCE, read).await.expect("the connection is closed in time");
+        timeout(TIMEOUT, read).await.expect("the connection is closed in time");
         std::mem::take(&mut self.buffer)
     }
 
-    async fn read_answer(&mut self, is_head: bool) -> RawAnswer {
+    async fn read_response(&mut self, is_head: bool) -> RawResponse {
         let end = loop {
             if let Some(at) = self.buffer.windows(4).position(|window| window == b"\r\n\r\n") {
                 break at + 4;
@@ -92,15 +92,16 @@ impl Raw {
             .map(|line| line.split_once(':').unwrap())
             .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
             .collect();
-        let mut answer = RawAnswer { status, headers, body: Vec::new() };
+        let mut response = RawResponse { status, headers, body: Vec::new() };
         if !is_head && status >= 200 && status != 204 && status != 304 {
-            let length: usize = answer.header("content-length").expect("a length").parse().unwrap();
+            let length: usize =
+                response.header("content-length").expect("a length").parse().unwrap();
             while self.buffer.len() < length {
                 self.read_more().await;
             }
-            answer.body = self.buffer.drain(..length).collect();
+            response.body = self.buffer.drain(..length).collect();
         }
-        answer
+        response
     }
 
     async fn read_more(&mut self) {
@@ -116,5 +117,5 @@ pub async fn wait_for(what: &str, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
+    timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }

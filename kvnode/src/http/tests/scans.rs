@@ -3,19 +3,21 @@
 use serde_json::{Value, json};
 
 use super::TestServer;
-use super::raw::Raw;
+use super::raw::RawClient;
 
-async fn list(connection: &mut Raw, query: &str) -> (u16, Value) {
-    let answer = connection.ask(&format!("GET /v1/kv{query}"), "", b"").await;
-    (answer.status, serde_json::from_slice(&answer.body).unwrap())
+async fn list(connection: &mut RawClient, query: &str) -> (u16, Value) {
+    let response = connection.request(&format!("GET /v1/kv{query}"), "", b"").await;
+    (response.status, serde_json::from_slice(&response.body).unwrap())
 }
 
 #[tokio::test]
-async fn a_page_says_where_the_next_one_begins() {
-    let server = TestServer::founded().await;
+async fn a_page_has_the_cursor_for_the_next_page() {
+    let server = TestServer::bootstrapped().await;
     let mut connection = server.connect().await;
     for key in ["a", "b%2F1", "b%2F2", "b%FF"] {
-        connection.ask(&format!("PUT /v1/kv/{key}"), "Content-Type: text/plain\r\n", b"v").await;
+        connection
+            .request(&format!("PUT /v1/kv/{key}"), "Content-Type: text/plain\r\n", b"v")
+            .await;
     }
     let item = |key: &str, version: u64| json!({"key": key, "version": version, "value": "v", "content_type": "text/plain"});
     let (status, page) = list(&mut connection, "?prefix=b&limit=1").await;
@@ -36,8 +38,8 @@ async fn a_page_says_where_the_next_one_begins() {
 }
 
 #[tokio::test]
-async fn what_a_listing_cannot_mean_is_refused() {
-    let server = TestServer::founded().await;
+async fn invalid_scan_parameters_are_rejected() {
+    let server = TestServer::bootstrapped().await;
     let mut connection = server.connect().await;
     let long = "k".repeat(4097);
     for query in [

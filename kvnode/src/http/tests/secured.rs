@@ -20,16 +20,16 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::TestServer;
-use super::fake::{Fake, first_view};
-use crate::frontend::auth::{Caller, Need};
+use super::fake::{FakeNode, first_view};
+use crate::frontend::auth::{Caller, Permission};
 use crate::frontend::limits::ClientLimits;
 use crate::http::AuditLog;
-use crate::tls::tests::Authority;
+use crate::tls::tests::TestCa;
 
 /// A server with credentials, and a token of each kind.
 struct Secured {
     server: TestServer,
-    authority: Authority,
+    ca: TestCa,
     tokens: Vec<(&'static str, Token)>,
 }
 
@@ -46,25 +46,25 @@ fn kinds() -> [(&'static str, Scopes); 5] {
 
 impl Secured {
     async fn start() -> Self {
-        let authority = Authority::new();
-        let fake = Fake::uninitialised();
+        let ca = TestCa::new();
+        let fake = FakeNode::uninitialised();
         let mut state = (*first_view().state).clone();
         let mut tokens = Vec::new();
         for (number, (name, scopes)) in (1..).zip(kinds()) {
             let token = Token::new(number, [number as u8; 32]);
             let expires_at_ms = (name == "expired").then_some(0);
-            let known =
+            let stored =
                 AccessToken { name: name.to_owned(), hash: token.hash(), scopes, expires_at_ms };
-            state.access_tokens.by_id.insert(AccessTokenId(number), known);
+            state.access_tokens.by_id.insert(AccessTokenId(number), stored);
             tokens.push((name, token));
         }
         state.access_tokens.is_set_up = true;
         fake.publish_state(Arc::new(state));
-        let credentials = Some(authority.node("n1"));
-        let audit = AuditLog::open(authority.directory.path().join("audit")).ok();
+        let credentials = Some(ca.node("n1"));
+        let audit = AuditLog::open(ca.directory.path().join("audit")).ok();
         let server =
             TestServer::start_with(fake, ClientLimits::default(), credentials, audit).await;
-        Self { server, authority, tokens }
+        Self { server, ca, tokens }
     }
 
     /// Publishes a view with modified tokens.
@@ -81,7 +81,7 @@ impl Secured {
 
     async fn connect_with(&self, certificate: Option<(&[u8], &[u8])>) -> Stream {
         let credentials = ClientCredentials {
-            authorities: self.authority.certificate.as_bytes(),
+            authorities: self.ca.certificate.as_bytes(),
             certificate,
             token: None,
         };
@@ -92,7 +92,7 @@ impl Secured {
     }
 
     /// Sends a request with the named token. Returns the status and the raw response.
-    async fn ask(&self, token: Option<&str>, request: &str, body: &str) -> (u16, String) {
+    async fn request(&self, token: Option<&str>, request: &str, body: &str) -> (u16, String) {
         let stream = self.connect().await;
         let token =
             token.map(|name| self.tokens.iter().find(|it| it.0 == name).unwrap().1.reveal());
@@ -119,16 +119,16 @@ async fn exchange(mut stream: Stream, request: &str, headers: &str, body: &str) 
     );
     stream.write_all(head.as_bytes()).await.unwrap();
     stream.flush().await.unwrap();
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // The server may close the connection without a TLS `close_notify`.
-    let _ = stream.read_to_end(&mut answer).await;
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok());
-    (status.unwrap_or_else(|| panic!("{request}: {answer:?}")), answer)
+    let _ = stream.read_to_end(&mut response).await;
+    let response = String::from_utf8_lossy(&response).into_owned();
+    let status = response.split(' ').nth(1).and_then(|status| status.parse().ok());
+    (status.unwrap_or_else(|| panic!("{request}: {response:?}")), response)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_call_is_open_to_those_tokens_that_allow_it_and_to_no_others() {
+async fn each_endpoint_accepts_exactly_the_tokens_with_its_scope() {
     let secured = Secured::start().await;
     let all = ["keys", "metrics", "view", "admin"];
     let batch = |key: &str, op: &str| {
@@ -136,7 +136,7 @@ async fn each_call_is_open_to_those_tokens_that_allow_it_and_to_no_others() {
             "{{\"ops\":[{{\"op\":\"get\",\"key\":\"a/1\"}},{{\"op\":\"{op}\",\"key\":\"{key}\"}}]}}"
         )
     };
-    let own: Vec<(String, String, &[&str])> = vec![
+    let key_requests: Vec<(String, String, &[&str])> = vec![
         ("GET /v1/kv/a/1".into(), String::new(), &["keys", "admin"]),
         ("HEAD /v1/kv/a%2F1".into(), String::new(), &["keys", "admin"]),
         ("GET /v1/kv64/YS8x".into(), String::new(), &["keys", "admin"]),
@@ -160,13 +160,13 @@ async fn each_call_is_open_to_those_tokens_that_allow_it_and_to_no_others() {
         ("POST /v1/batch".into(), batch("a/2", "delete"), &["admin"]),
         ("POST /v1/batch".into(), batch("b/2", "get"), &["admin"]),
     ];
-    for (request, body, allowed) in own {
+    for (request, body, allowed) in key_requests {
         // Watches are not tested with the admin token.
         let skipped = if request.contains("watch") { Some("admin") } else { None };
         check(&secured, &request, &body, allowed, skipped).await;
     }
     // All other endpoints, taken from the OpenAPI description.
-    let (_, description) = secured.ask(Some("view"), "GET /openapi.json", "").await;
+    let (_, description) = secured.request(Some("view"), "GET /openapi.json", "").await;
     let json = description.split_once("\r\n\r\n").unwrap().1;
     let description: serde_json::Value = serde_json::from_str(json).unwrap();
     let mut count = 0;
@@ -191,24 +191,24 @@ async fn each_call_is_open_to_those_tokens_that_allow_it_and_to_no_others() {
         }
     }
     assert!(count > 20, "{count} calls");
-    assert_eq!(secured.ask(None, "GET /livez", "").await.0, 200);
-    assert_eq!(secured.ask(Some("expired"), "GET /livez", "").await.0, 200);
-    assert_eq!(secured.ask(None, "GET /readyz", "").await.0, 200);
+    assert_eq!(secured.request(None, "GET /livez", "").await.0, 200);
+    assert_eq!(secured.request(Some("expired"), "GET /livez", "").await.0, 200);
+    assert_eq!(secured.request(None, "GET /readyz", "").await.0, 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_browser_logs_in_to_look_and_to_do_nothing_else() {
+async fn basic_auth_only_allows_reading_the_web_ui() {
     let secured = Secured::start().await;
     for path in ["/ui/", "/ui/live"] {
-        let (status, answer) = secured.ask(None, &format!("GET {path}"), "").await;
-        assert_eq!(status, 401, "{answer}");
-        assert!(answer.contains("www-authenticate: Basic "), "{answer}");
-        assert!(answer.contains("id=\"page\""), "{answer}");
+        let (status, response) = secured.request(None, &format!("GET {path}"), "").await;
+        assert_eq!(status, 401, "{response}");
+        assert!(response.contains("www-authenticate: Basic "), "{response}");
+        assert!(response.contains("id=\"page\""), "{response}");
     }
-    assert_eq!(secured.ask(None, "GET /ui/style.css", "").await.0, 200);
-    assert_eq!(secured.ask(None, "GET /", "").await.0, 307);
+    assert_eq!(secured.request(None, "GET /ui/style.css", "").await.0, 200);
+    assert_eq!(secured.request(None, "GET /", "").await.0, 307);
     assert_eq!(secured.browse("view", "GET /").await.0, 307);
-    for (token, request, wanted) in [
+    for (token, request, expected) in [
         ("view", "GET /ui/", 200),
         ("view", "GET /ui/live?key=a", 200),
         ("admin", "GET /ui/", 200),
@@ -219,10 +219,10 @@ async fn a_browser_logs_in_to_look_and_to_do_nothing_else() {
         ("admin", "GET /v1/kv/a/1", 401),
         ("admin", "GET /uix", 401),
     ] {
-        let (status, answer) = secured.browse(token, request).await;
-        assert_eq!(status, wanted, "{request} with {token}: {answer}");
+        let (status, response) = secured.browse(token, request).await;
+        assert_eq!(status, expected, "{request} with {token}: {response}");
     }
-    assert_eq!(secured.ask(Some("view"), "GET /ui/", "").await.0, 200);
+    assert_eq!(secured.request(Some("view"), "GET /ui/", "").await.0, 200);
 }
 
 async fn check(
@@ -233,31 +233,31 @@ async fn check(
     skipped: Option<&str>,
 ) {
     for token in [None, Some("expired")] {
-        let (status, answer) = secured.ask(token, request, body).await;
+        let (status, response) = secured.request(token, request, body).await;
         assert_eq!(status, 401, "{request} with {token:?}");
-        assert!(answer.contains("www-authenticate: Bearer"), "{answer}");
+        assert!(response.contains("www-authenticate: Bearer"), "{response}");
     }
     for (name, _) in kinds().into_iter().filter(|(name, _)| *name != "expired") {
         if Some(name) == skipped {
             continue;
         }
-        let (status, answer) = secured.ask(Some(name), request, body).await;
+        let (status, response) = secured.request(Some(name), request, body).await;
         let is_allowed = !matches!(status, 401 | 403);
-        assert_eq!(is_allowed, allowed.contains(&name), "{request} with {name}: {answer}");
+        assert_eq!(is_allowed, allowed.contains(&name), "{request} with {name}: {response}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_what_is_encrypted_is_taken_and_operators_are_put_on_record() {
+async fn tls_is_required_and_admin_requests_are_audited() {
     let secured = Secured::start().await;
     let stream = TcpStream::connect(secured.server.address).await.unwrap();
-    let (status, answer) = exchange(Stream::Plain(stream), "GET /livez", "", "").await;
-    assert!(status == 400 && answer.contains("tls-required"), "{answer}");
+    let (status, response) = exchange(Stream::Plain(stream), "GET /livez", "", "").await;
+    assert!(status == 400 && response.contains("tls-required"), "{response}");
 
-    secured.ask(Some("admin"), "GET /v1/admin/settings?token=rk_1_2", "").await;
-    assert_eq!(secured.ask(Some("keys"), "GET /v1/admin/settings", "").await.0, 403);
-    assert_eq!(secured.ask(None, "GET /v1/admin/settings", "").await.0, 401);
-    let audit = secured.authority.directory.path().join("audit");
+    secured.request(Some("admin"), "GET /v1/admin/settings?token=rk_1_2", "").await;
+    assert_eq!(secured.request(Some("keys"), "GET /v1/admin/settings", "").await.0, 403);
+    assert_eq!(secured.request(None, "GET /v1/admin/settings", "").await.0, 401);
+    let audit = secured.ca.directory.path().join("audit");
     let written = std::fs::read_to_string(&audit).unwrap();
     let lines: Vec<serde_json::Value> =
         written.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -270,26 +270,26 @@ async fn only_what_is_encrypted_is_taken_and_operators_are_put_on_record() {
 
     // If the audit log is not writable, admin requests are rejected, but data requests still succeed.
     std::fs::remove_file(&audit).unwrap();
-    for place in ["a folder", "a pipe that nobody reads"] {
-        match place {
+    for obstacle in ["a folder", "a pipe that nobody reads"] {
+        match obstacle {
             "a folder" => std::fs::create_dir(&audit).unwrap(),
             _ => rustix::fs::mkfifoat(rustix::fs::CWD, &audit, 0o600.into()).unwrap(),
         }
-        let (status, answer) = secured.ask(Some("admin"), "GET /v1/admin/settings", "").await;
-        assert!(status == 503 && answer.contains("not-audited"), "{place}: {answer}");
+        let (status, response) = secured.request(Some("admin"), "GET /v1/admin/settings", "").await;
+        assert!(status == 503 && response.contains("not-audited"), "{obstacle}: {response}");
         let _ = std::fs::remove_dir(&audit);
     }
-    assert_eq!(secured.ask(Some("keys"), "PUT /v1/kv/a/w/1", "v").await.0, 204);
+    assert_eq!(secured.request(Some("keys"), "PUT /v1/kv/a/w/1", "v").await.0, 204);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_are_exchanged_in_a_cheap_way_whatever_the_client_prefers() {
+async fn the_server_picks_a_cheap_key_exchange_whatever_the_client_prefers() {
     let secured = Secured::start().await;
     let mut provider = default_provider();
     provider.kx_groups = vec![SECP384R1, SECP256R1];
     let mut roots = RootCertStore::empty();
-    let authority = secured.authority.certificate.as_bytes();
-    roots.add(CertificateDer::from_pem_slice(authority).unwrap()).unwrap();
+    let ca = secured.ca.certificate.as_bytes();
+    roots.add(CertificateDer::from_pem_slice(ca).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(Arc::new(provider));
     let config = config.with_safe_default_protocol_versions().unwrap();
     let config = config.with_root_certificates(roots).with_no_client_auth();
@@ -301,18 +301,18 @@ async fn keys_are_exchanged_in_a_cheap_way_whatever_the_client_prefers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_of_another_site_orders_nothing() {
-    let server = TestServer::founded().await;
-    let ask = async |host: &str, origin: &str, content_type: &str| {
+async fn cross_site_admin_requests_are_rejected() {
+    let server = TestServer::bootstrapped().await;
+    let send = async |host: &str, origin: &str, content_type: &str| {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         let request = format!(
             "POST /v1/admin/plan/stage HTTP/1.1\r\nHost: {host}\r\n{origin}Content-Type: {content_type}\r\n\
              Connection: close\r\nContent-Length: 2\r\n\r\n{{}}"
         );
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer).await;
-        String::from_utf8_lossy(&answer).into_owned()
+        let mut response = Vec::new();
+        let _ = stream.read_to_end(&mut response).await;
+        String::from_utf8_lossy(&response).into_owned()
     };
     const JSON: &str = "application/json";
     for (host, origin) in [
@@ -323,60 +323,63 @@ async fn a_page_of_another_site_orders_nothing() {
         ("localhost", "Origin: null\r\n"),
         ("localhost", "Sec-Fetch-Site: cross-site\r\nSec-Fetch-Mode: no-cors\r\n"),
     ] {
-        let answer = ask(host, origin, JSON).await;
-        assert!(answer.starts_with("HTTP/1.1 403") && answer.contains("foreign-site"), "{answer}");
+        let response = send(host, origin, JSON).await;
+        assert!(
+            response.starts_with("HTTP/1.1 403") && response.contains("foreign-site"),
+            "{response}"
+        );
     }
-    assert!(ask("127.0.0.1", "", "text/plain").await.starts_with("HTTP/1.1 415"));
+    assert!(send("127.0.0.1", "", "text/plain").await.starts_with("HTTP/1.1 415"));
     for (host, origin) in [
         ("127.0.0.1:7400", "Origin: http://127.0.0.1:7400\r\n"),
         ("[::1]:1", ""),
         ("localhost", ""),
         ("localhost", "Sec-Fetch-Site: cross-site\r\nSec-Fetch-Mode: navigate\r\n"),
     ] {
-        let answer = ask(host, origin, JSON).await;
-        assert!(!answer.contains("foreign-site") && !answer.contains("415"), "{answer}");
+        let response = send(host, origin, JSON).await;
+        assert!(!response.contains("foreign-site") && !response.contains("415"), "{response}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_id_of_a_token_opens_nothing_without_its_secret() {
+async fn a_token_id_with_the_wrong_secret_is_rejected() {
     let mut secured = Secured::start().await;
     secured.tokens.push(("forged", Token::new(secured.tokens[0].1.id, [99; 32])));
-    assert_eq!(secured.ask(Some("forged"), "GET /v1/ring", "").await.0, 401);
+    assert_eq!(secured.request(Some("forged"), "GET /v1/ring", "").await.0, 401);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_token_in_a_nodes_files_counts_only_until_the_cluster_has_taken_it_over() {
+async fn the_initial_token_file_is_valid_only_until_the_cluster_imports_it() {
     let mut secured = Secured::start().await;
     let first = Token::new(99, [99; 32]);
-    let file = secured.authority.directory.path().join("n1/admin.token.sha256");
+    let file = secured.ca.directory.path().join("n1/admin.token.sha256");
     std::fs::write(file, first.fingerprint()).unwrap();
-    secured.server.app.credentials().unwrap().renew().unwrap();
+    secured.server.app.credentials().unwrap().reload().unwrap();
     secured.tokens.push(("first", first));
     for (is_set_up, status) in [(false, 200), (true, 401)] {
         secured.change_tokens(|tokens| tokens.is_set_up = is_set_up);
-        assert_eq!(secured.ask(Some("first"), "GET /v1/ring", "").await.0, status);
+        assert_eq!(secured.request(Some("first"), "GET /v1/ring", "").await.0, status);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_was_let_in_may_go_on_only_until_the_token_expires() {
+async fn an_authenticated_caller_loses_access_when_its_token_expires() {
     let secured = Secured::start().await;
     secured.change_tokens(|tokens| {
         tokens.by_id.values_mut().for_each(|token| token.expires_at_ms = Some(1000));
     });
     let app = &secured.server.app;
-    let caller = Caller::known(app, &secured.tokens[0].1).ok().flatten().unwrap();
-    assert!(caller.may_still(app, Need::Read(b"a/")));
-    secured.server.fake.wait(1000);
-    assert!(!caller.may_still(app, Need::Read(b"a/")));
+    let caller = Caller::lookup_local(app, &secured.tokens[0].1).ok().flatten().unwrap();
+    assert!(caller.is_still_allowed(app, Permission::Read(b"a/")));
+    secured.server.fake.advance_clock(1000);
+    assert!(!caller.is_still_allowed(app, Permission::Read(b"a/")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_an_operators_certificate_stands_for_a_token() {
+async fn only_an_operator_certificate_replaces_a_token() {
     let secured = Secured::start().await;
     for (holder, status) in [("operator", 200), ("node/n2", 401), ("other", 401)] {
-        let (certificate, key) = secured.authority.issue(&format!("ringkv://{holder}"));
+        let (certificate, key) = secured.ca.issue(&format!("ringkv://{holder}"));
         let stream = secured.connect_with(Some((certificate.as_bytes(), key.as_bytes()))).await;
         assert_eq!(exchange(stream, "GET /v1/ring", "", "").await.0, status, "{holder}");
     }

@@ -1,6 +1,6 @@
 //! Tests of nodes that join and leave between writes.
 
-use kvcore::cluster::{ClusterCommand, ClusterOutcome, PlanProposal, rollback_order};
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, PlanProposal, rollback_proposal};
 use migration::{Phase, Plan, PlanId};
 use placement::{Change, NodeSpec, NodeState};
 
@@ -23,25 +23,25 @@ async fn spare(cluster: &Cluster, name: &str, zone: &str) -> Node {
 }
 
 fn join(node: &Node) -> Change {
-    let said = node.info().registration;
+    let registration = node.info().registration;
     Change::Join(NodeSpec {
-        id: said.id,
-        name: said.name,
-        zone: said.zone,
-        weight: said.weight,
+        id: registration.id,
+        name: registration.name,
+        zone: registration.zone,
+        weight: registration.weight,
         state: NodeState::Active,
     })
 }
 
-async fn order(node: &Node, command: ClusterCommand) -> ClusterOutcome {
-    node.router().cluster(command, Instant::now() + PATIENCE).await.unwrap()
+async fn submit(node: &Node, command: ClusterCommand) -> ClusterOutcome {
+    node.router().cluster(command, Instant::now() + TIMEOUT).await.unwrap()
 }
 
 /// Stages changes and applies them.
 async fn apply(node: &Node, changes: Vec<Change>) -> PlanId {
     let count = changes.len();
     for change in changes {
-        let staged = order(node, ClusterCommand::Stage(change)).await;
+        let staged = submit(node, ClusterCommand::Stage(change)).await;
         assert_eq!(staged, ClusterOutcome::Done);
     }
     wait_for("the draft shows", async || match node.view().load() {
@@ -51,8 +51,8 @@ async fn apply(node: &Node, changes: Vec<Change>) -> PlanId {
     .await;
     let state = node.view().load().unwrap().state.clone();
     let ring = placement::plan(&state.ring, &state.draft, &state.settings.rules()).unwrap();
-    let order_of = PlanProposal::of(&ring, clock::wall_ms());
-    match order(node, ClusterCommand::Apply(Box::new(order_of))).await {
+    let proposal = PlanProposal::of(&ring, clock::wall_ms());
+    match submit(node, ClusterCommand::Apply(Box::new(proposal))).await {
         ClusterOutcome::Planned(id) => id,
         other => panic!("{other:?}"),
     }
@@ -101,17 +101,17 @@ async fn three_nodes_join_and_two_leave_without_losing_a_write() {
     assert_eq!(plan.moves.len() as u64, plan.copies_min);
     check(&cluster.nodes[5], "first").await;
     fill(&cluster.nodes[4], "second").await;
-    order(&cluster.nodes[1], ClusterCommand::EndGrace { plan: id }).await;
+    submit(&cluster.nodes[1], ClusterCommand::EndGrace { plan: id }).await;
     phase(&cluster.nodes[0], id, "finished").await;
     check(&cluster.nodes[3], "second").await;
 
     let leaving: Vec<_> = cluster.nodes[4..].iter().map(|node| Change::Drain(node.id())).collect();
     let id = apply(&cluster.nodes[2], leaving).await;
     phase(&cluster.nodes[0], id, "serving").await;
-    order(&cluster.nodes[1], ClusterCommand::EndGrace { plan: id }).await;
+    submit(&cluster.nodes[1], ClusterCommand::EndGrace { plan: id }).await;
     phase(&cluster.nodes[0], id, "finished").await;
     for node in &cluster.nodes[4..] {
-        tokio::time::timeout(PATIENCE, node.departed()).await.expect("it has left");
+        tokio::time::timeout(TIMEOUT, node.departed()).await.expect("it has left");
         assert_eq!(node.fresh_summaries().await.len(), 0);
     }
     check(&cluster.nodes[0], "second").await;
@@ -128,8 +128,8 @@ async fn a_rollback_after_the_cut_over_keeps_every_write_made_since() {
     phase(&cluster.nodes[0], id, "serving").await;
     fill(&newcomer, "second").await;
     let state = cluster.nodes[0].view().load().unwrap().state.clone();
-    let back = rollback_order(&state, id, clock::wall_ms()).unwrap();
-    let back = match order(&cluster.nodes[0], ClusterCommand::Apply(Box::new(back))).await {
+    let back = rollback_proposal(&state, id, clock::wall_ms()).unwrap();
+    let back = match submit(&cluster.nodes[0], ClusterCommand::Apply(Box::new(back))).await {
         ClusterOutcome::Planned(id) => id,
         other => panic!("{other:?}"),
     };
@@ -139,7 +139,7 @@ async fn a_rollback_after_the_cut_over_keeps_every_write_made_since() {
     let after = cluster.nodes[0].view().load().unwrap().state.clone();
     assert_eq!(after.epoch().get(), before.epoch().get() + 2);
     assert!(before.ring.tokens().eq(after.ring.tokens()));
-    order(&cluster.nodes[1], ClusterCommand::EndGrace { plan: back }).await;
+    submit(&cluster.nodes[1], ClusterCommand::EndGrace { plan: back }).await;
     phase(&cluster.nodes[0], back, "finished").await;
     wait_for("the newcomer is empty", async || match newcomer.fresh_summaries().await.len() {
         0 => Ok(()),

@@ -7,15 +7,15 @@ use bytes::Bytes;
 use kvcore::LogIndex;
 use kvcore::partition::{Action, Command, Condition, Lifetime, Write};
 use kvredis::Reply;
-use kvredis::several::KeysRead;
+use kvredis::multi_key::KeysRead;
 use tempfile::TempDir;
 
-use super::{Node, PATIENCE, address, config, options, read, ready, wait_for, within, write};
+use super::{Node, TIMEOUT, address, config, options, read, ready, wait_for, within, write};
 use crate::rpc::events::EventCursor;
 use crate::runtime::clock;
-use crate::watch::{Interest, Notice, Position, Watching};
+use crate::watch::{Notification, Position, Subscription, WatchHandle};
 
-async fn alone(dir: &TempDir) -> Node {
+async fn single_node(dir: &TempDir) -> Node {
     let node = Node::start(config("n1", dir.path())).await.unwrap();
     node.init(vec![address(&node)], options()).await.unwrap();
     ready(&[&node]).await;
@@ -25,50 +25,53 @@ async fn alone(dir: &TempDir) -> Node {
 /// Writes a key `times` times.
 async fn put(node: &Node, key: &'static str, lifetime: Lifetime, times: usize) {
     let action = Action::Put { value: "v".into(), content_type: None, lifetime };
-    let write = Write { key: key.into(), action, condition: Condition::Always, once: None };
-    node.router().write(Command::Series(vec![write; times]), within(PATIENCE)).await.unwrap();
+    let write =
+        Write { key: key.into(), action, condition: Condition::Always, idempotency_key: None };
+    node.router().write(Command::Series(vec![write; times]), within(TIMEOUT)).await.unwrap();
 }
 
-async fn next(watching: &mut Watching) -> Notice {
-    tokio::time::timeout(PATIENCE, watching.next()).await.unwrap().expect("the watch is still open")
+async fn next(watching: &mut WatchHandle) -> Notification {
+    tokio::time::timeout(TIMEOUT, watching.next()).await.unwrap().expect("the watch is still open")
 }
 
 /// Collects the versions of the events that precede the next event for `key`.
-async fn told_before(watching: &mut Watching, key: &str) -> Vec<u64> {
+async fn versions_before(watching: &mut WatchHandle, key: &str) -> Vec<u64> {
     let mut versions = Vec::new();
-    let deadline = within(PATIENCE).deadline;
+    let deadline = within(TIMEOUT).deadline;
     loop {
         assert!(Instant::now() < deadline, "nothing of {key} after {} events", versions.len());
         match next(watching).await {
-            Notice::Event(item) if item.event.key == key => return versions,
-            Notice::Event(item) => versions.push(item.event.version.get()),
-            Notice::Progress(_) | Notice::Freshness(_) => {}
+            Notification::Event(item) if item.event.key == key => return versions,
+            Notification::Event(item) => versions.push(item.event.version.get()),
+            Notification::Progress(_) | Notification::Freshness(_) => {}
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watcher_that_catches_up_over_several_pages_is_told_each_change_once() {
+async fn a_watcher_that_catches_up_over_several_pages_receives_each_change_once() {
     let dir = TempDir::new().unwrap();
-    let node = alone(&dir).await;
+    let node = single_node(&dir).await;
     let watch = async |from| {
-        let interest = Interest { prefix: "{t}".into(), ..Interest::default() };
-        node.watches().begin(interest, from, within(PATIENCE).deadline).await.unwrap()
+        let interest = Subscription { prefix: "{t}".into(), ..Subscription::default() };
+        node.watches().open(interest, from, within(TIMEOUT).deadline).await.unwrap()
     };
     let mut early = watch(None).await;
-    let Notice::Progress(first) = next(&mut early).await else { panic!("a token comes first") };
+    let Notification::Progress(first) = next(&mut early).await else {
+        panic!("a token comes first")
+    };
     for _ in 0..12 {
         put(&node, "{t}k", Lifetime::Unlimited, 100).await;
     }
     write(&node, "{t}before", b"v").await;
-    assert_eq!(told_before(&mut early, "{t}before").await.len(), 1200);
+    assert_eq!(versions_before(&mut early, "{t}before").await.len(), 1200);
 
     let mut late = watch(Position::decode(&first.token)).await;
     // The second page is read after this.
     write(&node, "{t}meanwhile", b"v").await;
-    assert_eq!(told_before(&mut late, "{t}meanwhile").await.len(), 1201);
+    assert_eq!(versions_before(&mut late, "{t}meanwhile").await.len(), 1201);
     write(&node, "{t}after", b"v").await;
-    let again = told_before(&mut late, "{t}after").await;
+    let again = versions_before(&mut late, "{t}after").await;
     assert!(again.is_empty(), "{again:?}");
     drop((early, late));
     node.stop().await;
@@ -77,9 +80,9 @@ async fn a_watcher_that_catches_up_over_several_pages_is_told_each_change_once()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_for_events_sleeps_until_its_partition_is_written() {
     let dir = TempDir::new().unwrap();
-    let node = alone(&dir).await;
+    let node = single_node(&dir).await;
     let partition = node.view().load().unwrap().ring.partition_of(b"k");
-    let (kept, _) = node.router().keep_events(partition, within(PATIENCE).deadline).await.unwrap();
+    let (kept, _) = node.router().keep_events(partition, within(TIMEOUT).deadline).await.unwrap();
     let (store, since) = (node.router().store(), kept.since);
     let mut cursor = EventCursor { partition, after: since, kept_since: since, seen: LogIndex(0) };
     wait_for("a current replica", async || {
@@ -95,32 +98,32 @@ async fn a_request_for_events_sleeps_until_its_partition_is_written() {
         idle.as_mut().poll(context)
     });
     let found = counted.await;
-    assert!(polls.get() < 10 && found.elsewhere.is_empty(), "{} polls: {found:?}", polls.get());
+    assert!(polls.get() < 10 && found.unserved.is_empty(), "{} polls: {found:?}", polls.get());
     drop(idle);
 
     // A write races with each request. A lost wake-up would return no event.
     for _ in 0..50 {
-        let events = store.events(vec![cursor], within(PATIENCE).deadline);
+        let events = store.events(vec![cursor], within(TIMEOUT).deadline);
         let (found, _) = tokio::join!(events, write(&node, "k", b"v"));
-        assert_eq!(found.news[0].events.len(), 1, "{found:?}");
-        (cursor.after, cursor.seen) = (found.news[0].through, found.news[0].seen);
+        assert_eq!(found.updates[0].events.len(), 1, "{found:?}");
+        (cursor.after, cursor.seen) = (found.updates[0].through, found.updates[0].seen);
     }
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_value_is_absent_once_its_time_is_over_although_nothing_was_logged_since() {
+async fn an_expired_value_is_absent_although_nothing_was_logged_since() {
     let dir = TempDir::new().unwrap();
-    let node = alone(&dir).await;
+    let node = single_node(&dir).await;
     let partition = node.view().load().unwrap().ring.partition_of(b"k");
     let replica = node.groups().load().of_partition(partition).unwrap().replica.clone().unwrap();
     // Repeat, because the leader may happen to delete the expired key first.
     for _ in 0..10 {
         put(&node, "k", Lifetime::Millis(5), 1).await;
-        let over_ms = replica.gate.applied_clock_ms() + 10;
+        let expired_ms = replica.gate.applied_clock_ms() + 10;
         wait_for("its expiry", async || {
             let now_ms = replica.gate.clock_ms(clock::now());
-            if now_ms >= over_ms { Ok(()) } else { Err(now_ms) }
+            if now_ms >= expired_ms { Ok(()) } else { Err(now_ms) }
         })
         .await;
         assert_eq!(read(&node, "k").await, None);
@@ -131,17 +134,17 @@ async fn a_value_is_absent_once_its_time_is_over_although_nothing_was_logged_sin
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_of_several_keys_hides_an_expired_value_although_nothing_was_logged_since() {
     let dir = TempDir::new().unwrap();
-    let node = alone(&dir).await;
+    let node = single_node(&dir).await;
     let partition = node.view().load().unwrap().ring.partition_of(b"{t}");
     let replica = node.groups().load().of_partition(partition).unwrap().replica.clone().unwrap();
     put(&node, "{t}kept", Lifetime::Millis(600_000), 1).await;
     // Repeat, because the leader may happen to delete the expired key first.
     for with_values in [false, true].repeat(5) {
         put(&node, "{t}expired", Lifetime::Millis(5), 1).await;
-        let over_ms = replica.gate.applied_clock_ms() + 10;
+        let expired_ms = replica.gate.applied_clock_ms() + 10;
         wait_for("its expiry", async || {
             let now_ms = replica.gate.clock_ms(clock::now());
-            if now_ms >= over_ms { Ok(()) } else { Err(now_ms) }
+            if now_ms >= expired_ms { Ok(()) } else { Err(now_ms) }
         })
         .await;
         let read = KeysRead { keys: vec!["{t}expired".into(), "{t}kept".into()], with_values };
@@ -149,21 +152,21 @@ async fn a_read_of_several_keys_hides_an_expired_value_although_nothing_was_logg
             true => vec![Reply::Null, Reply::text("v")],
             false => vec![Reply::flag(false), Reply::flag(true)],
         };
-        assert_eq!(node.router().read_keys(read, within(PATIENCE)).await, Ok(Some(expected)));
+        assert_eq!(node.router().read_keys(read, within(TIMEOUT)).await, Ok(Some(expected)));
     }
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_as_a_follower_leaves_what_can_expire_to_the_leader() {
+async fn a_follower_read_leaves_expiring_keys_to_the_leader() {
     let dir = TempDir::new().unwrap();
-    let node = alone(&dir).await;
+    let node = single_node(&dir).await;
     let key = Bytes::from("k");
     let partition = node.view().load().unwrap().ring.partition_of(&key);
     for (lifetime, is_served) in [(Lifetime::Unlimited, true), (Lifetime::Millis(600_000), false)] {
         put(&node, "k", lifetime, 1).await;
-        let answer = node.router().store().read_as_follower(partition, &key, LogIndex(0)).await;
-        assert_eq!(answer.is_some(), is_served, "{lifetime:?}");
+        let response = node.router().store().read_as_follower(partition, &key, LogIndex(0)).await;
+        assert_eq!(response.is_some(), is_served, "{lifetime:?}");
     }
     node.stop().await;
 }

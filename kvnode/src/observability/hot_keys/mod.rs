@@ -15,9 +15,9 @@ use sketch::Sketch;
 /// Length of a counting window. Results include the previous window, so they cover one to two windows.
 const WINDOW: Duration = Duration::from_secs(30);
 /// Number of counted operations between two reads of the clock.
-const LOOK_EVERY: u32 = 64;
+const CLOCK_CHECK_INTERVAL: u32 = 64;
 /// Maximum number of keys that a node reports per ranking.
-const TOLD_MAX: usize = 128;
+const REPORTED_KEYS_MAX: usize = 128;
 
 /// Counts how often each key is read and written on this node. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -27,10 +27,10 @@ pub struct HotKeys {
 
 #[derive(Debug)]
 struct Windows {
-    now: Window,
-    before: Window,
+    current: Window,
+    previous: Window,
     /// Operations left until the clock is read again.
-    until_look: u32,
+    until_clock_check: u32,
 }
 
 #[derive(Debug)]
@@ -66,13 +66,14 @@ pub struct Ranking {
 /// Bounds on a key's cluster-wide usage per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Rate {
-    pub least: f64,
-    pub most: f64,
+    pub min: f64,
+    pub max: f64,
 }
 
 impl Default for HotKeys {
     fn default() -> Self {
-        let windows = Windows { now: Window::new(), before: Window::new(), until_look: 0 };
+        let windows =
+            Windows { current: Window::new(), previous: Window::new(), until_clock_check: 0 };
         Self { windows: Arc::new(Mutex::new(windows)) }
     }
 }
@@ -86,13 +87,13 @@ impl Window {
 
 impl Windows {
     /// Starts a new window if the current window has ended.
-    fn turn(&mut self) {
-        let age = self.now.since.elapsed();
+    fn rotate(&mut self) {
+        let age = self.current.since.elapsed();
         if age >= WINDOW {
-            self.before = std::mem::replace(&mut self.now, Window::new());
+            self.previous = std::mem::replace(&mut self.current, Window::new());
         }
         if age >= 2 * WINDOW {
-            self.before = Window::new();
+            self.previous = Window::new();
         }
     }
 }
@@ -126,17 +127,17 @@ impl HotKeys {
     #[must_use]
     pub fn hottest(&self) -> HottestKeys {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
-        windows.turn();
-        let Windows { now, before, .. } = &*windows;
+        windows.rotate();
+        let Windows { current, previous, .. } = &*windows;
         let ranking = |of: fn(&Window) -> &Sketch| {
-            let mut all = of(now).clone();
-            all.merge(of(before));
-            let mut keys = all.heaviest(TOLD_MAX + 1);
-            let first_untold = keys.get(TOLD_MAX).map_or(0, |(_, weight)| *weight);
-            keys.truncate(TOLD_MAX);
-            Ranking { keys, error: all.error(), others: all.error() + first_untold }
+            let mut all = of(current).clone();
+            all.merge(of(previous));
+            let mut keys = all.heaviest(REPORTED_KEYS_MAX + 1);
+            let first_unreported = keys.get(REPORTED_KEYS_MAX).map_or(0, |(_, weight)| *weight);
+            keys.truncate(REPORTED_KEYS_MAX);
+            Ranking { keys, error: all.error(), others: all.error() + first_unreported }
         };
-        let span = now.since.min(before.since).elapsed();
+        let span = current.since.min(previous.since).elapsed();
         HottestKeys {
             span_ms: u64::try_from(span.as_millis()).unwrap_or(u64::MAX).max(1),
             reads: ranking(|window| &window.reads),
@@ -147,14 +148,14 @@ impl HotKeys {
 
     fn with(&self, count: impl FnOnce(&mut Window)) {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
-        match windows.until_look.checked_sub(1) {
-            Some(left) => windows.until_look = left,
+        match windows.until_clock_check.checked_sub(1) {
+            Some(left) => windows.until_clock_check = left,
             None => {
-                windows.turn();
-                windows.until_look = LOOK_EVERY;
+                windows.rotate();
+                windows.until_clock_check = CLOCK_CHECK_INTERVAL;
             }
         }
-        count(&mut windows.now);
+        count(&mut windows.current);
     }
 }
 
@@ -168,30 +169,30 @@ impl HottestKeys {
 }
 
 /// Merges one ranking of several nodes and returns the `count` hottest keys.
-pub fn add_up<'a>(
+pub fn aggregate<'a>(
     nodes: impl IntoIterator<Item = &'a HottestKeys>,
     ranking: fn(&HottestKeys) -> &Ranking,
     count: usize,
 ) -> Vec<(Bytes, Rate)> {
     let mut keys: BTreeMap<&Bytes, Rate> = BTreeMap::new();
     // Upper bound on the total rate of a key that no node reports.
-    let mut untold = 0.0;
+    let mut unreported = 0.0;
     for node in nodes {
         let per_second = 1000.0 / node.span_ms.max(1) as f64;
-        let Ranking { keys: told, error, others } = ranking(node);
-        untold += *others as f64 * per_second;
-        for (key, weight) in told {
+        let Ranking { keys: reported, error, others } = ranking(node);
+        unreported += *others as f64 * per_second;
+        for (key, weight) in reported {
             let rate = keys.entry(key).or_default();
-            rate.least += *weight as f64 * per_second;
-            rate.most +=
+            rate.min += *weight as f64 * per_second;
+            rate.max +=
                 weight.saturating_add(*error) as f64 * per_second - *others as f64 * per_second;
         }
     }
     let mut keys: Vec<_> = keys.into_iter().map(|(key, rate)| (key.clone(), rate)).collect();
     // A lower rate is shown as 0.0.
-    keys.retain(|(_, rate)| rate.least >= 0.05);
-    keys.iter_mut().for_each(|(_, rate)| rate.most += untold);
-    keys.sort_by(|one, other| other.1.least.total_cmp(&one.1.least));
+    keys.retain(|(_, rate)| rate.min >= 0.05);
+    keys.iter_mut().for_each(|(_, rate)| rate.max += unreported);
+    keys.sort_by(|one, other| other.1.min.total_cmp(&one.1.min));
     keys.truncate(count);
     keys
 }
@@ -215,11 +216,11 @@ mod tests {
             node(10_000, &[("a", 1000), ("b", 500)], 10, 100),
             node(20_000, &[("b", 4000), ("c", 3000)], 0, 200),
         ];
-        let found = add_up(&nodes, |node| &node.reads, 2);
-        let rate = |least, most| Rate { least, most };
+        let found = aggregate(&nodes, |node| &node.reads, 2);
+        let rate = |min, max| Rate { min, max };
         assert_eq!(found, [("b".into(), rate(250.0, 251.0)), ("c".into(), rate(150.0, 160.0))]);
-        let nonsense = node(0, &[("a", u64::MAX)], u64::MAX, u64::MAX);
-        assert_eq!(add_up([&nonsense], |node| &node.reads, 1).len(), 1);
+        let extreme = node(0, &[("a", u64::MAX)], u64::MAX, u64::MAX);
+        assert_eq!(aggregate([&extreme], |node| &node.reads, 1).len(), 1);
     }
 
     #[test]

@@ -41,17 +41,17 @@ impl Sketch {
             *so_far += weight;
             return;
         }
-        let place = self.weights.hasher().hash_one(key) as usize % CELLS;
-        let in_cell = self.cells[place] + weight;
+        let slot = self.weights.hasher().hash_one(key) as usize % CELLS;
+        let in_cell = self.cells[slot] + weight;
         if in_cell <= self.cell_max() {
-            self.cells[place] = in_cell;
+            self.cells[slot] = in_cell;
         } else {
-            self.keep(key, weight);
+            self.insert(key, weight);
         }
     }
 
     pub fn merge(&mut self, other: &Self) {
-        other.weights.iter().for_each(|(key, weight)| self.keep(key, *weight));
+        other.weights.iter().for_each(|(key, weight)| self.insert(key, *weight));
         self.error += other.error();
     }
 
@@ -73,7 +73,7 @@ impl Sketch {
         self.total / KEYS_MAX as u64
     }
 
-    fn keep(&mut self, key: &[u8], weight: u64) {
+    fn insert(&mut self, key: &[u8], weight: u64) {
         if let Some(so_far) = self.weights.get_mut(key) {
             *so_far += weight;
             return;
@@ -102,7 +102,7 @@ mod tests {
 
     use super::*;
 
-    fn truth(keys: &[u16]) -> HashMap<Bytes, u64> {
+    fn exact_counts(keys: &[u16]) -> HashMap<Bytes, u64> {
         let mut counts = HashMap::new();
         for key in keys {
             *counts.entry(Bytes::from(key.to_string())).or_default() += 1;
@@ -118,7 +118,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_weight_is_further_from_the_truth_than_the_error(
+        fn estimated_weights_are_within_the_error_bound(
             keys in prop::collection::vec(0..2000u16, 0..6000),
             parts in 1..4usize,
         ) {
@@ -127,7 +127,7 @@ mod tests {
             let found: HashMap<_, _> = merged.heaviest(usize::MAX).into_iter().collect();
             prop_assert!(found.len() <= KEYS_MAX);
             prop_assert!(merged.error() * KEYS_MAX as u64 <= 3 * keys.len() as u64);
-            for (key, count) in truth(&keys) {
+            for (key, count) in exact_counts(&keys) {
                 let least = found.get(&key).copied().unwrap_or_default();
                 prop_assert!(least <= count && count <= least + merged.error());
             }

@@ -67,11 +67,11 @@ pub(crate) fn standard_level(text: &str) -> Result<String, FilterError> {
 }
 
 fn level(word: &str) -> Result<LevelFilter, FilterError> {
-    let no_level = || FilterError { word: word.to_owned() };
+    let invalid = || FilterError { word: word.to_owned() };
     if word.is_empty() {
-        return Err(no_level());
+        return Err(invalid());
     }
-    word.parse().map_err(|_| no_level())
+    word.parse().map_err(|_| invalid())
 }
 
 #[cfg(test)]

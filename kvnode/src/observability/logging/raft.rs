@@ -19,16 +19,16 @@ impl Drain for ToTracing {
     type Ok = ();
     type Err = Never;
 
-    fn log(&self, record: &Record<'_>, own: &OwnedKVList) -> Result<(), Never> {
+    fn log(&self, record: &Record<'_>, logger_values: &OwnedKVList) -> Result<(), Never> {
         match record.level() {
             Level::Critical | Level::Error => {
-                tracing::warn!(target: TARGET, "{}", text(record, own));
+                tracing::warn!(target: TARGET, "{}", text(record, logger_values));
             }
             Level::Warning | Level::Info => {
-                tracing::debug!(target: TARGET, "{}", text(record, own));
+                tracing::debug!(target: TARGET, "{}", text(record, logger_values));
             }
             Level::Debug | Level::Trace => {
-                tracing::trace!(target: TARGET, "{}", text(record, own));
+                tracing::trace!(target: TARGET, "{}", text(record, logger_values));
             }
         }
         Ok(())
@@ -36,11 +36,11 @@ impl Drain for ToTracing {
 }
 
 /// Formats the message with the record's values and then the logger's values, the partition last.
-fn text(record: &Record<'_>, own: &OwnedKVList) -> String {
+fn text(record: &Record<'_>, logger_values: &OwnedKVList) -> String {
     let mut text = Text(record.msg().to_string());
     // Writing to a string does not fail.
     let _ = record.kv().serialize(record, &mut text);
-    let _ = own.serialize(record, &mut text);
+    let _ = logger_values.serialize(record, &mut text);
     text.0
 }
 
@@ -60,14 +60,14 @@ mod tests {
     use super::*;
 
     /// Captures the lines that `ToTracing` would log.
-    struct Kept(Arc<Mutex<Vec<String>>>);
+    struct CapturingDrain(Arc<Mutex<Vec<String>>>);
 
-    impl Drain for Kept {
+    impl Drain for CapturingDrain {
         type Ok = ();
         type Err = Never;
 
-        fn log(&self, record: &Record<'_>, own: &OwnedKVList) -> Result<(), Never> {
-            self.0.lock().unwrap().push(text(record, own));
+        fn log(&self, record: &Record<'_>, logger_values: &OwnedKVList) -> Result<(), Never> {
+            self.0.lock().unwrap().push(text(record, logger_values));
             Ok(())
         }
     }
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn a_record_carries_the_values_of_its_group() {
         let lines = Arc::new(Mutex::new(Vec::new()));
-        let root = Logger::root(Kept(Arc::clone(&lines)), slog::o!());
+        let root = Logger::root(CapturingDrain(Arc::clone(&lines)), slog::o!());
         let of_group = root.new(slog::o!("partition" => "17"));
         let of_replica = of_group.new(slog::o!("raft_id" => 4));
         slog::info!(of_replica, "became leader at term {}", 3; "term" => 3);

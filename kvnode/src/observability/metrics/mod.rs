@@ -164,18 +164,18 @@ pub enum Closed {
     /// The client stopped reading a response.
     Stalled,
     /// There were too many connections.
-    Refused,
+    Rejected,
 }
 
 impl Closed {
-    const ALL: [Self; 4] = [Self::SlowHead, Self::Idle, Self::Stalled, Self::Refused];
+    const ALL: [Self; 4] = [Self::SlowHead, Self::Idle, Self::Stalled, Self::Rejected];
 
     fn label(self) -> &'static str {
         match self {
             Self::SlowHead => "slow_head",
             Self::Idle => "idle",
             Self::Stalled => "stalled",
-            Self::Refused => "refused",
+            Self::Rejected => "refused",
         }
     }
 }
@@ -295,10 +295,10 @@ impl Metrics {
             head(text, name, "gauge", "Open file descriptors.");
             line(text, format_args!("{name} {}", files.count()));
         }
-        if let Some(most) = getrlimit(Resource::Nofile).current {
+        if let Some(limit) = getrlimit(Resource::Nofile).current {
             let name = "process_max_fds";
             head(text, name, "gauge", "Maximum number of open file descriptors.");
-            line(text, format_args!("{name} {most}"));
+            line(text, format_args!("{name} {limit}"));
         }
     }
 }
@@ -323,7 +323,7 @@ impl HttpMetrics {
 
     /// Counts a completed request.
     pub fn note(&self, operation: Operation, status: StatusCode, took: Duration) {
-        self.series[place(operation, status)].note(took);
+        self.series[series_index(operation, status)].note(took);
     }
 
     /// Counts a request from a client whose ring is older than the current ring.
@@ -445,7 +445,7 @@ impl Series {
     }
 }
 
-fn place(operation: Operation, status: StatusCode) -> usize {
+fn series_index(operation: Operation, status: StatusCode) -> usize {
     let code = status.as_u16();
     let named = STATUSES.iter().position(|other| *other == code);
     operation as usize * STATUSES.len() + named.unwrap_or(STATUSES.len() - 1)
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_request_on_a_key_asks_for_is_told_by_method_and_parameter() {
+    fn key_requests_are_classified_by_method_and_parameter() {
         let of = |method, query| Operation::on_key(&method, query).label();
         assert_eq!(of(Method::HEAD, None), "get");
         assert_eq!(of(Method::PUT, Some("ttl=3")), "put");

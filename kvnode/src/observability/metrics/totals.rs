@@ -24,7 +24,7 @@ impl Metrics {
     pub fn totals(&self) -> Totals {
         let Totals { mut reads, mut writes, mut failed } = Totals::default();
         for (series, operation) in self.http.series.chunks(STATUSES.len()).zip(Operation::ALL) {
-            let answered = match operation {
+            let latencies = match operation {
                 Operation::Get | Operation::Scan => &mut reads,
                 Operation::Put
                 | Operation::Delete
@@ -37,8 +37,8 @@ impl Metrics {
                 }
             };
             for (series, status) in series.iter().zip(STATUSES) {
-                match is_answer(status) {
-                    true => answered.add(series),
+                match is_success(status) {
+                    true => latencies.add(series),
                     false => failed += series.count(),
                 }
             }
@@ -55,7 +55,7 @@ impl Metrics {
 }
 
 /// A missing key or a failed condition counts as a success.
-fn is_answer(status: u16) -> bool {
+fn is_success(status: u16) -> bool {
     matches!(status, 200..400 | 404 | 412)
 }
 
@@ -64,7 +64,7 @@ impl Totals {
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let since = |now: &Latencies, then: &Latencies| {
-            Latencies(std::array::from_fn(|place| now.0[place].saturating_sub(then.0[place])))
+            Latencies(std::array::from_fn(|index| now.0[index].saturating_sub(then.0[index])))
         };
         Self {
             reads: since(&self.reads, &earlier.reads),
@@ -98,12 +98,12 @@ impl Latencies {
 
     /// Returns a latency quantile in milliseconds, or `None` if there were no requests. Like Prometheus' `histogram_quantile`, it interpolates linearly within a bucket and clamps the overflow bucket to the last bound.
     #[must_use]
-    pub fn quantile_ms(&self, part: f64) -> Option<f64> {
+    pub fn quantile_ms(&self, quantile: f64) -> Option<f64> {
         let all = self.count();
         if all == 0 {
             return None;
         }
-        let wanted = all as f64 * part;
+        let wanted = all as f64 * quantile;
         let (mut below, mut from) = (0.0, 0.0);
         for (count, (bound, _)) in self.0.iter().zip(BUCKETS) {
             let (count, bound) = (*count as f64, bound.as_secs_f64() * 1000.0);
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_on_keys_are_told_apart_and_all_others_left_out() {
+    fn totals_classify_key_requests_and_exclude_all_others() {
         let metrics = Metrics::new();
         let note = |operation, status| metrics.http.note(operation, status, Duration::ZERO);
         note(Operation::Get, StatusCode::OK);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_lie_where_the_requests_are() {
+    fn quantiles_are_interpolated_within_buckets() {
         let mut latencies = Latencies::default();
         assert_eq!(latencies.quantile_ms(0.5), None);
         latencies.0[4] = 98;

@@ -10,10 +10,10 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::{Connection, End};
-use crate::frontend::accept::raised;
+use crate::frontend::accept::signaled;
 use crate::frontend::auth::Caller;
-use crate::frontend::reading::{Pieces, Progress};
-use crate::redis::unexecuted::{Cause, SILENCE};
+use crate::frontend::reading::{ChunkTimer, Progress};
+use crate::redis::unexecuted::{Cause, SILENCE_TIMEOUT};
 
 /// The initial capacity of the input buffer, which is also its capacity on an idle connection.
 pub(super) const READ_BYTES_MIN: usize = 4 << 10;
@@ -25,76 +25,81 @@ const UNCOUNTED_BYTES: usize = 64 << 10;
 impl Connection {
     /// Flushes pending replies, and waits for more input.
     pub(super) async fn wait(&mut self, closing: &watch::Receiver<bool>) -> Result<(), End> {
-        if self.replies_in_a_row > 0 && (!self.input.is_empty() || self.parser.is_within_request())
+        if self.replies_since_idle > 0
+            && (!self.input.is_empty() || self.parser.is_within_request())
         {
             self.split_at = Some(Instant::now());
         }
         self.shrink_input();
         if !self.parser.is_within_request() {
-            self.held = None;
+            self.request_memory = None;
         }
         if !self.socket.has_backlog() {
             self.flush().await?;
         }
         self.session.multi.abort_if_contended();
-        let (frontend, place) = (Arc::clone(&self.face.frontend), Arc::clone(&self.place));
-        self.parser.treat_as_stranger(matches!(self.caller(), Caller::Nobody));
+        let (frontend, slot) = (Arc::clone(&self.server.frontend), Arc::clone(&self.slot));
+        self.parser.set_unauthenticated(matches!(self.caller(), Caller::Anonymous));
         if self.socket.has_backlog() {
             self.take_backlog().await;
             return Ok(());
         }
         let limits = frontend.limits();
         if self.input.is_empty() && !self.parser.is_within_request() {
-            place.note_idle();
-            let is_stranger = matches!(self.caller(), Caller::Nobody);
+            slot.mark_idle();
+            let is_unauthenticated = matches!(self.caller(), Caller::Anonymous);
             let holds_memory =
-                self.room > READ_BYTES_MIN || self.session.multi.large_memory().is_some();
-            let idle_timeout = match is_stranger {
+                self.read_capacity > READ_BYTES_MIN || self.session.multi.large_memory().is_some();
+            let idle_timeout = match is_unauthenticated {
                 true => limits.head_timeout,
                 false if holds_memory => Progress::CHECK_EVERY,
                 false => Duration::MAX,
             };
             // Replace the buffer to release the memory of large requests.
-            self.input = BytesMut::with_capacity(self.room);
+            self.input = BytesMut::with_capacity(self.read_capacity);
             let read = tokio::select! {
                 biased;
                 read = timeout(idle_timeout, self.socket.read(&mut self.input)) => read,
-                () = place.leave.notified() => return Err(End::Now),
-                () = raised(closing.clone()) => {
-                    let is_early = self.may_be_mid_pipeline() && self.socket.silent_for() < SILENCE;
-                    return Err(if is_early { End::Early(Cause::Shutdown) } else { End::Now });
+                () = slot.close.notified() => return Err(End::Immediate),
+                () = signaled(closing.clone()) => {
+                    let is_early = self.may_be_mid_pipeline() && self.socket.silent_for() < SILENCE_TIMEOUT;
+                    return Err(if is_early { End::Early(Cause::Shutdown) } else { End::Immediate });
                 }
             };
-            place.note_busy();
+            slot.mark_busy();
             return match read {
                 Ok(Ok(bytes @ 1..)) => {
-                    self.replies_in_a_row = 0;
-                    let room = if bytes < self.room { self.room / 2 } else { self.room * 2 };
-                    self.room = room.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+                    self.replies_since_idle = 0;
+                    let capacity = if bytes < self.read_capacity {
+                        self.read_capacity / 2
+                    } else {
+                        self.read_capacity * 2
+                    };
+                    self.read_capacity = capacity.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
                     Ok(())
                 }
-                Err(_elapsed) if !is_stranger => {
-                    self.room = READ_BYTES_MIN;
+                Err(_elapsed) if !is_unauthenticated => {
+                    self.read_capacity = READ_BYTES_MIN;
                     Ok(())
                 }
-                Ok(Ok(0) | Err(_)) | Err(_) => Err(End::Now),
+                Ok(Ok(0) | Err(_)) | Err(_) => Err(End::Immediate),
             };
         }
         // The rest of a partial request must arrive at a minimum rate.
-        let mut pieces = Pieces::new(limits);
+        let mut pieces = ChunkTimer::new(limits);
         loop {
             self.reserve_input().await;
             let read = self.socket.read(&mut self.input);
-            let memory = self.held.as_ref().or(self.session.multi.large_memory());
-            match pieces.next_piece(read, memory).await {
-                Some(Ok(bytes @ 1..)) => pieces.note(bytes),
-                Some(Ok(0) | Err(_)) | None => return Err(End::Now),
+            let memory = self.request_memory.as_ref().or(self.session.multi.large_memory());
+            match pieces.next_chunk(read, memory).await {
+                Some(Ok(bytes @ 1..)) => pieces.record_chunk(bytes),
+                Some(Ok(0) | Err(_)) | None => return Err(End::Immediate),
             }
-            self.ahead = match self.next() {
+            self.peeked = match self.next() {
                 Ok(None) => None,
                 next => Some(next),
             };
-            if self.ahead.is_some() {
+            if self.peeked.is_some() {
                 return Ok(());
             }
         }
@@ -103,7 +108,7 @@ impl Connection {
     /// Continues with input that was read ahead.
     async fn take_backlog(&mut self) {
         self.reserve_input().await;
-        if self.held.is_none() {
+        if self.request_memory.is_none() {
             self.input.reserve(READ_BYTES_MAX / 2);
         }
         self.socket.take_backlog(&mut self.input);
@@ -113,7 +118,7 @@ impl Connection {
 
     /// Moves the input to a new buffer after a large request. Even an empty remainder keeps the whole old buffer alive.
     fn shrink_input(&mut self) {
-        if self.held.is_some() {
+        if self.request_memory.is_some() {
             self.input = BytesMut::from(&self.input[..]);
         }
     }
@@ -127,14 +132,14 @@ impl Connection {
         let bytes = self.parser.held_bytes() + arrived + expected + READ_BYTES_MIN;
         let fits = if bytes <= UNCOUNTED_BYTES {
             self.shrink_input();
-            self.held = None;
+            self.request_memory = None;
             true
-        } else if let Some(share) = &mut self.held {
+        } else if let Some(share) = &mut self.request_memory {
             share.overdraw_to(bytes)
         } else {
             let quotas = self.quotas();
-            let deadline = Instant::now() + self.face.frontend.limits().request_timeout;
-            self.held = match self.session.multi.large_memory().is_some() {
+            let deadline = Instant::now() + self.server.frontend.limits().request_timeout;
+            self.request_memory = match self.session.multi.large_memory().is_some() {
                 // Do not wait for memory while the open transaction holds some.
                 true => {
                     let mut share = quotas.bodies.empty_share();
@@ -142,7 +147,7 @@ impl Connection {
                 }
                 false => self.socket.during(pin!(quotas.bodies.reserve(bytes, deadline))).await,
             };
-            self.held.is_some()
+            self.request_memory.is_some()
         };
         if !fits {
             self.parser.drop_request();

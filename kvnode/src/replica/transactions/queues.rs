@@ -29,7 +29,7 @@ const THREADS_MAX: usize = 16;
 /// The most time reserved before the deadline for replying to a stopped transaction.
 const REPLY_TIME_MAX: Duration = Duration::from_millis(250);
 
-type Answer = oneshot::Sender<Result<Verdict, Rejection>>;
+type VerdictSender = oneshot::Sender<Result<Verdict, Rejection>>;
 type Held = Vec<(Command, ReplyTo)>;
 
 /// The queues of all tags that have a running task. Cheap to clone.
@@ -48,7 +48,7 @@ struct Shared {
 }
 
 /// A transaction's memory permits: in its partition's share, and in the node's pool.
-pub(super) type Admitted = [Permit; 2];
+pub(super) type MemoryPermits = [Permit; 2];
 
 /// The memory that a round may use. A transaction that needs more runs again in a large round.
 #[derive(Debug)]
@@ -57,26 +57,26 @@ pub(super) struct Allowance<'a> {
     pub read_bytes: usize,
     /// The limit for each script.
     pub script_bytes: usize,
-    _turn: Option<SemaphorePermit<'a>>,
+    _permit: Option<SemaphorePermit<'a>>,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<QueuedTransaction>,
     held: Held,
 }
 
 /// A queued transaction.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct QueuedTransaction {
     pub transaction: Transaction,
     pub deadline: Instant,
     /// See [`cutoff`].
     pub cutoff: Instant,
     /// Whether the transaction has exceeded the allowance of an ordinary round.
     pub is_large: bool,
-    reply: Answer,
-    _memory: Admitted,
+    reply: VerdictSender,
+    _memory: MemoryPermits,
 }
 
 /// Returns the time at which a transaction that arrives now is stopped. This is shortly before its deadline, so that the client learns that nothing was changed, and the writes held behind it do not time out.
@@ -84,13 +84,13 @@ pub(super) fn cutoff(deadline: Instant) -> Instant {
     deadline - (deadline.saturating_duration_since(Instant::now()) / 10).min(REPLY_TIME_MAX)
 }
 
-impl Waiting {
+impl QueuedTransaction {
     /// Whether the request has neither timed out nor been canceled.
     pub fn is_awaited(&self) -> bool {
         !self.reply.is_closed() && Instant::now() < self.deadline
     }
 
-    pub fn answer(self, verdict: Result<Verdict, Rejection>) {
+    pub fn respond(self, verdict: Result<Verdict, Rejection>) {
         // The client may have timed out.
         let _ = self.reply.send(verdict);
     }
@@ -114,7 +114,7 @@ impl TransactionQueues {
         partition: PartitionId,
         bytes: usize,
         deadline: Instant,
-    ) -> Result<Admitted, Rejection> {
+    ) -> Result<MemoryPermits, Rejection> {
         let (pool, share) = (&self.0.pool, self.share_of(partition));
         let admitted = async {
             let of_partition = reserve(&share, bytes).await;
@@ -141,11 +141,11 @@ impl TransactionQueues {
     /// Returns the allowance of a round. A large round waits for a permit, and is then subject only to the per-transaction limits.
     pub(super) async fn allowance(&self, is_large: bool) -> Allowance<'_> {
         if is_large {
-            let _turn = self.0.large_rounds.acquire().await.ok();
-            return Allowance { read_bytes: usize::MAX, script_bytes: usize::MAX, _turn };
+            let _permit = self.0.large_rounds.acquire().await.ok();
+            return Allowance { read_bytes: usize::MAX, script_bytes: usize::MAX, _permit };
         }
         let limit = self.0.pool.limit();
-        Allowance { read_bytes: limit / THREADS_MAX, script_bytes: limit / 8, _turn: None }
+        Allowance { read_bytes: limit / THREADS_MAX, script_bytes: limit / 8, _permit: None }
     }
 
     /// Queues a transaction. Returns `true` if the caller must start the tag's task.
@@ -154,14 +154,20 @@ impl TransactionQueues {
         tag: &Bytes,
         transaction: Transaction,
         deadline: Instant,
-        reply: Answer,
-        memory: Admitted,
+        reply: VerdictSender,
+        memory: MemoryPermits,
     ) -> bool {
         let mut queues = self.lock();
         let before = queues.len();
         let cutoff = cutoff(deadline);
-        let waiting =
-            Waiting { transaction, deadline, cutoff, is_large: false, reply, _memory: memory };
+        let waiting = QueuedTransaction {
+            transaction,
+            deadline,
+            cutoff,
+            is_large: false,
+            reply,
+            _memory: memory,
+        };
         queues.entry(tag.clone()).or_default().waiting.push_back(waiting);
         self.0.count.store(queues.len(), Ordering::Relaxed);
         queues.len() > before
@@ -190,13 +196,13 @@ impl TransactionQueues {
     pub(super) fn next_round(
         &self,
         tag: &Bytes,
-        mut again: VecDeque<Waiting>,
-    ) -> Result<VecDeque<Waiting>, Held> {
+        mut retries: VecDeque<QueuedTransaction>,
+    ) -> Result<VecDeque<QueuedTransaction>, Held> {
         let mut queues = self.lock();
-        again.extend(queues.get_mut(tag).into_iter().flat_map(|queue| queue.waiting.drain(..)));
-        again.retain(Waiting::is_awaited);
-        if !again.is_empty() {
-            return Ok(again);
+        retries.extend(queues.get_mut(tag).into_iter().flat_map(|queue| queue.waiting.drain(..)));
+        retries.retain(QueuedTransaction::is_awaited);
+        if !retries.is_empty() {
+            return Ok(retries);
         }
         let held = queues.remove(tag).map(|queue| queue.held).unwrap_or_default();
         self.0.count.store(queues.len(), Ordering::Relaxed);

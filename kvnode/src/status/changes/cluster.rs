@@ -30,7 +30,7 @@ pub(crate) fn changes(old: &View, new: &View, here: NodeId) -> Vec<Line> {
         }
         if epoch_of(plan) == Some(new.epoch()) && new.epoch() > old.epoch() {
             let line = Line::info("new ring published");
-            lines.push(line.of_epoch(new.epoch()).of_plan(plan.id));
+            lines.push(line.with_epoch(new.epoch()).with_plan(plan.id));
         }
         progressed(new, before, plan, &mut lines);
         blocked(old, new, before, plan, &mut lines);
@@ -39,7 +39,7 @@ pub(crate) fn changes(old: &View, new: &View, here: NodeId) -> Vec<Line> {
 }
 
 /// Returns the bootstrap line for a node's first view, if the node is an initial node. A node that joins later logs its registration instead.
-pub(crate) fn founded(state: &ClusterState, here: NodeId) -> Option<Line> {
+pub(crate) fn bootstrapped(state: &ClusterState, here: NodeId) -> Option<Line> {
     if state.history.len() > 1 || state.ring.topology().get(here).is_none() {
         return None;
     }
@@ -52,23 +52,23 @@ pub(crate) fn founded(state: &ClusterState, here: NodeId) -> Option<Line> {
         zones.len(),
         state.ring.replication_factor(),
     );
-    Some(Line::info(text).of_epoch(state.epoch()))
+    Some(Line::info(text).with_epoch(state.epoch()))
 }
 
 /// Returns a line with the running plan's moves per stage, or `None` if nothing is moving.
 pub(crate) fn progress(state: &ClusterState) -> Option<Line> {
-    let is_under_way = |plan: &&Plan| {
+    let is_running = |plan: &&Plan| {
         let retires = plan.moves.iter().any(|moved| moved.stage.step() == Some(Step::Retiring));
         !plan.is_over() && (retires || !plan.is_serving())
     };
-    let plan = state.plans.iter().rev().find(is_under_way)?;
+    let plan = state.plans.iter().rev().find(is_running)?;
     let mut stages: BTreeMap<MoveStage, usize> = BTreeMap::new();
     for moved in &plan.moves {
         *stages.entry(stage(&moved.stage)).or_default() += 1;
     }
     let stages: Vec<String> =
         stages.iter().map(|(stage, count)| format!("{count} {stage}")).collect();
-    Some(Line::info(format!("moves: {}", stages.join(", "))).of_plan(plan.id))
+    Some(Line::info(format!("moves: {}", stages.join(", "))).with_plan(plan.id))
 }
 
 fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
@@ -86,11 +86,11 @@ fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
             "{text}: zone {}, weight {}, clients at {}, peers at {}",
             now.zone, now.weight, now.client_address, now.peer_address
         );
-        lines.push(Line::info(text).of_node(now.name.as_str()));
+        lines.push(Line::info(text).with_node(now.name.as_str()));
     }
     for (id, departure) in &new.departed {
         if old.departed.get(id) != Some(departure) {
-            let text = match departure.is_lost {
+            let text = match departure.is_evicted {
                 true if new
                     .node_named(&departure.name)
                     .is_some_and(|it| it.registration.id != *id) =>
@@ -100,7 +100,7 @@ fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
                 true => "node was evicted: its identity and data will not be used again",
                 false => "node has left the cluster",
             };
-            lines.push(Line::info(text).of_node(departure.name.as_str()));
+            lines.push(Line::info(text).with_node(departure.name.as_str()));
         }
     }
 }
@@ -121,7 +121,7 @@ fn health(old: &ClusterState, new: &ClusterState, here: NodeId, lines: &mut Vec<
             Health::Down if *id == here => Line::info("node was down"),
             Health::Down => Line::warn("node is down"),
         };
-        lines.push(line.of_node(record.registration.name.as_str()));
+        lines.push(line.with_node(record.registration.name.as_str()));
     }
 }
 
@@ -137,17 +137,17 @@ fn draft(old: &View, new: &View, lines: &mut Vec<Line>) {
 }
 
 /// Returns the seconds after which a down node is evicted, or 0 for never.
-fn seconds(settings: &ClusterSettings) -> u64 {
+fn repair_delay_seconds(settings: &ClusterSettings) -> u64 {
     settings.repair_after().unwrap_or_default().as_secs()
 }
 
 fn settings(old: &ClusterSettings, new: &ClusterSettings) -> Option<Line> {
     let databases = |settings: &ClusterSettings| Database::count(settings.redis_databases).into();
     let pairs = [
-        ("transfer bytes per second", old.copy.bytes_per_second, new.copy.bytes_per_second),
-        ("moves per node", old.copy.moves_per_node.into(), new.copy.moves_per_node.into()),
+        ("transfer bytes per second", old.transfer.bytes_per_second, new.transfer.bytes_per_second),
+        ("moves per node", old.transfer.moves_per_node.into(), new.transfer.moves_per_node.into()),
         ("grace period in seconds", old.grace_ms / 1000, new.grace_ms / 1000),
-        ("repair delay in seconds", seconds(old), seconds(new)),
+        ("repair delay in seconds", repair_delay_seconds(old), repair_delay_seconds(new)),
         ("election timeout in ms", millis(old.election_timeout()), millis(new.election_timeout())),
         ("Redis databases", databases(old), databases(new)),
         ("membership voters", old.group0_voters().into(), new.group0_voters().into()),
@@ -181,7 +181,7 @@ fn applied(view: &View, plan: &Plan) -> Line {
             changes.join(", ")
         }
     };
-    Line::info(format!("plan applied: {what} (moves: {})", plan.moves.len())).of_plan(plan.id)
+    Line::info(format!("plan applied: {what} (moves: {})", plan.moves.len())).with_plan(plan.id)
 }
 
 /// Returns the epoch that the plan has published, if any.
@@ -194,15 +194,15 @@ fn epoch_of(plan: &Plan) -> Option<Epoch> {
 
 /// Adds a line for each milestone that the plan has reached since `old`, which is `None` for a new plan.
 fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>) {
-    let mut say = |line: Line| lines.push(line.of_plan(new.id));
+    let mut emit = |line: Line| lines.push(line.with_plan(new.id));
     let was_paused = old.is_some_and(|plan| plan.paused);
     if new.paused != was_paused {
-        say(Line::info(if new.paused { "plan paused" } else { "plan resumed" }));
+        emit(Line::info(if new.paused { "plan paused" } else { "plan resumed" }));
     }
     let serves = |plan: &Plan| plan.is_serving() || matches!(plan.phase, Phase::Finished { .. });
     if serves(new) && !old.is_some_and(serves) {
         let stuck = new.moves.iter().filter(|moved| moved.stage.lacks_majority()).count();
-        say(match stuck {
+        emit(match stuck {
             0 => Line::info("new owners are serving: all moves have switched over"),
             _ => Line::warn(format!(
                 "new owners are serving, but {stuck} moves are waiting for partitions without a majority"
@@ -210,15 +210,15 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
         });
     }
     let retires = |plan: &Plan| {
-        let has_begun = |moved: &Move| {
-            let has_old_copy = moved.lose.is_some() && !moved.lose_is_dead;
-            has_old_copy
+        let has_started = |moved: &Move| {
+            let has_old_replica = moved.lose.is_some() && !moved.lose_is_dead;
+            has_old_replica
                 && (moved.stage == Stage::Done || moved.stage.step() == Some(Step::Retiring))
         };
-        epoch_of(plan).is_some() && plan.moves.iter().any(has_begun)
+        epoch_of(plan).is_some() && plan.moves.iter().any(has_started)
     };
     if retires(new) && !old.is_some_and(retires) {
-        say(Line::info(match new.lost().next() {
+        emit(Line::info(match new.lost().next() {
             None => "grace period ended: deleting old replicas",
             Some(_) => "deleting old replicas",
         }));
@@ -228,7 +228,7 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
         Phase::Moving | Phase::Published { .. } => false,
     };
     if ended(new) && !old.is_some_and(ended) {
-        say(match &new.phase {
+        emit(match &new.phase {
             Phase::Aborted { reason, .. } => {
                 let text = format!("plan aborted: {}", with_names(reason, view));
                 match reason {
@@ -248,26 +248,26 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
 
 /// Adds a line for each cause that has started or stopped blocking moves, however many moves it affects.
 fn blocked(old: &View, new: &View, before: Option<&Plan>, plan: &Plan, lines: &mut Vec<Line>) {
-    let known = before.map(|plan| blocks(old, plan)).unwrap_or_default();
-    let now = blocks(new, plan);
-    for (cause, block) in &now {
+    let known = before.map(|plan| blockers(old, plan)).unwrap_or_default();
+    let now = blockers(new, plan);
+    for (cause, blocker) in &now {
         if !known.contains_key(cause) {
-            let Block { count, reason, advice } = block;
+            let Blocker { count, reason, advice } = blocker;
             let text = format!("moves blocked ({count} in this plan): {reason}{advice}");
-            lines.push(Line::warn(text).of_plan(plan.id));
+            lines.push(Line::warn(text).with_plan(plan.id));
         }
     }
-    for (cause, block) in &known {
+    for (cause, blocker) in &known {
         if !now.contains_key(cause) {
-            let text = format!("moves no longer blocked; the cause was: {}", block.reason);
-            lines.push(Line::info(text).of_plan(plan.id));
+            let text = format!("moves no longer blocked; the cause was: {}", blocker.reason);
+            lines.push(Line::info(text).with_plan(plan.id));
         }
     }
 }
 
 /// One cause that blocks moves.
 #[derive(Default)]
-struct Block {
+struct Blocker {
     count: usize,
     reason: String,
     /// A suggested command in parentheses, or empty.
@@ -275,17 +275,17 @@ struct Block {
 }
 
 /// Returns the causes that block a plan's moves, each explained by the first move that it blocks.
-fn blocks(view: &View, plan: &Plan) -> BTreeMap<(Option<NodeId>, &'static str), Block> {
-    let mut causes: BTreeMap<_, Block> = BTreeMap::new();
+fn blockers(view: &View, plan: &Plan) -> BTreeMap<(Option<NodeId>, &'static str), Blocker> {
+    let mut causes: BTreeMap<_, Blocker> = BTreeMap::new();
     for moved in &plan.moves {
         let Stage::Blocked { at: _, reason } = &moved.stage else { continue };
-        let block = causes.entry(cause(reason)).or_default();
-        block.count += 1;
-        if block.count == 1 {
+        let blocker = causes.entry(cause(reason)).or_default();
+        blocker.count += 1;
+        if blocker.count == 1 {
             let explained = why_move(view, plan, moved);
-            block.reason = explained.reason;
+            blocker.reason = explained.reason;
             let command = explained.command.map(|command| format!(" ({command})"));
-            block.advice = command.unwrap_or_default();
+            blocker.advice = command.unwrap_or_default();
         }
     }
     causes
@@ -299,8 +299,8 @@ fn cause(reason: &Obstacle) -> (Option<NodeId>, &'static str) {
         Obstacle::VoterDown(node) => (node, "voter down"),
         Obstacle::OldOwnerDown(node) => (node, "old owner down"),
         Obstacle::TargetDiskFull(node) => (node, "disk full"),
-        Obstacle::CopyTooSlow(node, _) => (node, "transfer too slow"),
-        Obstacle::CopyFails(node, _) => (node, "transfer failing"),
+        Obstacle::TransferTooSlow(node, _) => (node, "transfer too slow"),
+        Obstacle::TransferFailing(node, _) => (node, "transfer failing"),
         Obstacle::Mismatch { node, range: _ } => (node, "mismatch"),
     };
     (Some(*node), cause)

@@ -45,19 +45,19 @@ impl Line {
         Self { severity: Severity::Error, ..Self::info(text) }
     }
 
-    pub fn of_node(self, name: impl Into<String>) -> Self {
+    pub fn with_node(self, name: impl Into<String>) -> Self {
         Self { node: Some(name.into()), ..self }
     }
 
-    pub fn of_group(self, group: GroupId) -> Self {
+    pub fn with_group(self, group: GroupId) -> Self {
         Self { partition: Some(group.label()), ..self }
     }
 
-    pub fn of_epoch(self, epoch: Epoch) -> Self {
+    pub fn with_epoch(self, epoch: Epoch) -> Self {
         Self { epoch: Some(epoch), ..self }
     }
 
-    pub fn of_plan(self, plan: PlanId) -> Self {
+    pub fn with_plan(self, plan: PlanId) -> Self {
         Self { plan: Some(plan), ..self }
     }
 

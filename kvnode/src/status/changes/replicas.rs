@@ -18,12 +18,12 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(5);
 /// Summarizes the changes of the local replicas between polls.
 #[derive(Debug)]
 pub(crate) struct Replicas {
-    told: Arc<Vec<GroupSummary>>,
+    logged: Arc<Vec<GroupSummary>>,
     last: Arc<Vec<GroupSummary>>,
     changing_since: Option<Instant>,
     leaderless_since: Option<Instant>,
-    is_leaderless_told: bool,
-    all_are_led: bool,
+    is_leaderless_logged: bool,
+    all_have_leader: bool,
 }
 
 impl Replicas {
@@ -31,49 +31,50 @@ impl Replicas {
     pub fn new(now: Vec<GroupSummary>) -> Self {
         let now = Arc::new(now);
         Self {
-            told: Arc::clone(&now),
+            logged: Arc::clone(&now),
             last: now,
             changing_since: None,
             leaderless_since: None,
-            is_leaderless_told: false,
-            all_are_led: false,
+            is_leaderless_logged: false,
+            all_have_leader: false,
         }
     }
 
     /// Takes the current summaries and returns the lines that are due.
-    pub fn look(
+    pub fn poll(
         &mut self,
         now: Arc<Vec<GroupSummary>>,
         at: Instant,
         name: impl Fn(NodeId) -> String,
     ) -> Vec<Line> {
-        if Arc::ptr_eq(&self.told, &now) && Arc::ptr_eq(&self.last, &now) && self.all_are_led {
+        if Arc::ptr_eq(&self.logged, &now) && Arc::ptr_eq(&self.last, &now) && self.all_have_leader
+        {
             return Vec::new();
         }
-        self.all_are_led = now.iter().all(|it| it.leader.is_some());
+        self.all_have_leader = now.iter().all(|it| it.leader.is_some());
         let is_quiet = is_same(&self.last, &now);
         self.last = now;
         let mut lines: Vec<Line> = self.leaderless(at).into_iter().collect();
-        if is_same(&self.told, &self.last) {
+        if is_same(&self.logged, &self.last) {
             self.changing_since = None;
             // During an election, keep the previous leaders, so that the line can name the nodes that the leaderships were won from.
-            if self.all_are_led {
-                self.told = Arc::clone(&self.last);
+            if self.all_have_leader {
+                self.logged = Arc::clone(&self.last);
             }
             return lines;
         }
         let since = *self.changing_since.get_or_insert(at);
         if is_quiet || at.duration_since(since) >= BURST_MAX {
-            lines.extend(self.tell(name));
+            lines.extend(self.flush(name));
         }
         lines
     }
 
     /// Returns the lines for all changes that have not been logged yet.
-    pub fn tell(&mut self, name: impl Fn(NodeId) -> String) -> Vec<Line> {
+    pub fn flush(&mut self, name: impl Fn(NodeId) -> String) -> Vec<Line> {
         self.changing_since = None;
-        let told = std::mem::replace(&mut self.told, Arc::clone(&self.last));
-        changes(&told, &self.last, name)
+        let logged = std::mem::replace(&mut self.logged, Arc::clone(&self.last));
+        changes(&logged, &self.last, name)
     }
 
     fn leaderless(&mut self, at: Instant) -> Option<Line> {
@@ -82,17 +83,18 @@ impl Replicas {
         let groups: Vec<GroupId> = without.map(|it| it.group).collect();
         if groups.is_empty() {
             self.leaderless_since = None;
-            let was_told = std::mem::take(&mut self.is_leaderless_told);
-            return was_told.then(|| Line::info("all partitions on this node have a leader again"));
+            let was_logged = std::mem::take(&mut self.is_leaderless_logged);
+            return was_logged
+                .then(|| Line::info("all partitions on this node have a leader again"));
         }
         let since = *self.leaderless_since.get_or_insert(at);
-        if self.is_leaderless_told || at.duration_since(since) < LEADERLESS_MAX {
+        if self.is_leaderless_logged || at.duration_since(since) < LEADERLESS_MAX {
             return None;
         }
-        self.is_leaderless_told = true;
+        self.is_leaderless_logged = true;
         let text = "no leader: a majority of the replicas is required";
         Some(match groups.as_slice() {
-            [group] => Line::warn(text).of_group(*group),
+            [group] => Line::warn(text).with_group(*group),
             _ => Line::warn(format!(
                 "{} partitions with a voter on this node have {text}",
                 groups.iter().filter_map(|group| group.partition()).count()
@@ -115,7 +117,7 @@ fn is_same(old: &[GroupSummary], new: &[GroupSummary]) -> bool {
 }
 
 /// Whether the replica has installed a snapshot. A bootstrapped replica has generation 1, and a replica that is waiting for its snapshot has applied nothing.
-fn has_copy(summary: &GroupSummary) -> bool {
+fn has_installed_snapshot(summary: &GroupSummary) -> bool {
     summary.generation > Generation(1) && summary.applied > LogIndex(0)
 }
 
@@ -139,11 +141,11 @@ impl Tally {
     /// Returns a line, unless the tally is empty. `describe` formats the change for a number of groups.
     fn line(
         &self,
-        what: impl Fn(usize) -> String,
+        describe: impl Fn(usize) -> String,
         preposition: &str,
         name: &impl Fn(NodeId) -> String,
     ) -> Option<Line> {
-        let mut text = what(self.groups.len());
+        let mut text = describe(self.groups.len());
         if !self.nodes.is_empty() {
             let names: BTreeSet<String> = self.nodes.iter().map(|node| name(*node)).collect();
             let names: Vec<String> = names.into_iter().collect();
@@ -151,7 +153,7 @@ impl Tally {
         }
         match self.groups.as_slice() {
             [] => None,
-            [group] => Some(Line::info(text).of_group(*group)),
+            [group] => Some(Line::info(text).with_group(*group)),
             _ => Some(Line::info(text)),
         }
     }
@@ -177,7 +179,7 @@ fn changes(
 type ByGroup = BTreeMap<GroupId, GroupSummary>;
 
 fn changes_of(old: &ByGroup, new: &ByGroup, name: &impl Fn(NodeId) -> String) -> Vec<Line> {
-    let [mut won, mut lost, mut copied, mut changed] = [(); 4].map(|()| Tally::default());
+    let [mut won, mut lost, mut installed, mut changed] = [(); 4].map(|()| Tally::default());
     for (group, now) in new {
         let before = old.get(group);
         let led = before.is_some_and(leads);
@@ -188,8 +190,8 @@ fn changes_of(old: &ByGroup, new: &ByGroup, name: &impl Fn(NodeId) -> String) ->
             (true, true) if before.is_some_and(|it| it.term != now.term) => won.add(*group, None),
             (true, true) | (false, false) => {}
         }
-        if has_copy(now) && before.is_none_or(|it| it.generation != now.generation) {
-            copied.add(*group, None);
+        if has_installed_snapshot(now) && before.is_none_or(|it| it.generation != now.generation) {
+            installed.add(*group, None);
         }
         let Some(before) = before.filter(|it| it.replica == now.replica) else { continue };
         let is_new = before.configuration.voters != now.configuration.voters;
@@ -214,7 +216,7 @@ fn changes_of(old: &ByGroup, new: &ByGroup, name: &impl Fn(NodeId) -> String) ->
             _ => format!("{verb} {count} leaderships"),
         }
     };
-    let copies = |count| match count {
+    let snapshots = |count| match count {
         1 => "installed 1 snapshot".to_owned(),
         _ => format!("installed {count} snapshots"),
     };
@@ -226,7 +228,7 @@ fn changes_of(old: &ByGroup, new: &ByGroup, name: &impl Fn(NodeId) -> String) ->
         won.line(leaderships("won"), "from", name),
         lost.line(leaderships("lost"), "to", name),
         changed.line(configurations, "voters", name),
-        copied.line(copies, "from", name),
+        installed.line(snapshots, "from", name),
     ];
     lines.into_iter().flatten().collect()
 }

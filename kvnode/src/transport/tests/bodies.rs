@@ -6,8 +6,8 @@ use kvapi::Consistency;
 use kvcore::cluster::ViewChange;
 use kvcore::codec::{self, DecodeError};
 use kvcore::message::{
-    CopyFailure, CopyProgress, GroupHeartbeat, NodeHeartbeat, PeerMessage, ShardPair,
-    SleepHeartbeat, SleepResponse,
+    GroupHeartbeat, NodeHeartbeat, PeerMessage, ShardPair, SleepHeartbeat, SleepResponse,
+    TransferFailure, TransferProgress,
 };
 use kvcore::partition::{Command, Condition};
 use kvcore::{GroupId, LogIndex, Rejection, ReplicaId, Revision, SnapshotId, Term, Time, Version};
@@ -16,10 +16,10 @@ use proptest::prelude::*;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::support::{CLUSTER, registration, state};
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::transport::body::{
-    BodyError, append_answer, append_message, append_request, message_size, parse_answers,
-    parse_messages, parse_requests,
+    BodyError, append_message, append_request, append_response, message_size, parse_messages,
+    parse_requests, parse_responses,
 };
 
 fn hex(bytes: &[u8]) -> String {
@@ -36,13 +36,13 @@ fn append_entries(entries: usize, data: &[u8]) -> Message {
 }
 
 fn snapshot_failed() -> PeerMessage {
-    let reason = CopyFailure::Damaged { chunk: 3 };
+    let reason = TransferFailure::CorruptChunk { chunk: 3 };
     PeerMessage::SnapshotFailed { group: GroupId::CLUSTER, replica: ReplicaId(6), reason }
 }
 
-fn snapshot_taking() -> PeerMessage {
-    let progress = CopyProgress { index: LogIndex(8), bytes_done: 1, bytes_total: 2 };
-    PeerMessage::SnapshotTaking { group: GroupId::from_raw(9), replica: ReplicaId(6), progress }
+fn snapshot_progress() -> PeerMessage {
+    let progress = TransferProgress { index: LogIndex(8), bytes_done: 1, bytes_total: 2 };
+    PeerMessage::ReceivingSnapshot { group: GroupId::from_raw(9), replica: ReplicaId(6), progress }
 }
 
 fn messages() -> Vec<PeerMessage> {
@@ -70,20 +70,20 @@ fn messages() -> Vec<PeerMessage> {
         PeerMessage::SnapshotFailed {
             group: GroupId::from_raw(2),
             replica: ReplicaId(7),
-            reason: CopyFailure::storage("x".repeat(CopyFailure::REASON_BYTES_MAX)),
+            reason: TransferFailure::storage("x".repeat(TransferFailure::REASON_BYTES_MAX)),
         },
-        snapshot_taking(),
+        snapshot_progress(),
         PeerMessage::GroupHeartbeats {
             sent: Time::from_nanos(8),
             heartbeats: vec![group_heartbeat(3), group_heartbeat(4)],
         },
-        PeerMessage::GroupHeartbeatAnswers {
+        PeerMessage::GroupHeartbeatResponses {
             sent: Time::from_nanos(9),
-            answers: vec![group_heartbeat(3)],
+            responses: vec![group_heartbeat(3)],
         },
         PeerMessage::SleepHeartbeat(SleepHeartbeat {
             sent: Time::from_nanos(9),
-            returned: Time::from_nanos(8),
+            echoed: Time::from_nanos(8),
             woken: (5..50).map(GroupId::from_raw).collect(),
             asleep: vec![group_heartbeat(3), group_heartbeat(4)],
             checksum: 7,
@@ -92,7 +92,7 @@ fn messages() -> Vec<PeerMessage> {
         }),
         PeerMessage::SleepResponse(SleepResponse {
             sent: Time::from_nanos(10),
-            returned: Time::from_nanos(9),
+            echoed: Time::from_nanos(9),
             awake: Some((5..50).map(GroupId::from_raw).collect()),
             shards: ShardPair::default(),
         }),
@@ -106,12 +106,12 @@ fn group_heartbeat(group: u32) -> GroupHeartbeat {
         to: ReplicaId(2),
         term: Term(3),
         commit: LogIndex(4),
-        returned: Time::from_nanos(5),
+        echoed: Time::from_nanos(5),
     }
 }
 
 #[test]
-fn messages_come_out_as_they_went_in() {
+fn messages_round_trip() {
     let mut body = Vec::new();
     for message in messages() {
         let before = body.len();
@@ -142,7 +142,7 @@ fn the_bytes_of_messages_do_not_change() {
     append_message(&mut body, &PeerMessage::Heartbeat(heartbeat));
     append_message(&mut body, &PeerMessage::ViewRequest { known: Revision(4) });
     append_message(&mut body, &snapshot_failed());
-    append_message(&mut body, &snapshot_taking());
+    append_message(&mut body, &snapshot_progress());
     let golden = concat!(
         "02",
         "26000000",
@@ -176,7 +176,7 @@ fn the_bytes_of_messages_do_not_change() {
 }
 
 #[test]
-fn the_bytes_of_requests_and_answers_do_not_change() {
+fn the_bytes_of_requests_and_responses_do_not_change() {
     let write = PeerRequest::Write {
         partition: PartitionId::new(3),
         command: Command::Put {
@@ -206,9 +206,9 @@ fn the_bytes_of_requests_and_answers_do_not_change() {
     );
     assert_eq!(hex(&body), golden);
     body.clear();
-    let refusal = Rejection::NotLeader { leader: None, epoch: Epoch::new(1) };
-    append_answer(&mut body, 2, &PeerAnswer::Refused(refusal));
-    append_answer(&mut body, 3, &PeerAnswer::FoundingAccepted);
+    let rejection = Rejection::NotLeader { leader: None, epoch: Epoch::new(1) };
+    append_response(&mut body, 2, &PeerResponse::Rejected(rejection));
+    append_response(&mut body, 3, &PeerResponse::BootstrapAccepted);
     let golden = concat!(
         "0200000000000000",
         "12000000",
@@ -227,19 +227,19 @@ fn the_bytes_of_requests_and_answers_do_not_change() {
 
 #[test]
 fn the_bytes_of_anchors_do_not_change() {
-    use kvcore::outline::{AppliedLog, Tenure};
+    use kvcore::log_summary::{AppliedLog, TermRange};
     use kvcore::{LogIndex, LogPosition, Term, Version};
 
-    use crate::rpc::events::{Confirmation, EventsFound, Kept};
-    let bytes_of = |answer: PeerAnswer| {
+    use crate::rpc::events::{Confirmation, EventsFound, Retention};
+    let bytes_of = |response: PeerResponse| {
         let mut body = Vec::new();
-        append_answer(&mut body, 1, &answer);
+        append_response(&mut body, 1, &response);
         // Without id, length and format.
         hex(&body[13..])
     };
     let log = AppliedLog {
         last: LogPosition { index: LogIndex(5), term: Term(2) },
-        tenures: vec![Tenure { first: LogIndex(3), term: Term(2), mark: 7 }],
+        term_ranges: vec![TermRange { first: LogIndex(3), term: Term(2), mark: 7 }],
     };
     let anchors = [(PartitionId::new(9), log.anchor())].into();
     let golden = concat!(
@@ -264,7 +264,7 @@ fn the_bytes_of_anchors_do_not_change() {
         "0100000000000000030000000000000002000000000000000700000000000000",
     );
     assert_eq!(
-        bytes_of(Kept { after: Version(1), since: Version(4), log: Some(log) }.into()),
+        bytes_of(Retention { after: Version(1), since: Version(4), log: Some(log) }.into()),
         golden
     );
 }
@@ -280,7 +280,7 @@ fn the_bytes_of_compaction_calls_do_not_change() {
     body.clear();
     let bytes = CompactionBytes { done: 1, total: 2, disk_before: 3 };
     let report = CompactionReport::Ended { bytes, disk_bytes_after: 4, error: None };
-    append_answer(&mut body, 1, &PeerAnswer::Compaction(report));
+    append_response(&mut body, 1, &PeerResponse::Compaction(report));
     let golden = concat!(
         "1500000002000000", // compaction: ended
         "010000000000000002000000000000000300000000000000",
@@ -291,8 +291,8 @@ fn the_bytes_of_compaction_calls_do_not_change() {
 }
 
 #[test]
-fn requests_and_answers_come_out_as_they_went_in() {
-    let founders = vec![registration(1, "a:1")];
+fn requests_and_responses_round_trip() {
+    let initial_nodes = vec![registration(1, "a:1")];
     let requests = [
         PeerRequest::Read {
             partition: PartitionId::new(1),
@@ -300,7 +300,7 @@ fn requests_and_answers_come_out_as_they_went_in() {
             consistency: Consistency::Stale,
         },
         PeerRequest::Identify,
-        PeerRequest::AcceptFounding(Box::new(state(CLUSTER, founders.clone()))),
+        PeerRequest::AcceptBootstrap(Box::new(state(CLUSTER, initial_nodes.clone()))),
         PeerRequest::Register(registration(7, "c:3")),
         PeerRequest::FetchView { newer_than: Revision(0) },
         PeerRequest::SnapshotChunk { group: GroupId::CLUSTER, id: SnapshotId(1), number: 2 },
@@ -315,35 +315,35 @@ fn requests_and_answers_come_out_as_they_went_in() {
     let parsed: Vec<_> = parsed.into_iter().map(|it| it.request.unwrap()).collect();
     assert_eq!(parsed, requests);
 
-    let answers = [
-        PeerAnswer::Value { record: Some(Bytes::from_static(b"r")), staleness_ms: Some(3) },
-        PeerAnswer::Registered(Box::new(state(CLUSTER, founders))),
-        PeerAnswer::View { newer: None, confirmed: true },
-        PeerAnswer::Chunk(Bytes::from_static(b"chunk")),
-        PeerAnswer::Transferred,
+    let responses = [
+        PeerResponse::Value { record: Some(Bytes::from_static(b"r")), staleness_ms: Some(3) },
+        PeerResponse::Registered(Box::new(state(CLUSTER, initial_nodes))),
+        PeerResponse::View { newer: None, confirmed: true },
+        PeerResponse::Chunk(Bytes::from_static(b"chunk")),
+        PeerResponse::Transferred,
     ];
     let mut body = Vec::new();
-    for (id, answer) in answers.iter().enumerate() {
-        append_answer(&mut body, id as u64, answer);
+    for (id, response) in responses.iter().enumerate() {
+        append_response(&mut body, id as u64, response);
     }
-    let parsed = parse_answers(&body).unwrap();
-    assert!(parsed.iter().enumerate().all(|(place, (id, _))| place as u64 == *id));
-    assert!(parsed.into_iter().map(|(_, answer)| answer.unwrap()).eq(answers));
+    let parsed = parse_responses(&body).unwrap();
+    assert!(parsed.iter().enumerate().all(|(index, (id, _))| index as u64 == *id));
+    assert!(parsed.into_iter().map(|(_, response)| response.unwrap()).eq(responses));
 }
 
 #[test]
-fn a_cluster_of_another_hash_is_refused_by_name() {
+fn a_ring_with_another_hash_version_is_rejected_with_both_versions() {
     const RING: &[u8] = include_bytes!("../../../../placement/testdata/hash-version-1.ring");
     let state = (CLUSTER, Revision(1), RING.to_vec());
     // The beginning of a `Registered` response, which is the sixth variant.
-    let answer = codec::encode(&(5_u32, state));
+    let response = codec::encode(&(5_u32, state));
     let mut body = 1_u64.to_le_bytes().to_vec();
-    body.extend_from_slice(&u32::try_from(answer.len()).unwrap().to_le_bytes());
-    body.extend_from_slice(&answer);
-    let (_, answer) = parse_answers(&body).unwrap().remove(0);
-    let refusal = answer.unwrap_err();
-    assert!(matches!(refusal, DecodeError::Ring(SnapshotError::UnsupportedHash { .. })));
-    let text = refusal.to_string();
+    body.extend_from_slice(&u32::try_from(response.len()).unwrap().to_le_bytes());
+    body.extend_from_slice(&response);
+    let (_, response) = parse_responses(&body).unwrap().remove(0);
+    let rejection = response.unwrap_err();
+    assert!(matches!(rejection, DecodeError::Ring(SnapshotError::UnsupportedHash { .. })));
+    let text = rejection.to_string();
     assert!(text.contains("version 1") && text.contains("version 2"), "{text}");
 }
 
@@ -356,7 +356,7 @@ fn raft_body(message: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_flood_of_empty_entries_is_refused_before_it_takes_memory() {
+fn a_flood_of_empty_entries_is_rejected_before_it_takes_memory() {
     let flood = [7 << 3 | 2, 0].repeat(1 << 20);
     assert!(matches!(parse_messages(&raft_body(&flood)), Err(BodyError::TooMany)));
 }
@@ -373,7 +373,7 @@ fn nested_groups_do_not_exhaust_the_stack() {
 }
 
 #[test]
-fn a_request_of_an_unknown_kind_is_refused_alone() {
+fn a_request_of_an_unknown_kind_is_rejected_alone() {
     let mut body = Vec::new();
     append_request(&mut body, 1, Duration::from_secs(1), &PeerRequest::Identify);
     let kind = body.len() - 4;
@@ -389,26 +389,26 @@ proptest! {
     fn any_bytes_are_parsed_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         let _ = parse_messages(&bytes);
         let _ = parse_requests(&bytes);
-        let _ = parse_answers(&bytes);
+        let _ = parse_responses(&bytes);
         let _ = parse_messages(&raft_body(&bytes));
     }
 
     #[test]
-    fn damaged_messages_are_parsed_without_panic(
-        place in any::<prop::sample::Index>(),
+    fn corrupt_messages_are_parsed_without_panic(
+        index in any::<prop::sample::Index>(),
         value in any::<u8>(),
     ) {
         let mut body = Vec::new();
         for message in messages() {
             append_message(&mut body, &message);
         }
-        let place = place.index(body.len());
-        body[place] = value;
+        let index = index.index(body.len());
+        body[index] = value;
         let _ = parse_messages(&body);
     }
 
     #[test]
-    fn entries_of_any_size_come_out_as_they_went_in(
+    fn entries_of_any_size_round_trip(
         data in prop::collection::vec(any::<u8>(), 0..100),
         count in 0..40_usize,
     ) {

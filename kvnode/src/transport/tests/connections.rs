@@ -8,12 +8,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::support::{
-    CLUSTER, Manner, REVERSED, Recorder, member, registration, socket, soon, state, wait_for,
+    Behavior, CLUSTER, REVERSED, Recorder, member, registration, socket, soon, state, wait_for,
 };
 use crate::identity::local::LocalNode;
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerRequest, PeerResponse};
 use crate::transport::frame::{FrameKind, Sender, append_frame};
-use crate::transport::hello::{Channel, Hello, greeting};
+use crate::transport::hello::{Channel, Hello, handshake_frame};
 use crate::transport::{AddressCallError, CallError, ConnectError, Listener, NotSent, Peers};
 use crate::view::ViewHandle;
 
@@ -26,11 +26,11 @@ struct Pair {
     listener: Listener,
 }
 
-async fn pair(manner: Manner) -> Pair {
+async fn pair(behavior: Behavior) -> Pair {
     let (socket, address) = socket().await;
     let (one, two) = (registration(1, "127.0.0.1:1"), registration(2, &address));
     let state = state(CLUSTER, vec![one.clone(), two.clone()]);
-    let recorder = Recorder::new(member(two, &state), manner);
+    let recorder = Recorder::new(member(two, &state), behavior);
     let dialling = member(one, &state);
     let listener = recorder.listen(socket);
     Pair { peers: Peers::new(dialling.clone()), dialling, recorder, address, listener }
@@ -51,7 +51,7 @@ fn numbers(recorder: &Recorder) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_arrive_in_order_and_many_to_a_frame() {
-    let pair = pair(Manner::Silent).await;
+    let pair = pair(Behavior::Silent).await;
     let to = pair.recorder.local.id();
     for number in 0..1000 {
         pair.peers.send(to, vec![numbered(number)]);
@@ -63,17 +63,17 @@ async fn messages_arrive_in_order_and_many_to_a_frame() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_find_their_requests_in_whatever_order_they_come() {
-    let pair = pair(Manner::Reverse).await;
+async fn responses_are_matched_to_requests_in_any_order() {
+    let pair = pair(Behavior::Reverse).await;
     let to = pair.recorder.local.id();
     let calls = (0..10 * REVERSED as u64).map(|number| {
         let request = PeerRequest::FetchView { newer_than: Revision(number) };
         let peers = pair.peers.clone();
         async move { (number, peers.call(to, request, soon()).await) }
     });
-    for (number, answer) in join_all(calls).await {
+    for (number, response) in join_all(calls).await {
         let reason = number.to_string();
-        assert_eq!(answer, Ok(PeerAnswer::Refused(Rejection::Storage { reason })));
+        assert_eq!(response, Ok(PeerResponse::Rejected(Rejection::Storage { reason })));
     }
 }
 
@@ -84,7 +84,7 @@ async fn a_peer_that_has_moved_is_reached_although_another_has_its_old_address()
     let mut state = state(CLUSTER, vec![one.clone(), two.clone()]);
     state.nodes.get_mut(&two.id).unwrap().health = Health::Down;
     state.nodes.get_mut(&one.id).unwrap().registration.peer_address = two.peer_address;
-    let recorder = Recorder::new(member(registration(2, &address), &state), Manner::Silent);
+    let recorder = Recorder::new(member(registration(2, &address), &state), Behavior::Silent);
     let _listener = recorder.listen(socket);
     let dialling = member(one, &state);
     dialling.note_address(two.id, &address);
@@ -95,15 +95,15 @@ async fn a_peer_that_has_moved_is_reached_although_another_has_its_old_address()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_restarts_is_reached_again_soon() {
-    let pair = pair(Manner::Silent).await;
+    let pair = pair(Behavior::Silent).await;
     let to = pair.recorder.local.id();
     pair.peers.send(to, vec![numbered(0)]);
     wait_for("the first message", || pair.recorder.message_count() == 1).await;
 
     drop(pair.listener);
-    wait_for("the loss is noticed", || !pair.peers.troubles().is_empty()).await;
-    let away = pair.peers.call(to, PeerRequest::Identify, soon()).await;
-    assert_eq!(away, Err(CallError::NotSent(NotSent::Unreachable)));
+    wait_for("the loss is noticed", || !pair.peers.unreachable().is_empty()).await;
+    let unreachable = pair.peers.call(to, PeerRequest::Identify, soon()).await;
+    assert_eq!(unreachable, Err(CallError::NotSent(NotSent::Unreachable)));
 
     let socket = TcpListener::bind(&pair.address).await.unwrap();
     let _listener = pair.recorder.listen(socket);
@@ -120,17 +120,17 @@ async fn a_peer_that_restarts_is_reached_again_soon() {
             other => break other,
         }
     };
-    assert!(matches!(identified, Ok(PeerAnswer::Identity(_))), "{identified:?}");
+    assert!(matches!(identified, Ok(PeerResponse::Identity(_))), "{identified:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_whose_connection_ends_is_lost_and_a_late_one_is_overdue() {
-    let pair = pair(Manner::Silent).await;
+async fn a_request_is_lost_if_its_connection_closes_and_times_out_if_late() {
+    let pair = pair(Behavior::Silent).await;
     let to = pair.recorder.local.id();
     let request = PeerRequest::FetchView { newer_than: Revision(0) };
     // Connects first, so that the handshake does not count against the deadline.
     let identified = pair.peers.call(to, PeerRequest::Identify, soon()).await;
-    assert!(matches!(identified, Ok(PeerAnswer::Identity(_))), "{identified:?}");
+    assert!(matches!(identified, Ok(PeerResponse::Identity(_))), "{identified:?}");
     let deadline = Instant::now() + Duration::from_millis(300);
     let overdue = pair.peers.call(to, request.clone(), deadline).await;
     assert_eq!(overdue, Err(CallError::Deadline));
@@ -143,44 +143,44 @@ async fn a_request_whose_connection_ends_is_lost_and_a_late_one_is_overdue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_outside_the_directory_is_not_dialled() {
-    let pair = pair(Manner::Silent).await;
+async fn an_unregistered_node_is_not_dialed() {
+    let pair = pair(Behavior::Silent).await;
     let stranger = registration(9, "x:1").id;
-    let refused = pair.peers.call(stranger, PeerRequest::Identify, soon()).await;
-    assert_eq!(refused, Err(CallError::NotSent(NotSent::UnknownNode)));
+    let rejected = pair.peers.call(stranger, PeerRequest::Identify, soon()).await;
+    assert_eq!(rejected, Err(CallError::NotSent(NotSent::UnknownNode)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_of_another_cluster_is_refused_and_reported() {
+async fn a_node_of_another_cluster_is_rejected_and_reported() {
     let (socket, address) = socket().await;
     let (one, two) = (registration(1, "127.0.0.1:1"), registration(2, &address));
-    let ours = state(CLUSTER, vec![one.clone(), two.clone()]);
-    let theirs = state(ClusterId(0xbad), vec![two.clone()]);
-    let recorder = Recorder::new(member(two.clone(), &theirs), Manner::Silent);
+    let local_state = state(CLUSTER, vec![one.clone(), two.clone()]);
+    let peer_state = state(ClusterId(0xbad), vec![two.clone()]);
+    let recorder = Recorder::new(member(two.clone(), &peer_state), Behavior::Silent);
     let _listener = recorder.listen(socket);
-    let peers = Peers::new(member(one, &ours));
+    let peers = Peers::new(member(one, &local_state));
     peers.send(two.id, vec![numbered(0)]);
-    let refused = peers.call(two.id, PeerRequest::Identify, soon()).await;
-    assert_eq!(refused, Err(CallError::NotSent(NotSent::Unreachable)));
-    let trouble = peers.troubles().remove(&two.id).unwrap();
-    assert!(trouble.contains(&theirs.cluster.to_string()), "{trouble}");
+    let rejected = peers.call(two.id, PeerRequest::Identify, soon()).await;
+    assert_eq!(rejected, Err(CallError::NotSent(NotSent::Unreachable)));
+    let reason = peers.unreachable().remove(&two.id).unwrap();
+    assert!(reason.contains(&peer_state.cluster.to_string()), "{reason}");
     assert_eq!(recorder.message_count(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_node_at_a_known_address_is_refused_and_reported() {
+async fn another_node_at_a_known_address_is_rejected_and_reported() {
     let (socket, address) = socket().await;
     let (one, two) = (registration(1, "127.0.0.1:1"), registration(2, &address));
     let state = state(CLUSTER, vec![one.clone(), two.clone()]);
     // The disk of node 2 was wiped. The process at its address is node 3, which has no cluster.
     let wiped = LocalNode::new(registration(3, &address), None, ViewHandle::new());
-    let recorder = Recorder::new(wiped, Manner::Silent);
+    let recorder = Recorder::new(wiped, Behavior::Silent);
     let _listener = recorder.listen(socket);
     let peers = Peers::new(member(one, &state));
-    let refused = peers.call(two.id, PeerRequest::Identify, soon()).await;
-    assert_eq!(refused, Err(CallError::NotSent(NotSent::Unreachable)));
-    let trouble = peers.troubles().remove(&two.id).unwrap();
-    assert!(trouble.starts_with("a different node"), "{trouble}");
+    let rejected = peers.call(two.id, PeerRequest::Identify, soon()).await;
+    assert_eq!(rejected, Err(CallError::NotSent(NotSent::Unreachable)));
+    let reason = peers.unreachable().remove(&two.id).unwrap();
+    assert!(reason.starts_with("a different node"), "{reason}");
 
     // A request by address returns the new identity.
     let identified = peers.call_address(&address, PeerRequest::Identify, soon()).await;
@@ -188,17 +188,17 @@ async fn another_node_at_a_known_address_is_refused_and_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_of_a_wiped_node_are_refused_at_the_address_of_the_old_one() {
-    let pair = pair(Manner::Silent).await;
+async fn messages_of_a_wiped_node_are_rejected_at_the_address_of_the_old_one() {
+    let pair = pair(Behavior::Silent).await;
     let old_address = pair.dialling.registration().peer_address.clone();
     let state = pair.dialling.view().load().unwrap().state.clone();
     let wiped = member(registration(3, &old_address), &state);
     let peers = Peers::new(wiped);
     let to = pair.recorder.local.id();
     peers.send(to, vec![numbered(0)]);
-    wait_for("the rejection", || !peers.troubles().is_empty()).await;
-    let trouble = peers.troubles().remove(&to).unwrap();
-    assert!(trouble.contains("it has a different node registered"), "{trouble}");
+    wait_for("the rejection", || !peers.unreachable().is_empty()).await;
+    let reason = peers.unreachable().remove(&to).unwrap();
+    assert!(reason.contains("it has a different node registered"), "{reason}");
     assert_eq!(pair.recorder.message_count(), 0);
 }
 
@@ -212,7 +212,7 @@ async fn closed(stream: &mut TcpStream) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_and_silence_end_a_connection_and_nothing_else() {
-    let pair = pair(Manner::Silent).await;
+    let pair = pair(Behavior::Silent).await;
     let mut garbage = TcpStream::connect(&pair.address).await.unwrap();
     garbage.write_all(&[0x47; 4096]).await.unwrap();
     closed(&mut garbage).await;
@@ -227,7 +227,7 @@ async fn garbage_and_silence_end_a_connection_and_nothing_else() {
         peer_address: pair.dialling.registration().peer_address.clone(),
         expected: None,
     };
-    let mut bytes = greeting(&pair.dialling, FrameKind::Hello, &hello);
+    let mut bytes = handshake_frame(&pair.dialling, FrameKind::Hello, &hello);
     let sender = Sender::of(&pair.dialling);
     append_frame(&mut bytes, FrameKind::Requests, &sender, |_| ()).unwrap();
     let mut misplaced = TcpStream::connect(&pair.address).await.unwrap();
@@ -239,7 +239,7 @@ async fn garbage_and_silence_end_a_connection_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_does_not_read_holds_up_nobody() {
+async fn a_peer_that_does_not_read_blocks_no_sender() {
     // The peer completes the handshake, and reads nothing more.
     let (socket, address) = socket().await;
     let (one, two) = (registration(1, "127.0.0.1:1"), registration(2, &address));
@@ -251,8 +251,10 @@ async fn a_peer_that_does_not_read_holds_up_nobody() {
             let mut hello = [0; 256];
             let _ = stream.read(&mut hello).await;
             let name = stuck.registration().name.clone();
-            let welcome = crate::transport::hello::HelloAnswer::Welcome { name };
-            let _ = stream.write_all(&greeting(&stuck, FrameKind::HelloAnswer, &welcome)).await;
+            let welcome = crate::transport::hello::HelloResponse::Accepted { name };
+            let _ = stream
+                .write_all(&handshake_frame(&stuck, FrameKind::HelloResponse, &welcome))
+                .await;
             open.push(stream);
         }
     });
@@ -262,26 +264,24 @@ async fn a_peer_that_does_not_read_holds_up_nobody() {
         peers.send(two.id, vec![numbered(number)]);
     }
     let deadline = Instant::now() + Duration::from_millis(200);
-    let unanswered = peers.call(two.id, PeerRequest::Identify, deadline).await;
-    assert!(
-        matches!(unanswered, Err(CallError::Deadline | CallError::NotSent(_))),
-        "{unanswered:?}"
-    );
+    let result = peers.call(two.id, PeerRequest::Identify, deadline).await;
+    assert!(matches!(result, Err(CallError::Deadline | CallError::NotSent(_))), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_cluster_answers_requests_and_takes_no_messages() {
+async fn a_node_without_a_cluster_serves_requests_and_rejects_messages() {
     let (socket, address) = socket().await;
     let new = LocalNode::new(registration(2, &address), None, ViewHandle::new());
-    let recorder = Recorder::new(new, Manner::Silent);
+    let recorder = Recorder::new(new, Behavior::Silent);
     let _listener = recorder.listen(socket);
     let dialling = LocalNode::new(registration(1, "127.0.0.1:1"), None, ViewHandle::new());
     let peers = Peers::new(dialling.clone());
     let identified = peers.call_address(&address, PeerRequest::Identify, soon()).await;
-    assert!(matches!(identified, Ok((_, PeerAnswer::Identity(_)))));
+    assert!(matches!(identified, Ok((_, PeerResponse::Identity(_)))));
 
-    let refused = crate::transport::hello::dial(&dialling, &address, None, Channel::Messages).await;
-    assert!(matches!(refused, Err(ConnectError::Refused { .. })), "{refused:?}");
+    let rejected =
+        crate::transport::hello::dial(&dialling, &address, None, Channel::Messages).await;
+    assert!(matches!(rejected, Err(ConnectError::Rejected { .. })), "{rejected:?}");
     let absent = peers.call_address("127.0.0.1:1", PeerRequest::Identify, soon()).await;
     assert!(matches!(absent, Err(AddressCallError::Connect(ConnectError::Unreachable { .. }))));
 }
@@ -293,7 +293,7 @@ async fn a_newer_epoch_in_a_frame_is_reported() {
     let state = state(CLUSTER, vec![one.clone(), two.clone()]);
     // Node 2 has accepted the cluster and has no view yet.
     let behind = LocalNode::new(two.clone(), Some(CLUSTER), ViewHandle::new());
-    let recorder = Recorder::new(behind, Manner::Silent);
+    let recorder = Recorder::new(behind, Behavior::Silent);
     let _listener = recorder.listen(socket);
     let peers = Peers::new(member(one, &state));
     peers.send(two.id, vec![numbered(0)]);

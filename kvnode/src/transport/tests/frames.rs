@@ -4,7 +4,7 @@ use placement::{Epoch, NodeId};
 use proptest::prelude::*;
 
 use crate::transport::frame::{
-    BODY_BYTES_MAX, Frame, FrameError, FrameKind, FrameReader, GREETING_BYTES_MAX, HEADER_BYTES,
+    BODY_BYTES_MAX, Frame, FrameError, FrameKind, FrameReader, HANDSHAKE_BYTES_MAX, HEADER_BYTES,
     Sender, append_frame,
 };
 
@@ -61,11 +61,12 @@ fn the_bytes_of_a_frame_do_not_change() {
 }
 
 #[test]
-fn frames_come_out_as_they_went_in() {
+fn frames_round_trip() {
     let mut bytes = frame(FrameKind::Hello, b"first");
     bytes.extend(frame(FrameKind::Messages, b""));
-    let unfounded = Sender { cluster: None, ..SENDER };
-    append_frame(&mut bytes, FrameKind::Answers, &unfounded, |buffer| buffer.push(9)).unwrap();
+    let without_cluster = Sender { cluster: None, ..SENDER };
+    append_frame(&mut bytes, FrameKind::Responses, &without_cluster, |buffer| buffer.push(9))
+        .unwrap();
     let (frames, error) = read(&bytes);
     assert!(error.is_none());
     let seen: Vec<_> = frames.iter().map(|it| (it.kind, it.sender, it.body.to_vec())).collect();
@@ -74,19 +75,19 @@ fn frames_come_out_as_they_went_in() {
         [
             (FrameKind::Hello, SENDER, b"first".to_vec()),
             (FrameKind::Messages, SENDER, Vec::new()),
-            (FrameKind::Answers, unfounded, vec![9]),
+            (FrameKind::Responses, without_cluster, vec![9]),
         ]
     );
 }
 
 #[test]
-fn a_body_longer_than_its_kind_may_be_is_neither_written_nor_read() {
+fn an_oversized_body_is_neither_written_nor_read() {
     let mut bytes = Vec::new();
-    let long = |buffer: &mut Vec<u8>| buffer.resize(buffer.len() + GREETING_BYTES_MAX + 1, 0);
-    let refused = append_frame(&mut bytes, FrameKind::Hello, &SENDER, long);
-    assert!(matches!(refused, Err(FrameError::TooLong { .. })));
+    let long = |buffer: &mut Vec<u8>| buffer.resize(buffer.len() + HANDSHAKE_BYTES_MAX + 1, 0);
+    let rejected = append_frame(&mut bytes, FrameKind::Hello, &SENDER, long);
+    assert!(matches!(rejected, Err(FrameError::TooLong { .. })));
     assert!(bytes.is_empty());
-    for claimed in [GREETING_BYTES_MAX + 1, BODY_BYTES_MAX + 1, u32::MAX as usize] {
+    for claimed in [HANDSHAKE_BYTES_MAX + 1, BODY_BYTES_MAX + 1, u32::MAX as usize] {
         let mut hello = frame(FrameKind::Hello, b"");
         hello[48..52].copy_from_slice(&u32::try_from(claimed).unwrap().to_le_bytes());
         let (_, error) = read(&hello);
@@ -120,18 +121,18 @@ proptest! {
     #[test]
     fn a_flipped_bit_anywhere_is_noticed(
         body in prop::collection::vec(any::<u8>(), 0..200),
-        place in any::<prop::sample::Index>(),
+        index in any::<prop::sample::Index>(),
         bit in 0..8_u32,
     ) {
-        let mut bytes = frame(FrameKind::Answers, &body);
-        let place = place.index(bytes.len());
-        bytes[place] ^= 1 << bit;
+        let mut bytes = frame(FrameKind::Responses, &body);
+        let index = index.index(bytes.len());
+        bytes[index] ^= 1 << bit;
         let (frames, error) = read(&bytes);
         prop_assert!(frames.is_empty() && error.is_some());
     }
 
     #[test]
-    fn a_frame_cut_short_is_no_frame(body in prop::collection::vec(any::<u8>(), 0..200), cut in any::<prop::sample::Index>()) {
+    fn a_truncated_frame_is_rejected(body in prop::collection::vec(any::<u8>(), 0..200), cut in any::<prop::sample::Index>()) {
         let bytes = frame(FrameKind::Requests, &body);
         let cut = 1 + cut.index(bytes.len() - 1);
         let (frames, error) = read(&bytes[..cut]);

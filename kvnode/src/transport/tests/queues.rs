@@ -75,7 +75,7 @@ async fn an_abandoned_request_releases_its_memory_while_the_queue_is_stuck() {
 }
 
 #[tokio::test]
-async fn a_queue_of_requests_that_is_full_refuses_at_once() {
+async fn a_full_request_queue_rejects_immediately() {
     let (calls, _task) = calls();
     let mut waiting = Vec::new();
     for _ in 0..4096 {
@@ -83,12 +83,12 @@ async fn a_queue_of_requests_that_is_full_refuses_at_once() {
         assert!(call.as_mut().now_or_never().is_none());
         waiting.push(call);
     }
-    let refused = calls.call(PeerRequest::Identify, soon()).now_or_never();
-    assert_eq!(refused, Some(Err(CallError::NotSent(NotSent::Overloaded))));
+    let rejected = calls.call(PeerRequest::Identify, soon()).now_or_never();
+    assert_eq!(rejected, Some(Err(CallError::NotSent(NotSent::Overloaded))));
 }
 
 #[tokio::test]
-async fn a_request_that_waited_in_vain_was_not_sent() {
+async fn a_request_that_expires_in_the_queue_was_not_sent() {
     let (calls, _task) = calls();
     let deadline = Instant::now() + Duration::from_millis(20);
     let expired = calls.call(PeerRequest::Identify, deadline).await;

@@ -7,10 +7,10 @@ use placement::NodeId;
 use tokio::net::TcpListener;
 
 use super::support::{
-    CLUSTER, Manner, Recorder, member, registration, socket, soon, state, wait_for,
+    Behavior, CLUSTER, Recorder, member, registration, socket, soon, state, wait_for,
 };
-use crate::rpc::messages::{PeerAnswer, PeerRequest};
-use crate::tls::tests::Authority;
+use crate::rpc::messages::{PeerRequest, PeerResponse};
+use crate::tls::tests::TestCa;
 use crate::transport::{Listener, Peers, relay};
 
 /// Node 1 has an address for node 2 that does not respond. Node 3 reaches both nodes.
@@ -22,7 +22,7 @@ struct Cut {
     _listeners: [Listener; 2],
 }
 
-async fn cut(authority: Option<&Authority>, level: Level) -> Cut {
+async fn cut(ca: Option<&TestCa>, level: Level) -> Cut {
     let ((silent, nowhere), (second, at_second), (third, at_third)) =
         (socket().await, socket().await, socket().await);
     let node = |number: u128, address_of_two: &str| {
@@ -34,9 +34,10 @@ async fn cut(authority: Option<&Authority>, level: Level) -> Cut {
         let own = all[number as usize - 1].clone();
         let mut state = state(CLUSTER, all);
         state.level = level;
-        member(own, &state).with_credentials(authority.map(|it| it.node(&format!("n{number}"))))
+        member(own, &state).with_credentials(ca.map(|it| it.node(&format!("n{number}"))))
     };
-    let [two, three] = [2, 3].map(|number| Recorder::new(node(number, &at_second), Manner::Silent));
+    let [two, three] =
+        [2, 3].map(|number| Recorder::new(node(number, &at_second), Behavior::Silent));
     let listeners = [two.listen(second), three.listen(third)];
     Cut { one: Peers::new(node(1, &nowhere)), two, three, silent, _listeners: listeners }
 }
@@ -46,15 +47,14 @@ fn message() -> Vec<PeerMessage> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_third_node_relays_until_the_direct_way_is_back() {
-    for authority in [None, Some(Authority::new())] {
-        let Cut { one, two, three, silent, _listeners } =
-            cut(authority.as_ref(), Level::NEWEST).await;
+async fn a_third_node_relays_until_the_direct_route_is_back() {
+    for ca in [None, Some(TestCa::new())] {
+        let Cut { one, two, three, silent, _listeners } = cut(ca.as_ref(), Level::NEWEST).await;
         let to = two.local.id();
         one.send(to, message());
         wait_for("the message", || two.message_count() == 1).await;
         let identified = one.call(to, PeerRequest::Identify, soon()).await;
-        assert!(matches!(identified, Ok(PeerAnswer::Identity(it)) if it.registration.id == to));
+        assert!(matches!(identified, Ok(PeerResponse::Identity(it)) if it.registration.id == to));
         assert_eq!(one.relayed(), BTreeMap::from([(to, three.local.id())]));
         assert_eq!(three.message_count(), 0);
 
@@ -74,12 +74,12 @@ async fn a_third_node_relays_until_the_direct_way_is_back() {
 async fn nothing_is_relayed_before_the_upgrade_is_finished() {
     let cut = cut(None, Level::FENCING).await;
     cut.one.send(cut.two.local.id(), message());
-    wait_for("the failure", || !cut.one.troubles().is_empty()).await;
+    wait_for("the failure", || !cut.one.unreachable().is_empty()).await;
     assert_eq!(cut.two.message_count(), 0);
 }
 
 #[tokio::test]
-async fn the_relay_that_worked_is_asked_again_among_many() {
+async fn the_last_working_relay_is_always_a_candidate() {
     let state = state(CLUSTER, (1..=30).map(|it| registration(it, "127.0.0.1:1")).collect());
     let local = member(registration(1, "127.0.0.1:1"), &state);
     let [target, last] = [2, 17].map(NodeId::from_u128);

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use kvcore::cluster::{ClusterState, Founding, Registration, found};
+use kvcore::cluster::{BootstrapSpec, ClusterState, Registration, bootstrap_state};
 use kvcore::message::PeerMessage;
 use kvcore::{ClusterId, Level, Rejection};
 use placement::{
@@ -12,8 +12,8 @@ use placement::{
 use tokio::net::TcpListener;
 
 use crate::identity::local::LocalNode;
-use crate::rpc::messages::{Identity, PeerAnswer, PeerRequest};
-use crate::transport::{Answerer, Listener, PeerService};
+use crate::rpc::messages::{Identity, PeerRequest, PeerResponse};
+use crate::transport::{Listener, PeerService, Responder};
 use crate::view::ViewHandle;
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
@@ -30,10 +30,10 @@ pub fn registration(number: u128, address: &str) -> Registration {
 }
 
 /// Builds the bootstrap state of a cluster with these nodes.
-pub fn state(cluster: ClusterId, founders: Vec<Registration>) -> ClusterState {
-    found(&Founding {
+pub fn state(cluster: ClusterId, initial_nodes: Vec<Registration>) -> ClusterState {
+    bootstrap_state(&BootstrapSpec {
         cluster,
-        founders,
+        initial_nodes,
         partition_bits: PartitionBits::new(2).unwrap(),
         replication_factor: ReplicationFactor::new(3).unwrap(),
         vnodes_per_node: 4,
@@ -60,7 +60,7 @@ pub async fn socket() -> (TcpListener, String) {
 
 /// How a test service handles requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Manner {
+pub enum Behavior {
     /// Collects a few requests, and responds in reverse order. Each response identifies its request.
     Reverse,
     /// Holds every request without responding.
@@ -70,18 +70,18 @@ pub enum Manner {
 /// A service that records everything that it receives.
 #[derive(Debug)]
 pub struct Recorder {
-    pub manner: Manner,
+    pub behavior: Behavior,
     pub local: LocalNode,
     pub messages: Mutex<Vec<(NodeId, PeerMessage)>>,
     pub frames: Mutex<usize>,
-    pub held: Mutex<Vec<(PeerRequest, Answerer)>>,
+    pub held: Mutex<Vec<(PeerRequest, Responder)>>,
     pub epochs: Mutex<Vec<Epoch>>,
 }
 
 impl Recorder {
-    pub fn new(local: LocalNode, manner: Manner) -> Arc<Self> {
+    pub fn new(local: LocalNode, behavior: Behavior) -> Arc<Self> {
         Arc::new(Self {
-            manner,
+            behavior,
             local,
             messages: Mutex::default(),
             frames: Mutex::default(),
@@ -109,21 +109,21 @@ impl PeerService for Recorder {
         self.messages.lock().unwrap().extend(messages.into_iter().map(|it| (from, it)));
     }
 
-    fn request(&self, _: NodeId, request: PeerRequest, _: Instant, answerer: Answerer) {
+    fn request(&self, _: NodeId, request: PeerRequest, _: Instant, responder: Responder) {
         if request == PeerRequest::Identify {
             let registration = self.local.registration().clone();
             let identity = Identity { registration, cluster: self.local.cluster() };
-            answerer.answer(PeerAnswer::Identity(Box::new(identity)));
+            responder.respond(PeerResponse::Identity(Box::new(identity)));
             return;
         }
         let mut held = self.held.lock().unwrap();
-        held.push((request, answerer));
-        if self.manner == Manner::Reverse && held.len() == REVERSED {
-            for (request, answerer) in held.drain(..).rev() {
+        held.push((request, responder));
+        if self.behavior == Behavior::Reverse && held.len() == REVERSED {
+            for (request, responder) in held.drain(..).rev() {
                 let PeerRequest::FetchView { newer_than } = request else { continue };
                 // Echo the request's number in a rejection.
                 let reason = newer_than.to_string();
-                answerer.refuse(Rejection::Storage { reason });
+                responder.reject(Rejection::Storage { reason });
             }
         }
     }
@@ -135,9 +135,9 @@ impl PeerService for Recorder {
 
 /// Polls until `check` succeeds, and panics on timeout.
 pub async fn wait_for(what: &str, mut check: impl FnMut() -> bool) {
-    let give_up = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + Duration::from_secs(20);
     while !check() {
-        assert!(Instant::now() < give_up, "timed out waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -44,7 +44,7 @@ fn large_values() -> Partition {
 }
 
 #[test]
-fn a_further_command_costs_the_same_however_large_its_value_is() {
+fn the_cost_of_an_additional_command_is_independent_of_the_value_size() {
     let cycles = [
         "hset,{t}h,f#,x",
         "hdel,{t}h,f#;hsetnx,{t}h,f#,1;hincrby,{t}h,f#,1;hincrbyfloat,{t}h,f#,0.5",
@@ -80,7 +80,7 @@ fn a_further_command_costs_the_same_however_large_its_value_is() {
 fn a_read_of_one_field_copies_no_other_field() {
     let partition = large_values();
     let (record, read) = (partition.read(b"{t}h"), HashRead::Get("f7".into()));
-    let (reply, bytes) = allocated_by(|| read.answer(record.as_ref()));
+    let (reply, bytes) = allocated_by(|| read.execute(record.as_ref()));
     assert_eq!(reply, Ok(Reply::text(format!("{:022}", 7))));
     assert!(bytes < 4 << 10, "{bytes} bytes");
     let (_, bytes) = allocated_by(|| partition.prepare(&[transaction(&["hget {t}h f7"])]));
@@ -103,7 +103,7 @@ fn a_guard_stops_a_transaction_between_commands_and_sees_the_memory_of_its_hashe
         assert_eq!(round.run(&stopped, &mut Commands, &guard), Err(NotRun::Interrupted));
         assert_eq!(seen.borrow().len(), checks);
         let next = round.run(&transaction(&["hget {t}h a"]), &mut Commands, &|_| true);
-        assert_eq!(next, Ok(Ran { verdict: committed([Reply::Null]), has_written: false }));
+        assert_eq!(next, Ok(RunResult { verdict: committed([Reply::Null]), has_written: false }));
         assert_eq!(round.into_batch(), []);
     }
 }

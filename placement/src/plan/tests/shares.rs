@@ -15,7 +15,7 @@ fn level(total: f64, highest: f64, filled: impl Fn(f64) -> f64) -> f64 {
 }
 
 /// Returns each node's share of the replicas, in proportion to its weight. A node holds at most one replica of a partition, and a zone holds one per full round and at most one more.
-pub(super) fn copies(ring: &Ring) -> BTreeMap<NodeId, f64> {
+pub(super) fn replicas(ring: &Ring) -> BTreeMap<NodeId, f64> {
     let partitions = f64::from(ring.partition_bits().count());
     let mut zones: BTreeMap<&Zone, Vec<&NodeSpec>> = BTreeMap::new();
     for node in ring.nodes() {
@@ -39,7 +39,7 @@ pub(super) fn copies(ring: &Ring) -> BTreeMap<NodeId, f64> {
         nodes.iter().map(|node| held(node, level)).sum()
     };
     let total = owners as f64 * partitions;
-    let everywhere = level(total, partitions, |level| {
+    let global_level = level(total, partitions, |level| {
         zones
             .values()
             .map(|nodes| in_zone(nodes, level).clamp(bounds(nodes).0, bounds(nodes).1))
@@ -48,9 +48,9 @@ pub(super) fn copies(ring: &Ring) -> BTreeMap<NodeId, f64> {
     let mut shares = BTreeMap::new();
     for nodes in zones.values() {
         let (floor, cap) = bounds(nodes);
-        let share = in_zone(nodes, everywhere).clamp(floor, cap);
-        let inside = level(share, partitions, |level| in_zone(nodes, level));
-        shares.extend(nodes.iter().map(|node| (node.id, held(node, inside))));
+        let share = in_zone(nodes, global_level).clamp(floor, cap);
+        let zone_level = level(share, partitions, |level| in_zone(nodes, level));
+        shares.extend(nodes.iter().map(|node| (node.id, held(node, zone_level))));
     }
     shares
 }
@@ -60,7 +60,7 @@ pub(super) fn primaries(ring: &Ring) -> BTreeMap<NodeId, f64> {
     let partitions = f64::from(ring.partition_bits().count());
     let loads = Balance::of(ring).nodes;
     let held =
-        |weight: u32, copies: u32, level: f64| (f64::from(weight) * level).min(copies.into());
+        |weight: u32, replicas: u32, level: f64| (f64::from(weight) * level).min(replicas.into());
     let level = level(partitions, partitions, |level| {
         loads.iter().map(|load| held(load.weight.get(), load.copies, level)).sum()
     });

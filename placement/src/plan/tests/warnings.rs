@@ -1,6 +1,6 @@
 //! Tests which clusters get plan warnings.
 
-use super::{founded, planned, reweight};
+use super::{initial_ring, planned, reweight};
 use crate::tests::support::node;
 use crate::{Change, NodeSpec, PlanWarning};
 
@@ -10,13 +10,13 @@ fn codes(zones: &[usize], replicas: u8) -> Vec<&'static str> {
     let mut nodes: Vec<NodeSpec> =
         zoned.zip(0..).map(|(zone, number)| node(number, zone, 1)).collect();
     let joining = nodes.pop().unwrap();
-    let base = founded(8, replicas, &nodes);
+    let base = initial_ring(8, replicas, &nodes);
     let plan = planned(&base, &[Change::Join(joining)]);
     plan.warnings.iter().map(PlanWarning::code).collect()
 }
 
 #[test]
-fn each_weakness_of_a_cluster_is_named() {
+fn each_weakness_of_a_cluster_has_a_warning() {
     let table: &[(&[usize], u8, &[&str])] = &[
         (&[3, 3, 3], 3, &[]),
         (&[5, 5, 4], 3, &[]),
@@ -35,8 +35,8 @@ fn each_weakness_of_a_cluster_is_named() {
         (&[1, 1, 4], 5, &["fewer-zones-than-copies", "zone-loss-stops-writes"]),
     ];
     for (zones, replicas, expected) in table {
-        let known = |code: &&str| !matches!(*code, "uneven-zones" | "overloaded");
-        let found: Vec<_> = codes(zones, *replicas).into_iter().filter(known).collect();
+        let is_checked = |code: &&str| !matches!(*code, "uneven-zones" | "overloaded");
+        let found: Vec<_> = codes(zones, *replicas).into_iter().filter(is_checked).collect();
         assert_eq!(found, *expected, "{zones:?} for {replicas}");
     }
     assert!(codes(&[3, 3, 3], 3).is_empty());
@@ -46,7 +46,7 @@ fn each_weakness_of_a_cluster_is_named() {
 #[test]
 fn nodes_of_a_light_zone_carry_more_and_the_zone_is_named() {
     let nodes: Vec<NodeSpec> = (0..9).map(|n| node(n, n as usize % 3, 1)).collect();
-    let base = founded(8, 3, &nodes);
+    let base = initial_ring(8, 3, &nodes);
     let plan = planned(&base, &[Change::Drain(nodes[0].id)]);
     let codes: Vec<_> = plan.warnings.iter().map(PlanWarning::code).collect();
     assert_eq!(codes, ["uneven-zones"], "the nodes are not named one by one");
@@ -59,7 +59,7 @@ fn nodes_of_a_light_zone_carry_more_and_the_zone_is_named() {
 #[test]
 fn a_weight_beyond_what_a_node_can_hold_overloads_the_others() {
     let nodes: Vec<NodeSpec> = (0..4).map(|n| node(n, 0, 1)).collect();
-    let base = founded(8, 3, &nodes);
+    let base = initial_ring(8, 3, &nodes);
     let plan = planned(&base, &[reweight(&nodes[0], 100)]);
     let overloaded = plan.warnings.iter().filter(|warning| warning.code() == "overloaded").count();
     assert_eq!(overloaded, 3);

@@ -2,8 +2,8 @@
 
 use super::rules;
 use crate::simulate::theory::{
-    fair_movement, fair_share, modulo_moved, newcomer_share, share_variation, share_variation_cut,
-    share_variation_floor,
+    fair_movement, fair_share, modulo_moved, new_node_share, share_variation,
+    share_variation_floor, share_variation_partitioned,
 };
 use crate::simulate::{FleetSpec, Load, PartitionLoads, Spread, loads_of};
 use crate::{NodeState, PartitionBits, ReplicationFactor, TokenPolicy};
@@ -11,7 +11,7 @@ use crate::{NodeState, PartitionBits, ReplicationFactor, TokenPolicy};
 const TIB: f64 = (1_u64 << 40) as f64;
 const GIB: f64 = (1_u64 << 30) as f64;
 
-fn is_near(value: f64, stated: f64, tolerance: f64) {
+fn assert_near(value: f64, stated: f64, tolerance: f64) {
     assert!((value - stated).abs() <= tolerance, "{value}, stated {stated}");
 }
 
@@ -26,34 +26,34 @@ fn the_closed_forms_give_the_stated_values() {
         (1000, 100, 0.09995, 5e-6),
         (1000, 1000, 0.03161, 5e-6),
     ] {
-        is_near(share_variation(nodes, tokens), stated, digit);
+        assert_near(share_variation(nodes, tokens), stated, digit);
     }
-    let (mean, deviation) = newcomer_share(30, 256);
-    is_near(mean, 0.0323, 5e-5);
-    is_near(deviation, 0.0020, 5e-5);
-    is_near(modulo_moved(120, 121), 0.9917, 5e-5);
-    is_near(modulo_moved(10, 11), 0.909, 5e-4);
-    is_near(modulo_moved(4, 5), 0.8, 1e-12);
-    is_near(modulo_moved(5, 4), 0.8, 1e-12);
+    let (mean, deviation) = new_node_share(30, 256);
+    assert_near(mean, 0.0323, 5e-5);
+    assert_near(deviation, 0.0020, 5e-5);
+    assert_near(modulo_moved(120, 121), 0.9917, 5e-5);
+    assert_near(modulo_moved(10, 11), 0.909, 5e-4);
+    assert_near(modulo_moved(4, 5), 0.8, 1e-12);
+    assert_near(modulo_moved(5, 4), 0.8, 1e-12);
     assert_eq!(modulo_moved(7, 7), 0.0);
 }
 
 #[test]
 fn of_24_tebibytes_modulo_moves_nearly_all_and_the_ring_203_gibibytes() {
-    is_near(modulo_moved(120, 121) * 24.0, 23.8, 0.05);
-    let (share, _) = newcomer_share(120, 100);
-    is_near(share * 24.0 * TIB / GIB, 203.0, 0.5);
+    assert_near(modulo_moved(120, 121) * 24.0, 23.8, 0.05);
+    let (share, _) = new_node_share(120, 100);
+    assert_near(share * 24.0 * TIB / GIB, 203.0, 0.5);
     // The same in replicas: a node joins three zones of 40 nodes, each of which holds every key once.
     let mut spec = FleetSpec::equal(120, 3, 1);
     let before = spec.topology().unwrap();
     spec.nodes = 121;
     let after = spec.topology().unwrap();
-    let copies = fair_movement(before.nodes(), after.nodes(), ReplicationFactor::DEFAULT);
-    is_near(copies, 1.0 / 41.0, 1e-12);
+    let replicas = fair_movement(before.nodes(), after.nodes(), ReplicationFactor::DEFAULT);
+    assert_near(replicas, 1.0 / 41.0, 1e-12);
 }
 
 /// Returns the nodes' shares, relative to the mean, on a ring without partitions: the arcs between sorted hashes.
-fn uncut_shares(nodes: u32, tokens: u32, draw: u32) -> Vec<f64> {
+fn unpartitioned_shares(nodes: u32, tokens: u32, draw: u32) -> Vec<f64> {
     let mut positions: Vec<(u64, u32)> = (0..nodes * tokens)
         .map(|token| {
             let seed = [draw.to_be_bytes(), token.to_be_bytes()].concat();
@@ -80,7 +80,7 @@ fn density(tokens: u32, at: f64) -> f64 {
 
 /// Reproduces the table for rings of 1000 buckets in the jump hash paper.
 #[test]
-fn a_thousand_buckets_spread_as_the_jump_paper_found() {
+fn the_spread_of_a_thousand_buckets_matches_the_jump_paper() {
     const DRAWS: u32 = 4;
     let samples = 1000.0 * f64::from(DRAWS);
     for (points, deviation, low, high) in [
@@ -90,19 +90,19 @@ fn a_thousand_buckets_spread_as_the_jump_paper_found() {
         (1000, 0.0315723, 0.92, 1.09),
     ] {
         let mut shares: Vec<f64> =
-            (0..DRAWS).flat_map(|draw| uncut_shares(1000, points, draw)).collect();
+            (0..DRAWS).flat_map(|draw| unpartitioned_shares(1000, points, draw)).collect();
         shares.sort_by(f64::total_cmp);
         let variation = Spread::of_weighted(shares.iter().map(|share| (*share, 1.0))).variation;
         // A standard deviation estimated from n samples has a relative error of sqrt((k - 1) / 4n), where k = 3 + 6/T is the kurtosis of a Gamma variable. Both figures are such estimates.
         let kurtosis = 3.0 + 6.0 / f64::from(points);
-        let doubt = 3.0 * (2.0 * (kurtosis - 1.0) / (4.0 * samples)).sqrt();
-        is_near(variation / deviation, 1.0, doubt);
-        is_near(variation / share_variation(1000, points), 1.0, doubt);
+        let tolerance = 3.0 * (2.0 * (kurtosis - 1.0) / (4.0 * samples)).sqrt();
+        assert_near(variation / deviation, 1.0, tolerance);
+        assert_near(variation / share_variation(1000, points), 1.0, tolerance);
         // The standard error of a quantile is sqrt(p (1 - p) / n) divided by the density at that point. Add half a digit for rounding.
         let edge = (0.005 * samples) as usize;
         for (found, stated) in [(shares[edge], low), (shares[shares.len() - edge], high)] {
             let deviation = (2.0 * 0.005 * 0.995 / samples).sqrt() / density(points, stated);
-            is_near(found, stated, 3.0 * deviation + 0.005);
+            assert_near(found, stated, 3.0 * deviation + 0.005);
         }
     }
 }
@@ -129,12 +129,12 @@ fn jump_sizes(bits: u32) -> Vec<f64> {
 fn the_deviation_of_jump_follows_from_the_bits_that_it_draws() {
     let variation =
         |bits| Spread::of_weighted(jump_sizes(bits).iter().map(|size| (*size, 1.0))).variation;
-    is_near(variation(31), 0.000_000_244, 0.000_000_000_5);
+    assert_near(variation(31), 0.000_000_244, 0.000_000_000_5);
     assert!(variation(37) < 0.000_000_007_64 && 0.000_000_007_64 < variation(36));
     let mut sizes = jump_sizes(37);
     sizes.sort_by(f64::total_cmp);
-    is_near(sizes[5], 0.999_999_98, 5e-9);
-    is_near(sizes[994], 1.000_000_02, 5e-9);
+    assert_near(sizes[5], 0.999_999_98, 5e-9);
+    assert_near(sizes[994], 1.000_000_02, 5e-9);
 }
 
 /// Returns equal partition loads, so that the spread comes from the ring alone.
@@ -147,14 +147,14 @@ fn one_key_each(bits: PartitionBits) -> PartitionLoads {
 }
 
 #[test]
-fn cutting_the_hash_space_adds_what_the_closed_form_says() {
+fn partitioning_adds_the_variation_that_the_closed_form_predicts() {
     for (nodes, tokens) in [(9, 128), (30, 1), (1000, 10)] {
-        let cut = share_variation_cut(nodes, tokens, 1 << 22);
-        is_near(cut / share_variation(nodes, tokens), 1.0, 0.01);
-        let many_tokens = share_variation_cut(nodes, 100_000, 256);
-        is_near(many_tokens / share_variation_floor(nodes, 256), 1.0, 0.01);
+        let partitioned = share_variation_partitioned(nodes, tokens, 1 << 22);
+        assert_near(partitioned / share_variation(nodes, tokens), 1.0, 0.01);
+        let many_tokens = share_variation_partitioned(nodes, 100_000, 256);
+        assert_near(many_tokens / share_variation_floor(nodes, 256), 1.0, 0.01);
     }
-    assert_eq!(share_variation_cut(1, 1, 16), 0.0);
+    assert_eq!(share_variation_partitioned(1, 1, 16), 0.0);
     for (nodes, tokens, bits) in
         [(40, 4, 8), (40, 32, 8), (40, 256, 8), (120, 64, 12), (120, 512, 12)]
     {
@@ -171,10 +171,10 @@ fn cutting_the_hash_space_adds_what_the_closed_form_says() {
             })
             .sum();
         let measured = (squares / f64::from(DRAWS)).sqrt();
-        let expected = share_variation_cut(nodes, tokens, 1 << bits);
+        let expected = share_variation_partitioned(nodes, tokens, 1 << bits);
         // There are about `DRAWS` x S samples, with at most the kurtosis of four tokens.
-        let doubt = 3.0 * (3.5_f64 / (4.0 * f64::from(DRAWS * nodes))).sqrt();
-        is_near(measured / expected, 1.0, doubt);
+        let tolerance = 3.0 * (3.5_f64 / (4.0 * f64::from(DRAWS * nodes))).sqrt();
+        assert_near(measured / expected, 1.0, tolerance);
     }
 }
 
@@ -186,11 +186,11 @@ fn fair_shares_follow_weights_inside_zones_or_over_all() {
     let one = ReplicationFactor::new(1).unwrap();
     for node in &nodes {
         let weight = f64::from(node.weight.get());
-        is_near(fair_share(&nodes, three, node), weight / 7.0, 1e-12);
-        is_near(fair_share(&nodes, one, node), weight / 21.0, 1e-12);
+        assert_near(fair_share(&nodes, three, node), weight / 7.0, 1e-12);
+        assert_near(fair_share(&nodes, one, node), weight / 21.0, 1e-12);
     }
     nodes[0].state = NodeState::Draining;
     assert_eq!(fair_share(&nodes, three, &nodes[0]), 0.0);
     let two = FleetSpec::equal(2, 1, 1).topology().unwrap();
-    is_near(fair_share(two.nodes(), three, &two.nodes()[0]), 1.0, 0.0);
+    assert_near(fair_share(two.nodes(), three, &two.nodes()[0]), 1.0, 0.0);
 }

@@ -26,7 +26,7 @@ fn changes(spec: &FleetSpec) -> Vec<Change> {
 }
 
 #[test]
-fn no_key_outside_the_difference_moves_and_every_key_inside_does() {
+fn no_key_outside_the_diff_moves_and_every_key_inside_does() {
     for (zones, policy) in [
         (3, TokenPolicy::Balanced),
         (3, TokenPolicy::Random),
@@ -45,7 +45,7 @@ fn no_key_outside_the_difference_moves_and_every_key_inside_does() {
 }
 
 #[test]
-fn a_difference_that_forgets_a_partition_is_found_out() {
+fn a_diff_that_omits_a_partition_is_detected() {
     let spec = FleetSpec::equal(9, 3, 4);
     let rules = rules(6, 3, TokenPolicy::Balanced, 1);
     let mut transition = transition(&spec, &rules, &changes(&spec)[0]);
@@ -55,7 +55,7 @@ fn a_difference_that_forgets_a_partition_is_found_out() {
 }
 
 #[test]
-fn what_is_sent_is_what_is_received_and_what_the_difference_says() {
+fn sent_and_received_loads_match_the_diff() {
     let spec = FleetSpec::equal(12, 3, 2);
     let rules = rules(8, 3, TokenPolicy::Balanced, 1);
     let loads = tally(PartitionLoads::new(rules.partition_bits), keys(20_000));
@@ -64,69 +64,69 @@ fn what_is_sent_is_what_is_received_and_what_the_difference_says() {
         let movement = transition.movement(&loads);
         assert_eq!(
             movement.targets.values().copied().sum::<crate::simulate::Load>(),
-            movement.copies
+            movement.replicas
         );
         assert_eq!(
             movement.sources.values().copied().sum::<crate::simulate::Load>(),
-            movement.copies
+            movement.replicas
         );
         assert_eq!(movement.without_source, 0);
         assert!(
             movement.sources.keys().all(|id| !transition.dead.contains(id)),
             "dead nodes send nothing"
         );
-        let moved = movement.copies.keys as f64 / movement.total.keys as f64;
-        let expected = transition.copies_expected();
+        let moved = movement.replicas.keys as f64 / movement.total.keys as f64;
+        let expected = transition.expected_moves_per_key();
         // Shares are whole partitions, so each of at most 13 nodes is off by less than one partition in 256. With 78 keys per partition, each partition's size deviates by 11%.
         assert!((moved / expected - 1.0).abs() < 0.15, "{change:?}: {moved}, expected {expected}");
     }
 }
 
 #[test]
-fn a_join_takes_from_its_zone_and_a_replaced_weight_gives_to_one_node() {
+fn a_joining_node_takes_replicas_from_every_node_in_its_zone() {
     let spec = FleetSpec::equal(12, 3, 2);
     let rules = rules(8, 3, TokenPolicy::Balanced, 1);
     let loads = tally(PartitionLoads::new(rules.partition_bits), keys(20_000));
-    let newcomer = spec.node(12, 0, 1).unwrap();
-    let join = transition(&spec, &rules, &Change::Join(newcomer.clone()));
+    let new_node = spec.node(12, 0, 1).unwrap();
+    let join = transition(&spec, &rules, &Change::Join(new_node.clone()));
     let movement = join.movement(&loads);
-    assert_eq!(movement.targets.keys().collect::<Vec<_>>(), [&newcomer.id]);
+    assert_eq!(movement.targets.keys().collect::<Vec<_>>(), [&new_node.id]);
     assert_eq!(movement.sources.len(), 4, "all four nodes of its zone are sources");
     assert_eq!(join.diff.copies_moved, 51, "256 / 5");
 }
 
 #[test]
-fn after_the_loss_of_a_zone_two_thirds_serve_all_and_the_copies_come_back_in_two_zones() {
+fn after_a_zone_loss_the_survivors_serve_all_keys_and_replicas_are_rebuilt_in_two_zones() {
     let spec = FleetSpec::equal(12, 3, 2);
     let rules = rules(8, 3, TokenPolicy::Balanced, 1);
     let loads = tally(PartitionLoads::new(rules.partition_bits), keys(20_000));
     let lost = transition(&spec, &rules, &Change::LoseZone(Zone::parse("z2").unwrap()));
-    let [before, at_once, after] =
-        [lost.stage_before(&loads), lost.stage_at_once(&loads), lost.stage_after(&loads)];
+    let [before, before_repair, after] =
+        [lost.stage_before(&loads), lost.stage_before_repair(&loads), lost.stage_after(&loads)];
     assert_eq!(before.zone_cover, [0, 0, 0, 256]);
-    assert_eq!(at_once.zone_cover, [0, 0, 256, 0]);
+    assert_eq!(before_repair.zone_cover, [0, 0, 256, 0]);
     assert_eq!(after.zone_cover, [0, 0, 256, 0]);
-    assert_eq!((at_once.without_majority, after.without_majority), (0, 0));
-    assert_eq!((before.primaries.len(), at_once.primaries.len()), (12, 8));
-    for stage in [&before, &at_once, &after] {
+    assert_eq!((before_repair.without_majority, after.without_majority), (0, 0));
+    assert_eq!((before.primaries.len(), before_repair.primaries.len()), (12, 8));
+    for stage in [&before, &before_repair, &after] {
         assert_eq!(stage.primaries.values().map(|load| load.keys).sum::<u64>(), 20_000);
     }
-    assert_eq!(at_once.copies.values().map(|load| load.keys).sum::<u64>(), 40_000);
+    assert_eq!(before_repair.replicas.values().map(|load| load.keys).sum::<u64>(), 40_000);
     assert_eq!(lost.diff.copies_moved, 256, "one replica of each partition is rebuilt");
 }
 
 #[test]
-fn where_all_copies_stand_in_one_zone_its_loss_leaves_nothing() {
+fn losing_the_only_zone_leaves_no_nodes() {
     let spec = FleetSpec::equal(4, 1, 2);
     let rules = rules(4, 3, TokenPolicy::Balanced, 1);
     let before = rules.ring(spec.topology().unwrap(), None).unwrap();
-    let refused = |change| Transition::new(before.clone(), &rules, &change).unwrap_err();
+    let rejected = |change| Transition::new(before.clone(), &rules, &change).unwrap_err();
     let zone = Zone::parse("z1").unwrap();
-    assert_eq!(refused(Change::LoseZone(zone)), SimulateError::NothingLeft);
+    assert_eq!(rejected(Change::LoseZone(zone)), SimulateError::NothingLeft);
     let absent = SimulateError::NoSuchNode { name: name("n9") };
-    assert_eq!(refused(Change::Drain(name("n9"))), absent);
+    assert_eq!(rejected(Change::Drain(name("n9"))), absent);
     let zone = Zone::parse("z9").unwrap();
-    assert_eq!(refused(Change::LoseZone(zone.clone())), SimulateError::NoSuchZone { zone });
+    assert_eq!(rejected(Change::LoseZone(zone.clone())), SimulateError::NoSuchZone { zone });
     let one = FleetSpec::equal(1, 1, 2);
     let before = rules.ring(one.topology().unwrap(), None).unwrap();
     let alone = Transition::new(before, &rules, &Change::Fail(name("n1")));
@@ -134,12 +134,12 @@ fn where_all_copies_stand_in_one_zone_its_loss_leaves_nothing() {
 }
 
 #[test]
-fn of_one_copy_a_failure_leaves_no_source() {
+fn with_one_replica_a_failure_leaves_no_source() {
     let spec = FleetSpec::equal(4, 2, 2);
     let rules = rules(6, 1, TokenPolicy::Balanced, 1);
     let failed = transition(&spec, &rules, &Change::Fail(name("n1")));
     let movement = failed.movement(&PartitionLoads::new(rules.partition_bits));
     assert_eq!(movement.without_source, failed.diff.copies_moved);
-    let at_once = failed.stage_at_once(&PartitionLoads::new(rules.partition_bits));
-    assert_eq!(at_once.without_majority, 16);
+    let before_repair = failed.stage_before_repair(&PartitionLoads::new(rules.partition_bits));
+    assert_eq!(before_repair.without_majority, 16);
 }

@@ -12,7 +12,7 @@ type Error = de::value::Error;
 
 struct OneByteString;
 
-macro_rules! refuse {
+macro_rules! reject {
     ($($method:ident($($kind:ty),*);)*) => {
         $(fn $method(self, $(_: $kind),*) -> Result<Vec<u8>, Error> {
             Err(ser::Error::custom(stringify!($method)))
@@ -20,7 +20,7 @@ macro_rules! refuse {
     };
 }
 
-macro_rules! refuse_compound {
+macro_rules! reject_compound {
     ($($method:ident($($kind:ty),*) -> $compound:ident;)*) => {
         $(fn $method(self, $(_: $kind),*) -> Result<Self::$compound, Error> {
             Err(ser::Error::custom(stringify!($method)))
@@ -47,7 +47,7 @@ impl Serializer for OneByteString {
         Ok(bytes.to_vec())
     }
 
-    refuse! {
+    reject! {
         serialize_bool(bool); serialize_char(char); serialize_str(&str);
         serialize_i8(i8); serialize_i16(i16); serialize_i32(i32); serialize_i64(i64);
         serialize_u8(u8); serialize_u16(u16); serialize_u32(u32); serialize_u64(u64);
@@ -56,7 +56,7 @@ impl Serializer for OneByteString {
         serialize_unit_variant(&'static str, u32, &'static str);
     }
 
-    refuse_compound! {
+    reject_compound! {
         serialize_seq(Option<usize>) -> SerializeSeq;
         serialize_tuple(usize) -> SerializeTuple;
         serialize_tuple_struct(&'static str, usize) -> SerializeTupleStruct;
@@ -114,8 +114,8 @@ fn binary_formats_carry_the_canonical_bytes_and_verify_them() {
     let bytes = snapshot.serialize(OneByteString).unwrap();
     assert_eq!(bytes, snapshot.canonical_bytes());
     assert_eq!(RingSnapshot::deserialize(FromBytes(bytes.clone())), Ok(snapshot));
-    let mut damaged = bytes;
-    damaged[20] ^= 1;
-    let error = RingSnapshot::deserialize(FromBytes(damaged)).unwrap_err().to_string();
+    let mut corrupt = bytes;
+    corrupt[20] ^= 1;
+    let error = RingSnapshot::deserialize(FromBytes(corrupt)).unwrap_err().to_string();
     assert!(error.contains("checksum"), "{error}");
 }

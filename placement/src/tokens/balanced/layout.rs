@@ -94,9 +94,9 @@ impl Layout {
     }
 
     /// Returns the number of primaries that each node should have: proportional to its weight, and capped by its replicas.
-    pub(super) fn primary_quotas(&self, copies: &[usize], held: &[usize]) -> Vec<usize> {
+    pub(super) fn primary_quotas(&self, replicas: &[usize], held: &[usize]) -> Vec<usize> {
         let claims: Vec<Claim> = (0..self.nodes())
-            .map(|node| Claim { weight: self.weights[node], cap: copies[node], held: held[node] })
+            .map(|node| Claim { weight: self.weights[node], cap: replicas[node], held: held[node] })
             .collect();
         divide(self.partitions, &claims)
     }

@@ -1,14 +1,14 @@
 //! Chooses the primary of each partition, and the order of its other owners.
 
 use super::layout::Layout;
-use super::level::{Fill, Units, level};
+use super::rebalance::{Fill, Units, rebalance};
 use super::{Node, Rows};
 
 /// Orders each row with the primary first. Primaries are balanced, and change as little as possible.
 pub(super) fn assign(layout: &Layout, rows: &mut Rows, before: &Rows) {
     let mut primaries = Primaries::new(layout, rows, before);
-    level(&mut primaries);
-    primaries.relieve(layout);
+    rebalance(&mut primaries);
+    primaries.share_excess(layout);
     let primary_of = primaries.primary_of;
     for (partition, row) in rows.iter_mut().enumerate() {
         // Order the other owners differently for each partition, so that a failed primary's load spreads over many nodes. The order does not change when other nodes join or leave.
@@ -57,29 +57,29 @@ impl<'a> Primaries<'a> {
 
 impl Primaries<'_> {
     /// Balances primaries among nodes that stay above their quota. If the same few nodes own many partitions, no chain leads from them to a node below its quota, but they can still share the excess evenly.
-    fn relieve(&mut self, layout: &Layout) {
+    fn share_excess(&mut self, layout: &Layout) {
         // This terminates because each step reduces the sum of primaries squared over weight.
-        let mut relieved = true;
-        while relieved {
-            relieved = false;
+        let mut improved = true;
+        while improved {
+            improved = false;
             for partition in 0..self.rows.len() {
-                let Some(holder) = self.primary_of[partition] else {
+                let Some(source) = self.primary_of[partition] else {
                     continue;
                 };
-                if self.held[holder] <= self.quota[holder] {
+                if self.held[source] <= self.quota[source] {
                     continue;
                 }
                 let weight = |node: Node| layout.weights[node] as usize;
-                let is_relief = |taker: &Node| {
-                    let after = self.held[*taker] + 1;
-                    self.held[holder] * weight(*taker) > after * weight(holder)
+                let is_improvement = |target: &Node| {
+                    let after = self.held[*target] + 1;
+                    self.held[source] * weight(*target) > after * weight(source)
                 };
-                let takers = self.rows[partition].iter().copied().filter(is_relief);
+                let targets = self.rows[partition].iter().copied().filter(is_improvement);
                 let emptiest =
-                    takers.min_by_key(|&taker| Fill::new(self.held[taker], weight(taker), 0));
-                if let Some(taker) = emptiest {
-                    self.hand_on(partition, holder, taker);
-                    relieved = true;
+                    targets.min_by_key(|&target| Fill::new(self.held[target], weight(target), 0));
+                if let Some(target) = emptiest {
+                    self.reassign(partition, source, target);
+                    improved = true;
                 }
             }
         }
@@ -110,10 +110,10 @@ impl Units for Primaries<'_> {
         &self.partitions_of[node]
     }
 
-    fn takers(&self, partition: usize, holder: Node, among: &[Node], takers: &mut Vec<Node>) {
-        if self.primary_of[partition] == Some(holder) {
+    fn targets(&self, partition: usize, source: Node, among: &[Node], targets: &mut Vec<Node>) {
+        if self.primary_of[partition] == Some(source) {
             let row = &self.rows[partition];
-            takers.extend(among.iter().copied().filter(|n| *n != holder && row.contains(n)));
+            targets.extend(among.iter().copied().filter(|n| *n != source && row.contains(n)));
         }
     }
 
@@ -121,10 +121,10 @@ impl Units for Primaries<'_> {
         true
     }
 
-    fn hand_on(&mut self, partition: usize, holder: Node, taker: Node) {
-        self.primary_of[partition] = Some(taker);
-        self.partitions_of[taker].push(partition);
-        self.held[holder] -= 1;
-        self.held[taker] += 1;
+    fn reassign(&mut self, partition: usize, source: Node, target: Node) {
+        self.primary_of[partition] = Some(target);
+        self.partitions_of[target].push(partition);
+        self.held[source] -= 1;
+        self.held[target] += 1;
     }
 }

@@ -10,13 +10,13 @@ const NEWER: u128 = 22;
 
 impl Log {
     fn health(&mut self, node: u128, health: Health) {
-        assert_eq!(self.give(ClusterCommand::SetHealth(vec![(id(node), health)])), done());
+        assert_eq!(self.submit(ClusterCommand::SetHealth(vec![(id(node), health)])), done());
     }
 
     /// Registers a node with an empty disk as n2, in n2's zone.
     fn wiped(&mut self, node: u128) -> ClusterOutcome {
         let name = NodeName::parse("n2").unwrap();
-        self.give(ClusterCommand::Register(Registration { name, ..registration(node, "b") }))
+        self.submit(ClusterCommand::Register(Registration { name, ..registration(node, "b") }))
     }
 
     fn replace_lost(&self, new: u128) -> Change {
@@ -40,10 +40,10 @@ impl Log {
 #[test]
 fn a_name_is_free_for_a_new_node_once_its_holder_is_down() {
     let mut log = Log::new(3);
-    let taken = ClusterRefusal::NameTaken { name: "n2".into(), owner: id(OLD) };
-    assert_eq!(refusal(log.wiped(NEW)), taken);
+    let taken = ClusterRejection::NameTaken { name: "n2".into(), owner: id(OLD) };
+    assert_eq!(rejection(log.wiped(NEW)), taken);
     log.health(OLD, Health::Suspect);
-    assert_eq!(refusal(log.wiped(NEW)), taken);
+    assert_eq!(rejection(log.wiped(NEW)), taken);
     log.health(OLD, Health::Down);
     assert_eq!(log.wiped(NEW), done());
     assert_eq!(log.named(), [id(OLD), id(NEW)]);
@@ -52,22 +52,22 @@ fn a_name_is_free_for_a_new_node_once_its_holder_is_down() {
     assert_eq!(log.state.predecessor(id(NEW)), Some(id(OLD)));
     assert_eq!(log.state.successor(id(OLD)), Some(id(NEW)));
     assert_eq!(node_state(&log.state, id(NEW)), NodeState::Spare);
-    let taken = ClusterRefusal::NameTaken { name: "n2".into(), owner: id(NEW) };
-    assert_eq!(refusal(log.wiped(NEWER)), taken, "one is enough");
+    let taken = ClusterRejection::NameTaken { name: "n2".into(), owner: id(NEW) };
+    assert_eq!(rejection(log.wiped(NEWER)), taken, "one is enough");
 }
 
 #[test]
-fn a_member_cannot_take_the_name_of_one_that_is_down() {
+fn a_member_cannot_take_the_name_of_a_down_member() {
     let mut log = Log::new(3);
     log.health(OLD, Health::Down);
     let name = NodeName::parse("n2").unwrap();
     let renamed = Registration { name, ..registration(1, "a") };
-    let outcome = log.give(ClusterCommand::Register(renamed));
-    assert!(matches!(refusal(outcome), ClusterRefusal::NameTaken { .. }));
+    let outcome = log.submit(ClusterCommand::Register(renamed));
+    assert!(matches!(rejection(outcome), ClusterRejection::NameTaken { .. }));
 }
 
 #[test]
-fn a_replacement_that_dies_makes_room_for_the_next() {
+fn a_replacement_that_dies_is_superseded_by_the_next() {
     let mut log = Log::with_replacement();
     log.stage(&[log.replace_lost(NEW)]);
     log.health(NEW, Health::Down);
@@ -89,7 +89,7 @@ fn a_replacement_that_dies_makes_room_for_the_next() {
 }
 
 #[test]
-fn a_lost_member_is_replaced_without_a_grace_and_again() {
+fn a_lost_member_is_replaced_without_a_grace_period_and_can_be_replaced_again() {
     let mut log = Log::with_replacement();
     let tokens = log.state.ring.tokens().count();
     let plan = log.plan(&[log.replace_lost(NEW)]);
@@ -97,12 +97,12 @@ fn a_lost_member_is_replaced_without_a_grace_and_again() {
     assert_eq!(moves.len(), 16);
     assert!(moves.iter().all(|moved| moved.lose_is_dead && moved.lose.is_some()));
     log.serve(plan);
-    assert!(log.state.is_barred(id(OLD)));
+    assert!(log.state.is_evicted(id(OLD)));
     log.finish(plan);
     assert!(matches!(log.phase(plan), Phase::Finished { .. }));
     assert_eq!(log.named(), [id(NEW)]);
     assert_eq!(log.state.ring.tokens().count(), tokens);
-    assert_eq!(refusal(log.wiped(OLD)), ClusterRefusal::Barred { node: id(OLD) });
+    assert_eq!(rejection(log.wiped(OLD)), ClusterRejection::Evicted { node: id(OLD) });
 
     log.health(NEW, Health::Down);
     assert_eq!(log.wiped(NEWER), done());
@@ -114,30 +114,30 @@ fn a_lost_member_is_replaced_without_a_grace_and_again() {
 }
 
 #[test]
-fn a_member_that_is_back_is_not_replaced() {
+fn a_member_that_returns_is_not_replaced() {
     let mut log = Log::with_replacement();
     let change = log.replace_lost(NEW);
     log.stage(std::slice::from_ref(&change));
-    let order = log.order(&[change]);
+    let proposal = log.proposal(&[change]);
     log.health(OLD, Health::Up);
     assert_eq!(log.named(), [id(OLD)], "its replacement has nothing to do");
     assert_eq!(log.state.draft, []);
-    log.state.draft.clone_from(&order.changes);
-    assert_eq!(refusal(log.apply(order)), ClusterRefusal::NotDown { node: id(OLD) });
+    log.state.draft.clone_from(&proposal.changes);
+    assert_eq!(rejection(log.apply(proposal)), ClusterRejection::NotDown { node: id(OLD) });
     assert!(!log.state.departed.contains_key(&id(NEW)), "it may register again");
 }
 
 #[test]
-fn a_member_that_is_back_before_the_cut_over_keeps_its_place() {
+fn a_member_that_returns_before_the_cut_over_stays_in_the_ring() {
     let mut log = Log::with_replacement();
     let plan = log.plan(&[log.replace_lost(NEW)]);
     log.verify(plan);
     log.health(OLD, Health::Up);
-    assert_eq!(refusal(log.publish(plan)), ClusterRefusal::NotDown { node: id(OLD) });
+    assert_eq!(rejection(log.publish(plan)), ClusterRejection::NotDown { node: id(OLD) });
     let reason = AbortReason::Returned(id(OLD));
     log.advance(plan, Step::Verified, &Advance::to(Transition::Abort(reason.clone())));
     assert!(matches!(log.phase(plan), Phase::Aborted { reason: it, .. } if *it == reason));
     assert!(log.state.plan(plan).unwrap().is_over());
     assert_eq!(log.named(), [id(OLD)]);
-    assert!(log.state.is_barred(id(NEW)), "partial replicas are never used");
+    assert!(log.state.is_evicted(id(NEW)), "partial replicas are never used");
 }

@@ -2,9 +2,9 @@
 
 use super::*;
 
-fn recover(gone: &[u128], survivors: &[(PartitionId, ReplicaId)]) -> ClusterCommand {
-    let gone = gone.iter().copied().map(id).collect();
-    ClusterCommand::Recover { gone, survivors: survivors.to_vec(), at_ms: 9_000 }
+fn recover(lost: &[u128], survivors: &[(PartitionId, ReplicaId)]) -> ClusterCommand {
+    let lost = lost.iter().copied().map(id).collect();
+    ClusterCommand::Recover { lost_nodes: lost, survivors: survivors.to_vec(), at_ms: 9_000 }
 }
 
 /// Returns a replica on a live node for each partition.
@@ -12,47 +12,47 @@ fn survivors(
     state: &ClusterState,
     partitions: &BTreeSet<PartitionId>,
 ) -> Vec<(PartitionId, ReplicaId)> {
-    let left = |partition: PartitionId| {
-        let copies = state.copies(partition).into_iter();
-        copies.filter(|copy| !state.is_down(copy.node)).map(|copy| copy.replica).next()
+    let surviving = |partition: PartitionId| {
+        let replicas = state.known_replicas(partition).into_iter();
+        replicas.filter(|member| !state.is_down(member.node)).map(|member| member.replica).next()
     };
-    partitions.iter().map(|it| (*it, left(*it).expect("a replica survives"))).collect()
+    partitions.iter().map(|it| (*it, surviving(*it).expect("a replica survives"))).collect()
 }
 
 #[test]
-fn what_is_recovered_goes_on_from_one_replica_and_leaves_the_lost_nodes_out() {
+fn a_recovered_partition_continues_from_one_replica_without_the_lost_nodes() {
     let (mut log, stuck) = two_dead();
     let repair = log.automatic(&[Change::Remove(id(4))]);
     assert!(matches!(log.apply(repair), ClusterOutcome::Planned(_)));
     let survivors = survivors(&log.state, &stuck);
     let before = log.state.clone();
-    let refused = [
-        (recover(&[4, 6], &survivors), ClusterRefusal::NotDown { node: id(6) }),
-        (recover(&[4], &survivors), ClusterRefusal::StillNeeded { node: id(5) }),
-        (recover(&[4, 9], &survivors), ClusterRefusal::NoSuchNode { node: id(9) }),
+    let rejected = [
+        (recover(&[4, 6], &survivors), ClusterRejection::NotDown { node: id(6) }),
+        (recover(&[4], &survivors), ClusterRejection::StillNeeded { node: id(5) }),
+        (recover(&[4, 9], &survivors), ClusterRejection::NoSuchNode { node: id(9) }),
     ];
-    for (command, refusal) in refused {
-        assert_eq!(log.give(command), ClusterOutcome::Refused(refusal));
+    for (command, rejection) in rejected {
+        assert_eq!(log.submit(command), ClusterOutcome::Rejected(rejection));
     }
     assert_eq!(log.state, before);
 
-    assert_eq!(log.give(recover(&[4, 5], &survivors)), done());
+    assert_eq!(log.submit(recover(&[4, 5], &survivors)), done());
     assert!(log.state.without_majority().is_empty());
-    assert!(log.state.is_barred(id(4)) && log.state.is_barred(id(5)));
+    assert!(log.state.is_evicted(id(4)) && log.state.is_evicted(id(5)));
     for (partition, replica) in &survivors {
         let members = log.state.replicas_of(*partition);
         let (survivor, _) = log.state.survivor(*partition).unwrap();
-        assert_eq!((members, survivor.was), (&[survivor.member][..], *replica));
+        assert_eq!((members, survivor.old_id), (&[survivor.member][..], *replica));
         assert!(survivor.member.replica >= before.next_replica, "the survivor has a new ID");
     }
-    let again = ClusterRefusal::HasMajority { partition: survivors[0].0 };
-    assert_eq!(log.give(recover(&[4, 5], &survivors)), ClusterOutcome::Refused(again));
+    let again = ClusterRejection::HasMajority { partition: survivors[0].0 };
+    assert_eq!(log.submit(recover(&[4, 5], &survivors)), ClusterOutcome::Rejected(again));
 
     // Both nodes are evicted together, even though another repair is in progress.
     let both = BTreeSet::from([id(4), id(5)]);
     assert_eq!(overdue(&log.state, &BTreeMap::new()), Some((both, Ok(()))));
-    let order = log.automatic(&[Change::Remove(id(4)), Change::Remove(id(5))]);
-    let ClusterOutcome::Planned(plan) = log.apply(order) else { panic!("it was rejected") };
+    let proposal = log.automatic(&[Change::Remove(id(4)), Change::Remove(id(5))]);
+    let ClusterOutcome::Planned(plan) = log.apply(proposal) else { panic!("it was rejected") };
     assert_eq!(overdue(&log.state, &BTreeMap::new()), None);
     log.serve(plan);
     assert!(log.state.replicas.iter().all(|members| members.len() == 3));
@@ -61,7 +61,7 @@ fn what_is_recovered_goes_on_from_one_replica_and_leaves_the_lost_nodes_out() {
 }
 
 #[test]
-fn what_was_copied_from_a_partition_is_copied_again_once_that_is_recovered() {
+fn the_moves_of_a_recovered_partition_transfer_their_snapshots_again() {
     let mut log = Log::new(6);
     let join = log.plan(&[Change::Join(log.spec(11))]);
     log.verify(join);
@@ -69,12 +69,12 @@ fn what_was_copied_from_a_partition_is_copied_again_once_that_is_recovered() {
     log.set_health(5, Health::Down);
     let stuck: BTreeSet<_> = log.state.without_majority().into_keys().collect();
     let survivors = survivors(&log.state, &stuck);
-    assert_eq!(log.give(recover(&[4, 5], &survivors)), done());
+    assert_eq!(log.submit(recover(&[4, 5], &survivors)), done());
     let moves = &log.state.plan(join).unwrap().moves;
-    let (anew, others): (Vec<_>, Vec<_>) =
+    let (restarted, others): (Vec<_>, Vec<_>) =
         moves.iter().partition(|moved| stuck.contains(&moved.partition));
-    assert!(!anew.is_empty() && !others.is_empty());
-    for moved in anew {
+    assert!(!restarted.is_empty() && !others.is_empty());
+    for moved in restarted {
         assert_eq!(moved.stage, Stage::Running(Step::Copying));
         assert_eq!((moved.gate, moved.watermark), (None, None));
     }
@@ -82,7 +82,7 @@ fn what_was_copied_from_a_partition_is_copied_again_once_that_is_recovered() {
 }
 
 #[test]
-fn a_plan_whose_nodes_were_all_given_up_is_not_published_and_blocks_no_other() {
+fn a_plan_whose_nodes_were_all_evicted_is_not_published_and_blocks_no_other() {
     let mut log = Log::new(3);
     let moved = [1, 2, 3].map(|node| Change::Drain(id(node)));
     let joined = [11, 12, 13].map(|node| Change::Join(log.spec(node)));
@@ -91,9 +91,9 @@ fn a_plan_whose_nodes_were_all_given_up_is_not_published_and_blocks_no_other() {
     for node in [11, 12, 13] {
         log.set_health(node, Health::Down);
     }
-    assert_eq!(log.give(recover(&[11, 12, 13], &[])), done());
-    assert!(matches!(refusal(log.publish(plan)), ClusterRefusal::NotReady { .. }));
-    assert_eq!(log.give(ClusterCommand::Register(registration(14, "a"))), done());
+    assert_eq!(log.submit(recover(&[11, 12, 13], &[])), done());
+    assert!(matches!(rejection(log.publish(plan)), ClusterRejection::NotReady { .. }));
+    assert_eq!(log.submit(ClusterCommand::Register(registration(14, "a"))), done());
     log.plan(&[Change::Join(log.spec(14))]);
 }
 
@@ -113,13 +113,13 @@ fn a_partition_whose_voters_are_being_swapped_needs_the_old_and_the_new_ones() {
     log.set_health(12, Health::Down);
     let all = log.state.ring.partition_bits().partitions().collect();
     let survivors = survivors(&log.state, &all);
-    let needed = ClusterRefusal::StillNeeded { node: id(12) };
-    assert_eq!(log.give(recover(&[11], &survivors)), ClusterOutcome::Refused(needed));
-    assert_eq!(log.give(recover(&[11, 12], &survivors)), done());
+    let needed = ClusterRejection::StillNeeded { node: id(12) };
+    assert_eq!(log.submit(recover(&[11], &survivors)), ClusterOutcome::Rejected(needed));
+    assert_eq!(log.submit(recover(&[11, 12], &survivors)), done());
 }
 
 #[test]
-fn a_partition_can_go_on_from_a_copy_that_was_to_be_destroyed() {
+fn a_partition_can_be_recovered_from_a_retiring_replica() {
     let mut log = Log::new(6);
     let join = log.plan(&[Change::Join(log.spec(11))]);
     log.serve(join);
@@ -127,7 +127,7 @@ fn a_partition_can_go_on_from_a_copy_that_was_to_be_destroyed() {
     let retire = Advance { after_swap: gate, ..Advance::to(Transition::Retire) };
     log.advance(join, Step::Serving, &retire);
     let old = log.state.plan(join).unwrap().moves.iter().find(|it| it.lose.is_some()).unwrap();
-    let (partition, left) = (old.partition, old.condemned().unwrap());
+    let (partition, surviving) = (old.partition, old.replica_to_destroy().unwrap());
     let owners: Vec<u128> =
         log.state.replicas_of(partition).iter().map(|owner| owner.node.as_u128()).collect();
     for owner in &owners {
@@ -135,36 +135,42 @@ fn a_partition_can_go_on_from_a_copy_that_was_to_be_destroyed() {
     }
     let stuck: BTreeSet<_> = log.state.without_majority().into_keys().collect();
     let survivors = survivors(&log.state, &stuck);
-    assert!(survivors.contains(&(partition, left.replica)));
-    assert_eq!(log.give(recover(&owners, &survivors)), done());
+    assert!(survivors.contains(&(partition, surviving.replica)));
+    assert_eq!(log.submit(recover(&owners, &survivors)), done());
     assert!(log.state.replicas_of(partition).is_empty(), "the survivor is not an owner");
 
-    let gone: Vec<_> = owners.iter().map(|owner| Change::Remove(id(*owner))).collect();
-    let order = log.automatic(&gone);
-    let ClusterOutcome::Planned(repair) = log.apply(order) else { panic!("it was rejected") };
+    let lost: Vec<_> = owners.iter().map(|owner| Change::Remove(id(*owner))).collect();
+    let proposal = log.automatic(&lost);
+    let ClusterOutcome::Planned(repair) = log.apply(proposal) else { panic!("it was rejected") };
     log.serve(repair);
     for partition in log.state.ring.partition_bits().partitions() {
         let owners = log.state.replicas_of(partition);
         assert_eq!(owners.len(), 3);
         let mut moves = log.state.open_moves().filter(|moved| moved.partition == partition);
-        let is_owner = |moved: &Move| moved.condemned().is_some_and(|it| owners.contains(&it));
+        let is_owner =
+            |moved: &Move| moved.replica_to_destroy().is_some_and(|it| owners.contains(&it));
         assert!(!moves.any(is_owner), "an owner's data would be destroyed");
     }
 }
 
 #[test]
-fn a_cluster_state_that_goes_on_from_one_node_is_newer_than_whatever_else_was_decided() {
+fn a_recovered_cluster_state_is_newer_than_any_state_of_the_old_majority() {
     let mut log = Log::new(3);
-    let left = refounded(&log.state, (id(3), Default::default()), &[id(1), id(2)].into(), 9_000);
-    left.check().unwrap();
+    let surviving = recover_cluster_state(
+        &log.state,
+        (id(3), Default::default()),
+        &[id(1), id(2)].into(),
+        9_000,
+    );
+    surviving.check().unwrap();
     // The old majority continues separately for a while.
     let joined = log.plan(&[Change::Join(log.spec(11))]);
     log.serve(joined);
-    assert!(check_successor(&log.state, &left).unwrap());
-    assert!(!check_successor(&left, &log.state).unwrap());
-    let voters: Vec<NodeId> = left.group0.iter().map(|member| member.node).collect();
+    assert!(check_successor(&log.state, &surviving).unwrap());
+    assert!(!check_successor(&surviving, &log.state).unwrap());
+    let voters: Vec<NodeId> = surviving.group0.iter().map(|member| member.node).collect();
     assert_eq!(voters, [id(3)]);
-    assert!(left.next_replica > log.state.next_replica && left.is_barred(id(1)));
+    assert!(surviving.next_replica > log.state.next_replica && surviving.is_evicted(id(1)));
 }
 
 /// The voters may be n1, n2 and n3; n11, n2 and n3; or n11, n12 and n3. Only the second set has lost its majority.
@@ -181,7 +187,7 @@ fn a_partition_that_is_stuck_between_the_swaps_of_two_plans_can_be_recovered() {
         }
         log.set_health(11, Health::Down);
         let all = log.state.ring.partition_bits().partitions().collect();
-        let outcome = log.give(recover(&[2, 11], &survivors(&log.state, &all)));
+        let outcome = log.submit(recover(&[2, 11], &survivors(&log.state, &all)));
         assert_eq!(
             outcome == done(),
             level == Level::OVERLAPPING_PLAN_RECOVERY,
@@ -196,11 +202,11 @@ fn a_survivor_that_a_waiting_move_will_need_stays_in_its_group() {
     let superseded = log.plan(&[log.replace(1, 11)]);
     log.verify(superseded);
     let moved = &log.state.plan(superseded).unwrap().moves[0];
-    let (partition, left) = (moved.partition, moved.gain.unwrap());
+    let (partition, surviving) = (moved.partition, moved.gain.unwrap());
     log.plan(&[Change::ReplaceLost { old: id(1), new: log.spec(11) }]);
     log.set_health(2, Health::Down);
-    assert_eq!(log.give(recover(&[1, 2], &[(partition, left.replica)])), done());
+    assert_eq!(log.submit(recover(&[1, 2], &[(partition, surviving.replica)])), done());
     let (survivor, _) = log.state.survivor(partition).unwrap();
-    assert!(log.state.comes_back(survivor.member));
+    assert!(log.state.is_reused(survivor.member));
     assert!(log.state.participants(GroupId::of_partition(partition)).contains(&survivor.member));
 }

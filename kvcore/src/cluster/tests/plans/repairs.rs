@@ -13,7 +13,7 @@ fn one(node: u128) -> BTreeSet<NodeId> {
 }
 
 #[test]
-fn one_node_that_has_been_down_for_long_is_given_up_at_a_time_and_never_a_zone() {
+fn overdue_nodes_are_evicted_one_at_a_time_and_never_a_whole_zone() {
     let mut log = Log::new(6);
     let six = down_for(&[(4, 600), (5, 700), (1, 900)]);
     assert_eq!(overdue(&log.state, &six), None, "all are up again");
@@ -27,18 +27,18 @@ fn one_node_that_has_been_down_for_long_is_given_up_at_a_time_and_never_a_zone()
     log.set_health(1, Health::Up);
 
     let maintenance = |on| ClusterCommand::SetMaintenance { node: id(4), on };
-    assert_eq!(log.give(maintenance(true)), done());
+    assert_eq!(log.submit(maintenance(true)), done());
     assert_eq!(overdue(&log.state, &six), None, "it is expected back");
-    assert_eq!(log.give(maintenance(false)), done());
+    assert_eq!(log.submit(maintenance(false)), done());
     let off = SettingsChange { repair_after_ms: Some(0), ..SettingsChange::default() };
-    assert_eq!(log.give(ClusterCommand::Configure(off)), done());
+    assert_eq!(log.submit(ClusterCommand::Configure(off)), done());
     assert_eq!(overdue(&log.state, &six), None);
     let sooner = SettingsChange { repair_after_ms: Some(1000), ..SettingsChange::default() };
-    assert_eq!(log.give(ClusterCommand::Configure(sooner)), done());
+    assert_eq!(log.submit(ClusterCommand::Configure(sooner)), done());
     assert_eq!(overdue(&log.state, &down_for(&[(4, 1)])), Some((one(4), Ok(()))));
 
-    let order = log.automatic(&[Change::Remove(id(4))]);
-    assert!(matches!(log.apply(order), ClusterOutcome::Planned(_)));
+    let proposal = log.automatic(&[Change::Remove(id(4))]);
+    assert!(matches!(log.apply(proposal), ClusterOutcome::Planned(_)));
     assert_eq!(overdue(&log.state, &six), None, "an eviction is in progress");
     log.set_health(5, Health::Down);
     assert_eq!(overdue(&log.state, &down_for(&[(4, 9), (5, 0)])), None, "it may come back");
@@ -51,8 +51,8 @@ fn one_node_that_has_been_down_for_long_is_given_up_at_a_time_and_never_a_zone()
     );
     let second = log.automatic(&[Change::Remove(id(4)), Change::Remove(id(5))]);
     log.state.level = Level::FENCING;
-    let refused = log.apply(second.clone());
-    assert!(matches!(refused, ClusterOutcome::Refused(ClusterRefusal::PlanUnderWay { .. })));
+    let rejected = log.apply(second.clone());
+    assert!(matches!(rejected, ClusterOutcome::Rejected(ClusterRejection::PlanInProgress { .. })));
     log.state.level = Level::RELAYS;
     assert!(matches!(log.apply(second), ClusterOutcome::Planned(_)));
 }
@@ -64,20 +64,25 @@ fn verify_the_rest(log: &mut Log, plan: PlanId, stuck: &BTreeSet<PartitionId>) {
     let moves = numbered.filter(|(_, moved)| stuck.contains(&moved.partition));
     let moves: Vec<_> = moves.map(|(id, _)| (id, Some(Step::Pending), block.clone())).collect();
     let epoch = log.state.epoch();
-    assert_eq!(log.give(ClusterCommand::Advance { epoch, moves, at_ms: 6_000 }), done());
-    assert!(matches!(log.publish(plan), ClusterOutcome::Refused(ClusterRefusal::NotReady { .. })));
+    assert_eq!(log.submit(ClusterCommand::Advance { epoch, moves, at_ms: 6_000 }), done());
+    assert!(matches!(
+        log.publish(plan),
+        ClusterOutcome::Rejected(ClusterRejection::NotReady { .. })
+    ));
     log.verify(plan);
 }
 
 #[test]
-fn partitions_without_a_majority_keep_no_other_from_being_repaired() {
+fn partitions_without_a_majority_do_not_block_the_repair_of_others() {
     let (mut log, stuck) = two_dead();
     for node in [4, 5] {
-        let order = log.automatic(&[Change::Remove(id(node))]);
-        let ClusterOutcome::Planned(repair) = log.apply(order) else { panic!("it was rejected") };
+        let proposal = log.automatic(&[Change::Remove(id(node))]);
+        let ClusterOutcome::Planned(repair) = log.apply(proposal) else {
+            panic!("it was rejected")
+        };
         verify_the_rest(&mut log, repair, &stuck);
         assert_eq!(log.publish(repair), done());
-        assert!(!log.state.is_barred(id(node)), "its return would help");
+        assert!(!log.state.is_evicted(id(node)), "its return would help");
         let is_stuck = |partition: &PartitionId| stuck.contains(partition);
         assert!(
             log.state.without_majority().keys().all(is_stuck),
@@ -87,14 +92,14 @@ fn partitions_without_a_majority_keep_no_other_from_being_repaired() {
         assert!(log.state.plan(repair).unwrap().is_serving());
     }
     assert_eq!(log.state.without_majority().len(), stuck.len());
-    let needed = ClusterOutcome::Refused(ClusterRefusal::StillNeeded { node: id(4) });
-    assert_eq!(log.give(ClusterCommand::GiveUp(id(4))), needed);
+    let needed = ClusterOutcome::Rejected(ClusterRejection::StillNeeded { node: id(4) });
+    assert_eq!(log.submit(ClusterCommand::Evict(id(4))), needed);
     log.set_health(4, Health::Up);
     assert!(log.state.without_majority().is_empty());
 }
 
 #[test]
-fn a_node_that_comes_back_to_help_leaves_like_one_that_was_drained() {
+fn a_node_that_returns_to_restore_a_majority_leaves_like_a_drained_node() {
     let (mut log, stuck) = two_dead();
     let plan = log.plan(&[Change::Remove(id(4)), Change::Remove(id(5))]);
     verify_the_rest(&mut log, plan, &stuck);
@@ -105,54 +110,54 @@ fn a_node_that_comes_back_to_help_leaves_like_one_that_was_drained() {
     log.advance(plan, Step::Swapping, &Advance::to(Transition::Swapped));
     log.finish(plan);
     assert!(matches!(log.phase(plan), Phase::Finished { .. }), "{:?}", log.phase(plan));
-    assert!(!log.state.is_barred(id(4)) && log.state.is_barred(id(5)));
+    assert!(!log.state.is_evicted(id(4)) && log.state.is_evicted(id(5)));
 }
 
 #[test]
-fn nothing_is_given_up_where_the_others_cannot_take_all_copies() {
+fn no_node_is_evicted_if_the_others_cannot_hold_all_replicas() {
     let mut log = Log::new(3);
     log.set_health(3, Health::Down);
-    let order = log.automatic(&[Change::Remove(id(3))]);
-    let refused = log.apply(order);
+    let proposal = log.automatic(&[Change::Remove(id(3))]);
+    let rejected = log.apply(proposal);
     let is_redundancy = |rule: &String| rule == "redundancy";
     assert!(
-        matches!(&refused, ClusterOutcome::Refused(ClusterRefusal::Unprotected { rule, .. }) if is_redundancy(rule)),
-        "{refused:?}"
+        matches!(&rejected, ClusterOutcome::Rejected(ClusterRejection::Unprotected { rule, .. }) if is_redundancy(rule)),
+        "{rejected:?}"
     );
     assert!(log.state.plans.is_empty());
 }
 
 #[test]
-fn a_repair_leaves_the_grace_of_an_earlier_plan_and_what_is_staged() {
+fn a_repair_preserves_the_draft_and_the_grace_period_of_an_earlier_plan() {
     let mut log = Log::new(6);
     let joined = log.plan(&[Change::Join(log.spec(11))]);
     log.serve(joined);
     assert!(log.state.plan(joined).unwrap().has_grace());
     log.stage(&[Change::Drain(id(5))]);
     log.set_health(3, Health::Down);
-    let order = log.automatic(&[Change::Remove(id(3))]);
-    let ClusterOutcome::Planned(repair) = log.apply(order) else { panic!("it was rejected") };
+    let proposal = log.automatic(&[Change::Remove(id(3))]);
+    let ClusterOutcome::Planned(repair) = log.apply(proposal) else { panic!("it was rejected") };
     assert_eq!(log.state.draft, [Change::Drain(id(5))]);
     log.verify(repair);
     assert_eq!(log.publish(repair), done());
-    assert!(log.state.is_barred(id(3)));
+    assert!(log.state.is_evicted(id(3)));
     assert!(log.state.plan(joined).unwrap().has_grace(), "its old replicas still exist");
 }
 
 #[test]
-fn group_0_does_without_a_voter_that_is_gone_and_takes_it_back() {
+fn group_0_replaces_a_down_voter_and_can_choose_it_again() {
     let voters = |log: &Log| -> BTreeSet<u128> {
         log.state.group0.iter().map(|member| member.node.as_u128()).collect()
     };
     let choose = |log: &mut Log, without: &[u128]| {
         let without = without.iter().copied().map(id).collect();
-        log.give(ClusterCommand::ChooseGroup0 { without })
+        log.submit(ClusterCommand::ChooseGroup0 { without })
     };
     let mut log = Log::new(6);
     assert_eq!(voters(&log), [1, 2, 3].into());
     assert_eq!(outdated_group0(&log.state, &down_for(&[(2, 900)])), None);
-    let refused = choose(&mut log, &[2]);
-    assert_eq!(refused, ClusterOutcome::Refused(ClusterRefusal::NotDown { node: id(2) }));
+    let rejected = choose(&mut log, &[2]);
+    assert_eq!(rejected, ClusterOutcome::Rejected(ClusterRejection::NotDown { node: id(2) }));
     log.set_health(2, Health::Down);
     assert_eq!(outdated_group0(&log.state, &down_for(&[(2, 900)])), Some([id(2)].into()));
     assert_eq!(choose(&mut log, &[2]), done());
@@ -162,12 +167,12 @@ fn group_0_does_without_a_voter_that_is_gone_and_takes_it_back() {
     assert_eq!(choose(&mut log, &[1, 2]), done());
     assert_eq!(voters(&log), [1, 3, 5].into(), "the last change is still in progress");
     let retired = ClusterCommand::RetireGroup0 { epoch: log.state.epoch() };
-    assert_eq!(log.give(retired), done());
+    assert_eq!(log.submit(retired), done());
     assert_eq!(choose(&mut log, &[1, 2]), done());
     assert_eq!(voters(&log), [3, 4, 5].into());
 
     let five = SettingsChange { group0_voters: Some(5), ..SettingsChange::default() };
-    assert_eq!(log.give(ClusterCommand::Configure(five)), done());
+    assert_eq!(log.submit(ClusterCommand::Configure(five)), done());
     log.set_health(1, Health::Up);
     log.state.group0_former.clear();
     assert_eq!(choose(&mut log, &[2]), done());
@@ -180,7 +185,7 @@ fn group_0_does_without_a_voter_that_is_gone_and_takes_it_back() {
 }
 
 #[test]
-fn a_copy_that_is_retired_has_no_place_although_the_move_that_brought_it_is_still_open() {
+fn a_retired_replica_is_not_a_member_even_if_the_move_that_added_it_is_open() {
     let mut log = Log::new(3);
     let first = log.plan(&[log.replace(1, 11)]);
     log.serve(first);
@@ -189,14 +194,14 @@ fn a_copy_that_is_retired_has_no_place_although_the_move_that_brought_it_is_stil
     log.serve(second);
     let moved = &log.state.plan(second).unwrap().moves[0];
     let (group, old) = (GroupId::of_partition(moved.partition), moved.lose.unwrap());
-    assert!(log.state.has_place(group, old.replica));
+    assert!(log.state.may_be_member(group, old.replica));
     log.advance(second, Step::Serving, &Advance::to(Transition::Retire));
     // If n1 is lost now, the first plan waits for a repair, which must be able to place a new replica on n11.
-    assert!(!log.state.has_place(group, old.replica));
+    assert!(!log.state.may_be_member(group, old.replica));
 }
 
 #[test]
-fn nodes_are_not_barred_that_a_swap_may_have_made_a_majority() {
+fn nodes_that_may_form_a_majority_after_a_swap_are_not_evicted() {
     for level in [Level::BACKUPS_AND_MIRRORS, Level::OVERLAPPING_PLAN_RECOVERY] {
         let mut log = Log::new(3);
         log.state.level = level;
@@ -208,7 +213,7 @@ fn nodes_are_not_barred_that_a_swap_may_have_made_a_majority() {
         }
         for node in [2, 11] {
             assert_eq!(
-                log.state.is_barred(id(node)),
+                log.state.is_evicted(id(node)),
                 level == Level::BACKUPS_AND_MIRRORS,
                 "n{node} at {level}"
             );

@@ -26,12 +26,12 @@ impl Server {
         }
         // `HELLO` exists since Redis 6, and no ACL can forbid it.
         let hello: HashMap<String, Value> = cmd("HELLO").query(redis).unwrap_or_default();
-        let says =
+        let has_field =
             |name: &str, text: &str| hello.get(name) == Some(&Value::BulkString(text.into()));
         let two_slots = cmd("EXISTS").arg("a").arg("b").exec(redis);
-        let is_cluster =
-            says("mode", "cluster") || two_slots.is_err_and(|it| it.code() == Some("CROSSSLOT"));
-        Self { info: None, is_cluster, is_replica: says("role", "replica") }
+        let is_cluster = has_field("mode", "cluster")
+            || two_slots.is_err_and(|it| it.code() == Some("CROSSSLOT"));
+        Self { info: None, is_cluster, is_replica: has_field("role", "replica") }
     }
 
     /// The number of keys in a database, from a line such as `db0:keys=5,expires=0`.

@@ -21,7 +21,7 @@ use crate::exit::Failure;
 const REPLY_BYTES_MIN: usize = 8 << 10;
 const REPLY_BYTES_MAX: usize = 4 << 20;
 /// Reply bytes of one pipeline if Redis does not report its memory.
-const REPLY_BYTES_BLIND: usize = 16 << 10;
+const REPLY_BYTES_DEFAULT: usize = 16 << 10;
 /// Estimated bytes that a key adds to a pipeline and its replies, excluding its value.
 const KEY_BYTES: usize = 64;
 const PAGE_KEYS_MAX: usize = 1000;
@@ -71,7 +71,7 @@ struct Commands {
 }
 
 /// A string or hash key found by the scan.
-struct Found {
+struct ScannedKey {
     key: Vec<u8>,
     is_hash: bool,
     /// Bytes of a string, or fields of a hash.
@@ -84,7 +84,7 @@ struct Found {
 #[derive(PartialEq, Eq)]
 enum Read {
     Value(Vec<u8>),
-    Gone,
+    Missing,
     TooLarge,
     /// The key's type or contents changed while it was read.
     Changed,
@@ -92,7 +92,7 @@ enum Read {
 
 impl Source {
     pub fn new(redis: Connection, database: Database) -> Self {
-        Self { redis, database, commands: Commands::default(), reply_bytes: REPLY_BYTES_BLIND }
+        Self { redis, database, commands: Commands::default(), reply_bytes: REPLY_BYTES_DEFAULT }
     }
 
     pub fn connection(&mut self) -> &mut Connection {
@@ -107,7 +107,7 @@ impl Source {
             reports_memory = spare.is_some();
             // Buffers are rounded up, and other clients need memory too.
             self.reply_bytes = spare
-                .map_or(REPLY_BYTES_BLIND, |it| (it / 8).clamp(REPLY_BYTES_MIN, REPLY_BYTES_MAX));
+                .map_or(REPLY_BYTES_DEFAULT, |it| (it / 8).clamp(REPLY_BYTES_MIN, REPLY_BYTES_MAX));
             let mut scan = cmd("SCAN");
             let fit =
                 |length: usize| (self.reply_bytes / (KEY_BYTES + length)).clamp(1, PAGE_KEYS_MAX);
@@ -142,29 +142,29 @@ impl Source {
                     keys.extend(self.copy_in_pieces(found, sink)?);
                 } else {
                     if request_bytes + bytes > self.reply_bytes {
-                        keys.extend(self.copy_together(std::mem::take(&mut request), sink)?);
+                        keys.extend(self.copy_pipelined(std::mem::take(&mut request), sink)?);
                         request_bytes = 0;
                     }
                     request_bytes += bytes;
                     request.push(found);
                 }
             }
-            keys.extend(self.copy_together(request, sink)?);
+            keys.extend(self.copy_pipelined(request, sink)?);
         }
-        keys.iter().for_each(|key| note_unfit(key, "it keeps changing", sink));
+        keys.iter().for_each(|key| record_over_limits(key, "it keeps changing", sink));
         Ok(())
     }
 
     /// Returns the strings and hashes, and counts the rest.
-    fn classify(&mut self, keys: Vec<Vec<u8>>, sink: &mut Sink) -> Result<Vec<Found>, Stop> {
+    fn classify(&mut self, keys: Vec<Vec<u8>>, sink: &mut Sink) -> Result<Vec<ScannedKey>, Stop> {
         let types = self.query(keys.iter().map(|key| command("TYPE", key)))?;
         let mut found = Vec::new();
         for (key, name) in keys.into_iter().zip(types) {
             match from_redis_value::<String>(name)?.as_str() {
                 name @ ("string" | "hash") => {
-                    found.push(Found { key, is_hash: name == "hash", length: 0, bytes: None })
+                    found.push(ScannedKey { key, is_hash: name == "hash", length: 0, bytes: None })
                 }
-                "none" => note_gone(sink),
+                "none" => record_missing(sink),
                 name => {
                     *sink.tally.other_types.entry(name.escape_debug().to_string()).or_default() += 1
                 }
@@ -181,7 +181,7 @@ impl Source {
         Ok(found)
     }
 
-    fn measure(&mut self, mut found: Vec<Found>) -> Result<Vec<Found>, Stop> {
+    fn measure(&mut self, mut found: Vec<ScannedKey>) -> Result<Vec<ScannedKey>, Stop> {
         let number =
             |reply: Value| if let Value::Int(number) = reply { number as usize } else { 0 };
         let lengths = self.query(
@@ -203,7 +203,11 @@ impl Source {
     }
 
     /// Copies keys with one pipeline, and returns the keys that changed while they were read.
-    fn copy_together(&mut self, found: Vec<Found>, sink: &mut Sink) -> Result<Vec<Vec<u8>>, Stop> {
+    fn copy_pipelined(
+        &mut self,
+        found: Vec<ScannedKey>,
+        sink: &mut Sink,
+    ) -> Result<Vec<Vec<u8>>, Stop> {
         let (expiry, since_ms) = self.expiry_command();
         let commands = found.iter().flat_map(|it| {
             let read = match it.is_hash {
@@ -241,7 +245,11 @@ impl Source {
     }
 
     /// Copies a large value in pieces, and returns the key if it changed. The pieces are read twice to detect a value torn by a concurrent write.
-    fn copy_in_pieces(&mut self, found: Found, sink: &mut Sink) -> Result<Option<Vec<u8>>, Stop> {
+    fn copy_in_pieces(
+        &mut self,
+        found: ScannedKey,
+        sink: &mut Sink,
+    ) -> Result<Option<Vec<u8>>, Stop> {
         let (mut read, is_whole) = self.read_pieces(&found)?;
         if !is_whole && matches!(read, Read::Value(_)) && self.read_pieces(&found)?.0 != read {
             read = Read::Changed;
@@ -252,7 +260,7 @@ impl Source {
     }
 
     /// Reads a value in pieces, and also returns whether one piece was enough.
-    fn read_pieces(&mut self, found: &Found) -> Result<(Read, bool), Stop> {
+    fn read_pieces(&mut self, found: &ScannedKey) -> Result<(Read, bool), Stop> {
         let read = if found.is_hash { self.scan_hash(found) } else { self.read_string(&found.key) };
         match read {
             Err(error) if error.code() == Some("WRONGTYPE") => Ok((Read::Changed, true)),
@@ -278,7 +286,7 @@ impl Source {
         Ok((Read::TooLarge, false))
     }
 
-    fn scan_hash(&mut self, found: &Found) -> Result<(Read, bool), RedisError> {
+    fn scan_hash(&mut self, found: &ScannedKey) -> Result<(Read, bool), RedisError> {
         let (mut fields, mut names, mut bytes) = (Vec::new(), HashSet::new(), 0);
         let (mut cursor, mut count, mut largest) = (0_u64, 1, 1);
         loop {
@@ -321,7 +329,7 @@ impl Source {
     /// Passes a value to the sink, or records why it was skipped. Returns the key if it must be read again.
     fn store(
         &self,
-        found: Found,
+        found: ScannedKey,
         read: Read,
         expiry: Option<(u64, i64)>,
         sink: &mut Sink,
@@ -329,7 +337,7 @@ impl Source {
         let (since_ms, expiry) = expiry.unwrap_or((0, -1));
         match read {
             Read::Changed => return Ok(Some(found.key)),
-            Read::TooLarge => note_unfit(
+            Read::TooLarge => record_over_limits(
                 &found.key,
                 &format!("the value exceeds {VALUE_BYTES_MAX_CAP} bytes"),
                 sink,
@@ -346,10 +354,10 @@ impl Source {
                 };
                 match entry.check() {
                     Ok(()) => sink.put(entry, 0).map_err(Stop::Other)?,
-                    Err(reason) => note_unfit(&entry.key, &reason, sink),
+                    Err(reason) => record_over_limits(&entry.key, &reason, sink),
                 }
             }
-            Read::Value(_) | Read::Gone => note_gone(sink),
+            Read::Value(_) | Read::Missing => record_missing(sink),
         }
         Ok(None)
     }
@@ -373,7 +381,7 @@ impl Source {
     }
 }
 
-impl Found {
+impl ScannedKey {
     /// Whether the value exceeds the size limit of every cluster.
     fn is_too_large(&self) -> bool {
         let least = match self.is_hash {
@@ -399,17 +407,17 @@ fn memory_usage(key: &[u8]) -> Cmd {
 
 fn hash_of(fields: Vec<Field>) -> Read {
     let encoded = hash::encode(fields.into_iter().map(|(name, value)| (name.into(), value.into())));
-    encoded.map_or(Read::Gone, |value| Read::Value(value.into()))
+    encoded.map_or(Read::Missing, |value| Read::Value(value.into()))
 }
 
-fn note_gone(sink: &mut Sink) {
+fn record_missing(sink: &mut Sink) {
     sink.tally.expired += 1;
     sink.tally.may_be_deleted = true;
 }
 
-fn note_unfit(key: &[u8], reason: &str, sink: &mut Sink) {
-    sink.tally.unfit += 1;
-    if sink.tally.unfit <= NAMED_MAX {
+fn record_over_limits(key: &[u8], reason: &str, sink: &mut Sink) {
+    sink.tally.over_limits += 1;
+    if sink.tally.over_limits <= NAMED_MAX {
         sink.warn(format!("skipped the key {}: {reason}", quoted(key)));
     }
 }

@@ -3,21 +3,21 @@
 use super::*;
 use crate::frontend::limits::ClientLimits;
 use crate::frontend::state::Frontend;
-use crate::http::tests::fake::Fake;
+use crate::http::tests::fake::FakeNode;
 use crate::observability::metrics::Metrics;
 
 fn description() -> serde_json::Value {
     let (_, stopping) = tokio::sync::watch::channel(false);
     let metrics = Arc::new(Metrics::new());
-    let fake = Arc::new(Fake::founded());
+    let fake = Arc::new(FakeNode::bootstrapped());
     let frontend = Frontend::new(fake.clone(), ClientLimits::default(), metrics, stopping);
     let app = App::new(Arc::new(frontend), fake);
-    let (_, api) = calls(Arc::new(app));
-    serde_json::from_slice(&described(api)).expect("JSON")
+    let (_, api) = api_routes(Arc::new(app));
+    serde_json::from_slice(&finish_description(api)).expect("JSON")
 }
 
 #[test]
-fn every_call_is_described_with_its_answer_and_its_problems() {
+fn every_operation_documents_its_response_and_its_errors() {
     let api = description();
     let paths = api["paths"].as_object().expect("paths");
     for path in ["/v1/kv/{key}", "/v1/kv64/{key}"] {
@@ -31,14 +31,14 @@ fn every_call_is_described_with_its_answer_and_its_problems() {
             assert!(names.insert(name), "two operations are called {name}");
             let what = format!("{method} {path}: {operation}");
             assert!(operation["summary"].as_str().is_some_and(|it| !it.is_empty()), "{what}");
-            let answers = operation["responses"].as_object().expect("answers");
-            assert!(answers.len() >= 2 && answers.contains_key("default"), "{what}");
+            let responses = operation["responses"].as_object().expect("answers");
+            assert!(responses.len() >= 2 && responses.contains_key("default"), "{what}");
         }
     }
 }
 
 #[test]
-fn whatever_the_description_refers_to_is_there() {
+fn every_schema_reference_resolves() {
     let api = description();
     let schemas = api["components"]["schemas"].as_object().expect("schemas");
     let text = api.to_string();
@@ -49,7 +49,7 @@ fn whatever_the_description_refers_to_is_there() {
 }
 
 #[test]
-fn numbers_headers_and_tokens_are_described_as_they_are_taken() {
+fn numbers_headers_and_tokens_are_described_accurately() {
     let api = description();
     let schemas = &api["components"]["schemas"];
     assert_eq!(schemas["ApplyRequest"]["properties"]["base_epoch"]["format"], "int64");

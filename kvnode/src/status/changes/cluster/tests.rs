@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use kvcore::cluster::{
-    ClusterCommand, ClusterOutcome, Founding, PlanProposal, Registration, SettingsChange, apply,
-    found,
+    BootstrapSpec, ClusterCommand, ClusterOutcome, PlanProposal, Registration, SettingsChange,
+    apply, bootstrap_state,
 };
 use kvcore::{ClusterId, Level, Revision};
 use migration::{Advance, Gate, LogIndex, PlanId, Signals, Step, Transition};
@@ -16,7 +16,7 @@ use placement::{
 use super::*;
 
 /// Applies commands to a cluster state and returns the log lines for each.
-struct Story {
+struct Scenario {
     state: ClusterState,
     index: u64,
 }
@@ -40,11 +40,11 @@ fn view(state: &ClusterState) -> View {
     View::new(Arc::new(state.clone()))
 }
 
-impl Story {
+impl Scenario {
     fn new() -> Self {
-        let founding = Founding {
+        let bootstrap = BootstrapSpec {
             cluster: ClusterId(1),
-            founders: (1..=3).map(registration).collect(),
+            initial_nodes: (1..=3).map(registration).collect(),
             partition_bits: PartitionBits::new(4).unwrap(),
             replication_factor: ReplicationFactor::DEFAULT,
             vnodes_per_node: 8,
@@ -52,14 +52,14 @@ impl Story {
             now_ms: 0,
             level: Level::NEWEST,
         };
-        Self { state: found(&founding).unwrap(), index: 1 }
+        Self { state: bootstrap_state(&bootstrap).unwrap(), index: 1 }
     }
 
-    fn give(&mut self, command: ClusterCommand) -> Vec<String> {
+    fn execute(&mut self, command: ClusterCommand) -> Vec<String> {
         let before = view(&self.state);
         self.index += 1;
         let outcome = apply(&mut self.state, Revision(self.index), command);
-        assert!(!matches!(outcome, ClusterOutcome::Refused(_)), "{outcome:?}");
+        assert!(!matches!(outcome, ClusterOutcome::Rejected(_)), "{outcome:?}");
         let lines = changes(&before, &view(&self.state), id(1));
         lines.iter().map(ToString::to_string).collect()
     }
@@ -78,7 +78,7 @@ impl Story {
     fn apply(&mut self, change: Change) -> Vec<String> {
         let rules = self.state.settings.rules();
         let plan = placement::plan(&self.state.ring, &[change], &rules).unwrap();
-        self.give(ClusterCommand::Apply(Box::new(PlanProposal::of(&plan, 5_000))))
+        self.execute(ClusterCommand::Apply(Box::new(PlanProposal::of(&plan, 5_000))))
     }
 
     /// Advances all moves that are in step `from`.
@@ -87,7 +87,7 @@ impl Story {
         let moves = moves.filter(|(_, moved)| moved.stage.step() == Some(from));
         let moves = moves.map(|(id, _)| (id, Some(from), advance.clone())).collect();
         let epoch = self.state.epoch();
-        self.give(ClusterCommand::Advance { epoch, moves, at_ms: 6_000 })
+        self.execute(ClusterCommand::Advance { epoch, moves, at_ms: 6_000 })
     }
 
     fn verify(&mut self) {
@@ -109,112 +109,117 @@ const NOTHING: [&str; 0] = [];
 const PLAN: PlanId = PlanId(1);
 
 #[test]
-fn the_founders_tell_of_the_founding_and_a_later_node_does_not() {
-    let state = Story::new().state;
+fn only_initial_nodes_log_the_bootstrap() {
+    let state = Scenario::new().state;
     assert_eq!(
-        founded(&state, id(1)).unwrap().to_string(),
+        bootstrapped(&state, id(1)).unwrap().to_string(),
         "INFO cluster bootstrapped: nodes 3, zones 3, partitions 16, replication factor 3 epoch=1"
     );
-    assert_eq!(founded(&state, id(4)), None);
+    assert_eq!(bootstrapped(&state, id(4)), None);
 }
 
 #[test]
-fn a_join_is_told_from_the_registration_to_the_last_copy_destroyed() {
-    let mut story = Story::new();
+fn a_join_is_logged_from_registration_until_the_old_replicas_are_deleted() {
+    let mut scenario = Scenario::new();
     assert_eq!(
-        story.give(ClusterCommand::Register(registration(4))),
+        scenario.execute(ClusterCommand::Register(registration(4))),
         ["INFO node registered: zone z1, weight 1, clients at 10.0.0.4:7400, \
           peers at 10.0.0.4:7401 node=n4"]
     );
-    let join = story.join(4);
+    let join = scenario.join(4);
     assert_eq!(
-        story.give(ClusterCommand::Stage(join.clone())),
+        scenario.execute(ClusterCommand::Stage(join.clone())),
         ["INFO change staged: join n4 in zone z1"]
     );
-    let applied = story.apply(join);
-    let moves = story.state.plans[0].moves.len();
+    let applied = scenario.apply(join);
+    let moves = scenario.state.plans[0].moves.len();
     assert_eq!(applied, [format!("INFO plan applied: join n4 in zone z1 (moves: {moves}) plan=1")]);
     assert_eq!(
-        progress(&story.state).unwrap().to_string(),
+        progress(&scenario.state).unwrap().to_string(),
         format!("INFO moves: {moves} pending plan=1")
     );
-    story.verify();
-    let base_epoch = story.state.epoch();
+    scenario.verify();
+    let base_epoch = scenario.state.epoch();
     assert_eq!(
-        story.give(ClusterCommand::Publish { plan: PLAN, base_epoch, at_ms: 7_000 }),
+        scenario.execute(ClusterCommand::Publish { plan: PLAN, base_epoch, at_ms: 7_000 }),
         ["INFO new ring published epoch=2 plan=1"]
     );
     assert_eq!(
-        story.advance(Step::Swapping, &Advance::to(Transition::Swapped)),
+        scenario.advance(Step::Swapping, &Advance::to(Transition::Swapped)),
         ["INFO new owners are serving: all moves have switched over plan=1"]
     );
-    assert_eq!(progress(&story.state), None, "no progress is logged during the grace period");
+    assert_eq!(progress(&scenario.state), None, "no progress is logged during the grace period");
     let after_swap = Some(Gate { index: LogIndex(30), digest: 1 });
     let retire = Advance { after_swap, ..Advance::to(Transition::Retire) };
     assert_eq!(
-        story.advance(Step::Serving, &retire),
+        scenario.advance(Step::Serving, &retire),
         ["INFO grace period ended: deleting old replicas plan=1"]
     );
-    assert_eq!(story.advance(Step::Retiring, &Advance::to(Transition::Retired)), NOTHING);
+    assert_eq!(scenario.advance(Step::Retiring, &Advance::to(Transition::Retired)), NOTHING);
     let signals = Signals::default();
     assert_eq!(
-        story.give(ClusterCommand::NoteSignals { plan: PLAN, signals, at_ms: 8_000 }),
+        scenario.execute(ClusterCommand::RecordSignals { plan: PLAN, signals, at_ms: 8_000 }),
         ["INFO plan finished plan=1"]
     );
 }
 
 #[test]
-fn a_node_that_misses_heartbeats_is_named_once_for_each_state() {
-    let mut story = Story::new();
-    let mut judge = |health| story.give(ClusterCommand::SetHealth(vec![(id(2), health)]));
-    assert_eq!(judge(Health::Suspect), ["INFO node is suspect: heartbeats are missing node=n2"]);
-    assert_eq!(judge(Health::Down), ["WARN node is down node=n2"]);
-    assert_eq!(judge(Health::Down), NOTHING);
-    assert_eq!(judge(Health::Up), ["INFO node is back node=n2"]);
+fn each_health_change_is_logged_once() {
+    let mut scenario = Scenario::new();
+    let mut set_health =
+        |health| scenario.execute(ClusterCommand::SetHealth(vec![(id(2), health)]));
+    assert_eq!(
+        set_health(Health::Suspect),
+        ["INFO node is suspect: heartbeats are missing node=n2"]
+    );
+    assert_eq!(set_health(Health::Down), ["WARN node is down node=n2"]);
+    assert_eq!(set_health(Health::Down), NOTHING);
+    assert_eq!(set_health(Health::Up), ["INFO node is back node=n2"]);
 }
 
 #[test]
-fn what_holds_moves_up_is_told_once_with_the_remedy() {
-    let mut story = Story::new();
-    story.give(ClusterCommand::Register(registration(4)));
-    let join = story.join(4);
-    story.give(ClusterCommand::Stage(join.clone()));
-    story.apply(join);
-    let moves = story.state.plans[0].moves.len();
-    story.advance(Step::Pending, &Advance::to(Transition::Admit));
-    let fails =
-        |words: &str| Advance::to(Transition::Block(Obstacle::CopyFails(id(4), words.to_owned())));
-    let told = story.advance(Step::Copying, &fails("no answer for 30 s"));
-    let [line] = told.as_slice() else { panic!("{told:?}") };
+fn blocked_moves_are_logged_once_with_a_remedy() {
+    let mut scenario = Scenario::new();
+    scenario.execute(ClusterCommand::Register(registration(4)));
+    let join = scenario.join(4);
+    scenario.execute(ClusterCommand::Stage(join.clone()));
+    scenario.apply(join);
+    let moves = scenario.state.plans[0].moves.len();
+    scenario.advance(Step::Pending, &Advance::to(Transition::Admit));
+    let fails = |message: &str| {
+        Advance::to(Transition::Block(Obstacle::TransferFailing(id(4), message.to_owned())))
+    };
+    let lines = scenario.advance(Step::Copying, &fails("no answer for 30 s"));
+    let [line] = lines.as_slice() else { panic!("{lines:?}") };
     assert!(
         line.starts_with(&format!(
             "WARN moves blocked ({moves} in this plan): the transfer to n4 is failing: no answer for 30 s (check"
         )),
         "{line}"
     );
-    assert_eq!(story.advance(Step::Copying, &fails("no answer for 31 s")), NOTHING);
-    let told = story.advance(Step::Copying, &Advance::to(Transition::Unblock));
-    let [line] = told.as_slice() else { panic!("{told:?}") };
+    assert_eq!(scenario.advance(Step::Copying, &fails("no answer for 31 s")), NOTHING);
+    let lines = scenario.advance(Step::Copying, &Advance::to(Transition::Unblock));
+    let [line] = lines.as_slice() else { panic!("{lines:?}") };
     assert!(
         line.starts_with("INFO moves no longer blocked; the cause was: the transfer to n4"),
         "{line}"
     );
     assert_eq!(
-        story.give(ClusterCommand::Pause { plan: PLAN, paused: true }),
+        scenario.execute(ClusterCommand::Pause { plan: PLAN, paused: true }),
         ["INFO plan paused plan=1"]
     );
     assert_eq!(
-        story.give(ClusterCommand::Cancel { plan: PLAN, at_ms: 9_000 }),
+        scenario.execute(ClusterCommand::Cancel { plan: PLAN, at_ms: 9_000 }),
         ["INFO plan aborted: cancelled plan=1"]
     );
 }
 
 #[test]
-fn settings_are_told_with_both_values() {
-    let mut story = Story::new();
+fn setting_changes_are_logged_with_old_and_new_values() {
+    let mut scenario = Scenario::new();
     let change = SettingsChange { copy_bytes_per_second: Some(0), ..SettingsChange::default() };
     assert_eq!(
-        story.give(ClusterCommand::Configure(change)),
+        scenario.execute(ClusterCommand::Configure(change)),
         ["INFO settings changed: transfer bytes per second 1073741824 -> 0"]
     );
 }

@@ -1,0 +1,152 @@
+//! Idempotent writes: a write with an idempotency key takes effect at most once, however often it is sent.
+//!
+//! The partition stores the write's result in an idempotency record for the duration of the retry window. A retry changes nothing and returns the stored result, even after a leader change.
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::apply::{PartitionState, Records, WriteOutcome, perform_within};
+use super::command::{Condition, Limits};
+use super::system::{Expiration, ExpiryTarget, IdempotencyRecord, idempotency_row};
+use super::write::{Action, IdempotencyError, IdempotencyKey, StoredResult, Write, WriteResult};
+use crate::codec;
+
+/// The maximum number of writes with an idempotency record per partition. Each takes about 100 bytes on disk. Records are never evicted early.
+pub(super) const IDEMPOTENCY_RECORDS_MAX: u64 = 1_000_000;
+
+/// Executes the writes with `perform`, unless they are a retry. `row` is the key of their idempotency record.
+pub(super) fn apply<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    (row, writes): (Option<Bytes>, Vec<Write>),
+    perform: impl FnOnce(&mut PartitionState, &mut R, Vec<Write>) -> Result<StoredResult, R::Error>,
+) -> Result<WriteOutcome, R::Error> {
+    let idempotency_key = writes.first().and_then(|first| first.idempotency_key.as_ref());
+    let (Some(row), Some(idempotency_key)) = (row, idempotency_key) else {
+        let stored_result = perform(state, records, writes)?;
+        return Ok(WriteOutcome::Completed { stored_result, is_repeat: false });
+    };
+    let until_ms = state.clock_ms.saturating_add(idempotency_key.window_ms);
+    if idempotency_key.received_ms.saturating_add(idempotency_key.window_ms) <= state.clock_ms {
+        return Ok(WriteOutcome::Rejected(IdempotencyError::WindowExpired));
+    }
+    let fingerprint = fingerprint(&writes);
+    if let Some(record) = records.idempotency_record(&row)? {
+        if record.until_ms <= state.clock_ms {
+            remove(state, records, row.clone(), &record);
+        } else if record.fingerprint == fingerprint {
+            let stored_result = read_again(state, records, record.stored_result, &writes)?;
+            return Ok(WriteOutcome::Completed { stored_result, is_repeat: true });
+        } else {
+            return Ok(WriteOutcome::Rejected(IdempotencyError::KeyReused));
+        }
+    }
+    if state.idempotency_records >= IDEMPOTENCY_RECORDS_MAX {
+        return Ok(WriteOutcome::Rejected(IdempotencyError::Full));
+    }
+    let stored_result = perform(state, records, writes)?;
+    let record =
+        IdempotencyRecord { fingerprint, until_ms, stored_result: without_values(&stored_result) };
+    state.idempotency_records += record.weight();
+    let expiration =
+        Expiration { at_ms: until_ms, target: ExpiryTarget::IdempotencyRecord(row.clone()) };
+    records.put_system(expiration.row(), Bytes::new());
+    records.put_system(row, record.encode());
+    Ok(WriteOutcome::Completed { stored_result, is_repeat: false })
+}
+
+/// Returns the row key of a write's idempotency record, whether or not the record exists.
+pub(super) fn row<R: Records>(
+    state: &PartitionState,
+    records: &R,
+    key: &[u8],
+    idempotency_key: &IdempotencyKey,
+) -> Result<Bytes, R::Error> {
+    let has_record = |row: &Bytes| {
+        Ok(records.idempotency_record(row)?.is_some_and(|record| record.until_ms > state.clock_ms))
+    };
+    let own = idempotency_row(key, idempotency_key);
+    match idempotency_key.other_spelling().map(|other| idempotency_row(key, &other)) {
+        // Prefer the key as it was sent, because below level 12 the two spellings may have recorded different writes.
+        Some(other) if has_record(&other)? && !has_record(&own)? => Ok(other),
+        Some(_) | None => Ok(own),
+    }
+}
+
+/// Returns the row key of an atomic batch's idempotency record, whether or not the record exists.
+///
+/// Nodes below feature level 4 use position 0 for a batch, so it shares a row with a single write to the key that equals its tag. A retry may arrive through a node that uses the other position, so both rows are checked.
+pub(super) fn row_of_batch<R: Records>(
+    state: &PartitionState,
+    records: &R,
+    tag: &[u8],
+    idempotency_key: &IdempotencyKey,
+) -> Result<Bytes, R::Error> {
+    let other_row = other_row_of_batch(tag, idempotency_key);
+    let has_other_record = records.idempotency_record(&other_row)?.is_some_and(|record| {
+        record.until_ms > state.clock_ms && !matches!(record.stored_result, StoredResult::Single(_))
+    });
+    if has_other_record { Ok(other_row) } else { row(state, records, tag, idempotency_key) }
+}
+
+/// Returns the batch's row key under the other position: 0 instead of `WHOLE_BATCH`, or the reverse.
+pub(super) fn other_row_of_batch(tag: &[u8], idempotency_key: &IdempotencyKey) -> Bytes {
+    let position = if idempotency_key.position == IdempotencyKey::WHOLE_BATCH {
+        0
+    } else {
+        IdempotencyKey::WHOLE_BATCH
+    };
+    idempotency_row(tag, &IdempotencyKey { position, ..idempotency_key.clone() })
+}
+
+/// Removes an idempotency record and its expiry index row.
+pub(super) fn remove<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    row: Bytes,
+    record: &IdempotencyRecord,
+) {
+    state.idempotency_records = state.idempotency_records.saturating_sub(record.weight());
+    let expiration =
+        Expiration { at_ms: record.until_ms, target: ExpiryTarget::IdempotencyRecord(row.clone()) };
+    records.delete_system(expiration.row());
+    records.delete_system(row);
+}
+
+/// Hashes the keys, actions and conditions of the writes, to detect an idempotency key that is reused for a different request.
+fn fingerprint(writes: &[Write]) -> u64 {
+    let parts: Vec<_> = writes.iter().map(|it| (&it.key, &it.action, &it.condition)).collect();
+    xxh3_64(&codec::encode(&parts))
+}
+
+/// Strips the values that were read, which idempotency records do not store.
+fn without_values(stored_result: &StoredResult) -> StoredResult {
+    let without = |result: &WriteResult| match result {
+        WriteResult::Read(_) => WriteResult::Read(None),
+        other => other.clone(),
+    };
+    match stored_result {
+        StoredResult::Single(result) => StoredResult::Single(without(result)),
+        StoredResult::Batch(results) => StoredResult::Batch(results.iter().map(without).collect()),
+        aborted @ StoredResult::BatchAborted { .. } => aborted.clone(),
+    }
+}
+
+/// Executes the reads of a retried batch again, so they return the current values.
+fn read_again<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    stored_result: StoredResult,
+    writes: &[Write],
+) -> Result<StoredResult, R::Error> {
+    let StoredResult::Batch(mut results) = stored_result else { return Ok(stored_result) };
+    let mut read_budget = Limits::BATCH_READ_BYTES_MAX;
+    for (result, write) in results.iter_mut().zip(writes) {
+        if write.action == Action::Read {
+            let read =
+                Write { idempotency_key: None, condition: Condition::Always, ..write.clone() };
+            *result = perform_within(state, records, read, &mut read_budget)?;
+        }
+    }
+    Ok(StoredResult::Batch(results))
+}

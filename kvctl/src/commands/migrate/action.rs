@@ -1,0 +1,162 @@
+//! `kvctl migrate pause`, `resume`, `cancel`, `rollback` and `end-grace`: commands that act on a plan.
+
+use std::sync::Arc;
+
+use kvapi::plans::{
+    Done, MIGRATIONS_PATH, Migrations, MoveRecord, ORDER_PATH, PlanAction, PlanActionRequest,
+    PlanAnswer, PlanPhase, PlanRecord, ROLLBACK_CHECK_PATH,
+};
+use kvapi::{Client, Health, NodeStatus, ProblemCode};
+use placement::Ring;
+
+use super::{find, purpose};
+use crate::exit::{Exit, Failure};
+use crate::globals::Globals;
+use crate::output::{self, Format, confirm, note, require_confirmable};
+
+/// Arguments of the commands that act on a plan.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Plan ID [default: the last plan].
+    plan: Option<u64>,
+    /// Skip the confirmation prompt; required when there is no terminal.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub async fn run(globals: &Globals, action: PlanAction, args: &Args) -> Result<(), Failure> {
+    if action == PlanAction::Rollback
+        && let Ok(Some(warning)) = old_owners_down(&globals.client(), args.plan).await
+    {
+        note(&warning);
+    }
+    let plan = if args.yes { args.plan } else { confirmed(globals, action, args.plan).await? };
+    let request = PlanActionRequest { order: action, plan };
+    let response: PlanAnswer = globals.client().order(ORDER_PATH, &request).await?;
+    let (done, next) = match action {
+        PlanAction::Pause => ("paused", "Run `kvctl migrate resume` to resume it."),
+        PlanAction::Resume => ("resumed", "Run `kvctl migrate watch` to follow it."),
+        PlanAction::Cancel => {
+            ("cancelled", "Its new replicas are being deleted in the background.")
+        }
+        PlanAction::Rollback => ("started", "Run `kvctl migrate watch` to follow the rollback."),
+        PlanAction::EndGrace => {
+            ("is finishing", "Run `kvctl migrate watch --wait` to wait until it has finished.")
+        }
+    };
+    match globals.output {
+        Format::Json => output::json(&response)?,
+        Format::Table => output::text(&format!("plan {} {done}\n", response.plan))?,
+    }
+    note(next);
+    Ok(())
+}
+
+/// Returns a warning if a rollback would wait for nodes that are down.
+async fn old_owners_down(client: &Client, id: Option<u64>) -> Result<Option<String>, Failure> {
+    let plan = target_plan(client, id).await?;
+    if plan.phase != PlanPhase::Published {
+        return Ok(None);
+    }
+    let nodes = client.status().await?.nodes;
+    let mut down: Vec<_> = nodes.iter().filter(|node| node.health == Health::Down).collect();
+    if down.is_empty() {
+        return Ok(None);
+    }
+    // A rollback needs every old owner of each moved partition: the owners that stayed, and the owner that was replaced.
+    let ring = client.ring().await.ok().map(|it| Ring::new(Arc::new(it.snapshot)));
+    let is_needed = |node: &NodeStatus, moved: &MoveRecord| {
+        let name = Some(node.name.as_str());
+        let mut owners = ring.iter().flat_map(|ring| ring.owner_ids(moved.partition));
+        let has_stayed = owners.any(|id| id == node.id) && moved.gain.as_deref() != name;
+        has_stayed || moved.lose.as_deref() == name
+    };
+    down.retain(|node| plan.moves.iter().any(|moved| is_needed(node, moved)));
+    let names = down.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
+    Ok((!names.is_empty()).then(|| {
+        format!("warning: the rollback will be blocked until these nodes are up again: {names}")
+    }))
+}
+
+/// Prompts for confirmation if the action needs it, and returns the ID of the confirmed plan.
+async fn confirmed(
+    globals: &Globals,
+    action: PlanAction,
+    id: Option<u64>,
+) -> Result<Option<u64>, Failure> {
+    let name = id.map_or("the last plan".to_owned(), |id| format!("plan {id}"));
+    let Some(generic_prompt) = consequence(action, &name) else { return Ok(id) };
+    // A rollback is urgent: check that it is possible before demanding `--yes`.
+    if action != PlanAction::Rollback {
+        require_confirmable(&generic_prompt, false)?;
+    }
+    let plan = target_plan(&globals.client(), id).await?;
+    check_phase(action, &plan)?;
+    if action == PlanAction::Rollback && !plan.can_roll_back {
+        check_rollback(&globals.client(), plan.id).await?;
+    }
+    let name = format!("plan {} ({})", plan.id, purpose(&plan));
+    confirm(&consequence(action, &name).unwrap_or(generic_prompt), false)?;
+    Ok(Some(plan.id))
+}
+
+/// Returns the plan that an action applies to. As on the server, the default is the last unfinished plan, or else the last plan.
+async fn target_plan(client: &Client, id: Option<u64>) -> Result<PlanRecord, Failure> {
+    if id.is_none() {
+        let migrations: Migrations = client.ask(MIGRATIONS_PATH).await?;
+        let is_open =
+            |it: &PlanRecord| matches!(it.phase, PlanPhase::Moving | PlanPhase::Published);
+        if let Some(plan) = migrations.plans.into_iter().find(is_open) {
+            return Ok(plan);
+        }
+    }
+    find(client, id).await
+}
+
+/// Fails before the prompt if the cluster would reject the action in the plan's phase.
+fn check_phase(action: PlanAction, plan: &PlanRecord) -> Result<(), Failure> {
+    let (state, hint) = match (plan.phase, action) {
+        (PlanPhase::Finished, _) => ("is already finished", "kvctl migrate ls"),
+        (PlanPhase::Aborted, _) => ("was aborted", "kvctl migrate ls"),
+        (PlanPhase::Moving, PlanAction::Rollback) => {
+            ("has not published its ring yet", "kvctl migrate cancel")
+        }
+        (PlanPhase::Moving, PlanAction::EndGrace) => {
+            ("has not published its ring yet", "kvctl migrate watch")
+        }
+        (PlanPhase::Published, PlanAction::Cancel) => (
+            "has already published its ring",
+            if plan.can_roll_back { "kvctl migrate rollback" } else { "kvctl migrate why" },
+        ),
+        (PlanPhase::Moving | PlanPhase::Published, _) => return Ok(()),
+    };
+    let message = format!("plan {} {state}, so nothing was changed", plan.id);
+    Err(Failure::new(Exit::Conflict, message).with_hint(hint))
+}
+
+/// Fails with the error that a rollback would return. Nodes of version 0.2.0 lack this check.
+async fn check_rollback(client: &Client, id: u64) -> Result<(), Failure> {
+    match client.ask::<Done>(&format!("{ROLLBACK_CHECK_PATH}?plan={id}")).await {
+        Err(error) if error.problem().is_none_or(|it| it.code != ProblemCode::NoSuchRoute) => {
+            Err(error.into())
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Describes the effect of a destructive action for the prompt. Returns `None` if the action needs no confirmation.
+fn consequence(action: PlanAction, plan: &str) -> Option<String> {
+    match action {
+        PlanAction::Pause | PlanAction::Resume => None,
+        PlanAction::Cancel => {
+            Some(format!("This cancels {plan} and deletes the replicas that it has created."))
+        }
+        PlanAction::Rollback => Some(format!(
+            "This rolls back {plan} and restores the previous ring. No writes are lost."
+        )),
+        PlanAction::EndGrace => Some(format!(
+            "This ends the grace period of {plan} and deletes the old replicas. Once they \
+             are deleted, the plan cannot be rolled back."
+        )),
+    }
+}

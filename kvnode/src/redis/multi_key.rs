@@ -1,0 +1,117 @@
+//! `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK`: executes the atomic [parts](kvredis::multi_key) of a command.
+
+use futures_util::{StreamExt, stream};
+use kvapi::batch::BATCH_BYTES_MAX;
+use kvcore::partition::Command;
+use kvredis::multi_key::{Part, PartRequest, deleted, split};
+use kvredis::{Combine, Event, Operation, Reply};
+
+use super::errors::{is_retryable, request_error_reply, unexpected_result};
+use super::keys::{Keys, read_within};
+use super::serve::RedisServer;
+use crate::frontend::quotas::{Quotas, Share};
+use crate::frontend::response_memory::ResponseMemory;
+
+/// The maximum number of parts of one command that are read or deleted concurrently.
+const PARTS_IN_FLIGHT_MAX: usize = 16;
+
+/// The executor of one multi-key command.
+pub struct MultiKey<'a> {
+    pub server: &'a RedisServer,
+    pub keys: Keys<'a>,
+}
+
+impl MultiKey<'_> {
+    /// Executes the command. Stores the memory reserved for a large reply in `reserved`.
+    pub async fn run(
+        &self,
+        operations: Vec<Operation>,
+        combine: Combine,
+        quotas: &Quotas,
+        reserved: &mut Option<Share>,
+    ) -> Result<Reply, Reply> {
+        operations.iter().try_for_each(|operation| self.keys.require_operation(operation))?;
+        let is_write = operations.iter().any(Operation::writes);
+        let parts = split(&operations, self.keys.context().level);
+        let mut items = vec![Reply::Number(0); operations.len()];
+        drop(operations);
+        let (limits, deadline) = (self.keys.frontend.limits(), self.keys.options.deadline);
+        let memory = ResponseMemory::new(&quotas.responses, limits, parts.len(), deadline);
+        let results = parts.into_iter().map(|part| self.part(part, is_write, &memory));
+        let (mut results, mut error) = (stream::iter(results).buffered(PARTS_IN_FLIGHT_MAX), None);
+        while let Some(result) = results.next().await {
+            match result {
+                Ok((part, replies)) => {
+                    for (positions, reply) in part.positions.into_iter().zip(replies) {
+                        positions.into_iter().for_each(|position| items[position] = reply.clone());
+                    }
+                }
+                Err(failed) if !is_write => return Err(failed),
+                // A non-retryable error takes precedence.
+                Err(failed) if error.as_ref().is_none_or(is_retryable) => error = Some(failed),
+                Err(_) => {}
+            }
+        }
+        drop(results);
+        *reserved = memory.into_share();
+        let reply = match combine {
+            Combine::List => Reply::Array(items),
+            Combine::Sum => combine.replies(items),
+        };
+        match (error, reply) {
+            (Some(Reply::Error(text)), Reply::Number(sum @ 1..)) => {
+                Err(Reply::error(format_args!("{sum} keys were removed, but not all: {text}")))
+            }
+            (Some(error), _) => Err(error),
+            (None, reply) => Ok(reply),
+        }
+    }
+
+    /// Executes a part. A read waits for memory for its values.
+    async fn part(
+        &self,
+        part: Part,
+        is_write: bool,
+        memory: &ResponseMemory<'_>,
+    ) -> Result<(Part, Vec<Reply>), Reply> {
+        let replies = match is_write {
+            true => self.request(&part).await?,
+            false => {
+                let size = |replies: &Vec<Reply>| part.reply_bytes(replies);
+                read_within(memory, || self.read(&part, memory), size).await?
+            }
+        };
+        if replies.len() == part.positions.len() {
+            Ok((part, replies))
+        } else {
+            Err(unexpected_result())
+        }
+    }
+
+    async fn read(&self, part: &Part, memory: &ResponseMemory<'_>) -> Result<Vec<Reply>, Reply> {
+        let replies = self.request(part).await?;
+        let fits = memory.bytes() + part.reply_bytes(&replies) <= BATCH_BYTES_MAX;
+        if fits { Ok(replies) } else { Err(Reply::too_large()) }
+    }
+
+    async fn request(&self, part: &Part) -> Result<Vec<Reply>, Reply> {
+        match &part.request {
+            PartRequest::One(operation) => {
+                Ok(vec![self.keys.execute_unchecked(operation.clone()).await?])
+            }
+            PartRequest::Read(read) => {
+                let replies = self.server.transactions.read_keys(read.clone(), self.keys.options);
+                let replies = replies
+                    .await
+                    .map_err(|error| request_error_reply(self.keys.frontend, error))?;
+                replies.ok_or_else(Reply::too_large)
+            }
+            PartRequest::Delete(writes) => {
+                match Event::of(self.keys.write(Command::Batch(writes.clone())).await?) {
+                    Some(Event::Written(results)) => Ok(results.iter().map(deleted).collect()),
+                    _ => Err(unexpected_result()),
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! Tracks nodes that accept requests but do not respond, such as hung processes.
+//!
+//! The router tries these nodes last for a while. Otherwise every write would wait for them and end with an unknown outcome.
+
+use std::collections::HashMap;
+use std::sync::{PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use placement::NodeId;
+
+/// How long a node is avoided. If it still hangs after that, node heartbeats will have detected it.
+const AVOIDED_FOR: Duration = Duration::from_secs(5);
+
+/// When each node last failed to respond. Normally empty.
+#[derive(Debug, Default)]
+pub(super) struct UnresponsiveNodes {
+    since: RwLock<HashMap<NodeId, Instant>>,
+}
+
+impl UnresponsiveNodes {
+    /// Whether the node recently failed to respond.
+    pub fn contains(&self, node: NodeId) -> bool {
+        let since = self.since.read().unwrap_or_else(PoisonError::into_inner);
+        since.get(&node).is_some_and(|at| at.elapsed() < AVOIDED_FOR)
+    }
+
+    /// Records that a request was sent to the node and got no response.
+    pub fn add(&self, node: NodeId) {
+        let mut since = self.since.write().unwrap_or_else(PoisonError::into_inner);
+        since.insert(node, Instant::now());
+    }
+
+    /// Records that the node has responded.
+    pub fn remove(&self, node: NodeId) {
+        if self.contains(node) {
+            self.since.write().unwrap_or_else(PoisonError::into_inner).remove(&node);
+        }
+    }
+}

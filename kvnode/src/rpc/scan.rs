@@ -1,0 +1,92 @@
+//! Requests and responses for key scans.
+
+use bytes::Bytes;
+use placement::{NodeId, PartitionId};
+use serde::{Deserialize, Serialize};
+
+/// The key range and limits of one page of a scan.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyRange {
+    /// Only keys with this prefix are returned.
+    pub prefix: Bytes,
+    /// The exclusive lower bound.
+    pub after: Option<Bytes>,
+    /// The exclusive upper bound.
+    pub before: Option<Bytes>,
+    /// Whether the page starts at the highest key and descends.
+    pub reverse: bool,
+    /// The maximum number of keys.
+    pub keys_max: u32,
+    /// No further key is added once the page has this many bytes.
+    pub bytes_max: u32,
+    /// Whether values are omitted.
+    pub keys_only: bool,
+}
+
+/// An ascending [`KeyRange`] without an upper bound, as nodes below feature level 14 encode it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardRange {
+    prefix: Bytes,
+    after: Option<Bytes>,
+    keys_max: u32,
+    bytes_max: u32,
+    keys_only: bool,
+}
+
+impl KeyRange {
+    /// Returns the exclusive bound at which the scan starts. Paging advances this bound.
+    #[must_use]
+    pub fn start(&self) -> Option<&Bytes> {
+        if self.reverse { self.before.as_ref() } else { self.after.as_ref() }
+    }
+
+    /// Returns the exclusive bound at which the scan ends.
+    #[must_use]
+    pub fn end(&self) -> Option<&Bytes> {
+        if self.reverse { self.after.as_ref() } else { self.before.as_ref() }
+    }
+
+    /// Replaces [`KeyRange::start`].
+    #[must_use]
+    pub fn with_start(self, start: Option<Bytes>) -> Self {
+        if self.reverse { Self { before: start, ..self } } else { Self { after: start, ..self } }
+    }
+
+    /// Converts the range to the encoding that all nodes support, if that encoding can express it.
+    #[must_use]
+    pub fn to_forward(&self) -> Option<ForwardRange> {
+        let Self { prefix, after, before, reverse, keys_max, bytes_max, keys_only } = self.clone();
+        let forward = ForwardRange { prefix, after, keys_max, bytes_max, keys_only };
+        (before.is_none() && !reverse).then_some(forward)
+    }
+
+    /// Returns the size of the prefix and the bounds in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.prefix.len() + self.after.iter().chain(&self.before).map(Bytes::len).sum::<usize>()
+    }
+}
+
+impl ForwardRange {
+    /// Returns the size of the prefix and the bound in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.prefix.len() + self.after.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+impl From<ForwardRange> for KeyRange {
+    fn from(range: ForwardRange) -> Self {
+        let ForwardRange { prefix, after, keys_max, bytes_max, keys_only } = range;
+        Self { prefix, after, before: None, reverse: false, keys_max, bytes_max, keys_only }
+    }
+}
+
+/// One node's result for a scan of the partitions that it leads.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScanResult {
+    /// Keys in scan order, with their encoded records.
+    pub records: Vec<(Bytes, Bytes)>,
+    /// Whether there may be more keys after the last record.
+    pub more: bool,
+    /// The partitions that must be requested from another node, with their leader if known.
+    pub unserved: Vec<(PartitionId, Option<NodeId>)>,
+}

@@ -1,0 +1,65 @@
+//! Checks whether the cluster would accept a command, so that advice suggests only valid commands.
+
+use kvcore::cluster::rollback_proposal;
+use migration::{Move, Plan, PlanKind, Step};
+use placement::{Change, NodeId, NodeName};
+
+use crate::view::View;
+
+/// Whether `migrate cancel` would end a plan. An automatic repair would just start again.
+pub fn can_cancel(plan: &Plan) -> bool {
+    plan.is_moving() && plan.kind != PlanKind::Repair
+}
+
+/// Returns the name of a node that lost its disk while it was joining, if `migrate cancel` would let its successor join.
+pub fn must_join_again(view: &View, node: NodeId) -> Option<&NodeName> {
+    view.state.restarted_empty(node)?;
+    let joins = |plan: &Plan| can_cancel(plan) && plan.topology.get(node).is_some();
+    view.name_of(node).filter(|_| view.state.plans.iter().any(joins))
+}
+
+/// Whether `migrate rollback` would currently undo a plan. A ring with removed nodes cannot be restored, and a rollback to old replicas that are down or being deleted would only block.
+pub fn can_roll_back(view: &View, plan: &Plan) -> bool {
+    let is_current = view.state.current_plan().is_some_and(|current| current.id == plan.id);
+    let is_kept = |moved: &Move| {
+        let is_serving = moved.stage.step() == Some(Step::Serving);
+        moved.lose.is_none_or(|old| is_serving && !view.state.is_down(old.node))
+    };
+    is_current
+        && plan.is_serving()
+        && plan.moves.iter().all(is_kept)
+        && rollback_proposal(&view.state, plan.id, 0).is_ok()
+}
+
+/// Whether `remove` would evict a node. With other staged changes, that depends on the whole plan.
+pub fn can_remove(view: &View, node: NodeId) -> bool {
+    let state = &view.state;
+    let may_leave = match state.ring.topology().get(node) {
+        Some(_) => state.ring.nodes().len() > 1,
+        None => !state.plans.iter().any(|it| it.is_moving() && it.topology.get(node).is_some()),
+    };
+    may_leave && state.nodes.contains_key(&node) && state.is_down(node) && state.draft.is_empty()
+}
+
+/// Whether `replace NAME --now` would replace a dead member with a new node of the same name.
+pub fn can_replace(view: &View, node: NodeId) -> bool {
+    let state = &view.state;
+    let is_ready = state.successor(node).is_some_and(|new| !state.is_down(new));
+    let is_repairing = state.plans.iter().any(|it| it.is_moving() && it.lost().next().is_some());
+    is_ready && state.is_down(node) && state.draft.is_empty() && !is_repairing
+}
+
+/// Whether the ring would keep its replica count and zone coverage without `node`.
+pub fn can_drain(view: &View, node: NodeId) -> bool {
+    let Some(leaving) = view.state.ring.topology().get(node) else { return false };
+    let (members, redundancy) = (view.state.ring.nodes(), view.ring.redundancy());
+    let replicas = redundancy.replication_factor;
+    let has_zone_peer = members.iter().any(|it| it.id != node && it.zone == leaving.zone);
+    members.len() > usize::from(replicas)
+        && (has_zone_peer || redundancy.zones_total > u32::from(replicas))
+}
+
+/// Whether a staged change names a node.
+pub fn is_staged(view: &View, node: NodeId) -> bool {
+    view.state.draft.iter().flat_map(Change::nodes).any(|named| named == node)
+}

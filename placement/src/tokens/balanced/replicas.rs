@@ -1,0 +1,224 @@
+//! Assigns the replicas of each partition to nodes.
+
+use super::layout::Layout;
+use super::min_cost::{Movable, minimize_moves};
+use super::rebalance::{Fill, Units, rebalance};
+use super::{Node, Rows};
+
+/// Returns the assignment closest to `before` that satisfies the layout. The order within a row is arbitrary.
+pub(super) fn assign(layout: &Layout, before: &Rows) -> Rows {
+    let mut replicas = Replicas::new(layout, before);
+    for partition in 0..layout.partitions {
+        replicas.drop_excess(partition);
+    }
+    for partition in 0..layout.partitions {
+        replicas.add_missing(partition);
+    }
+    // The replicas added above have no data yet, so reassigning them is free.
+    replicas.set_reassignable(|node, partition| !before[partition].contains(&node));
+    rebalance(&mut replicas);
+    replicas.set_reassignable(|_, _| true);
+    replicas.sort_candidates();
+    rebalance(&mut replicas);
+    minimize_moves(&mut replicas);
+    replicas.rows
+}
+
+struct Replicas<'a> {
+    layout: &'a Layout,
+    before: &'a Rows,
+    rows: Rows,
+    /// Replicas per node.
+    held: Vec<usize>,
+    held_before: Vec<usize>,
+    /// The partitions that each node may give away. Reassigned partitions are not removed from the list.
+    partitions_of: Vec<Vec<usize>>,
+}
+
+impl<'a> Replicas<'a> {
+    fn new(layout: &'a Layout, before: &'a Rows) -> Self {
+        let mut held = vec![0; layout.nodes()];
+        for node in before.iter().flatten() {
+            held[*node] += 1;
+        }
+        let partitions_of = vec![Vec::new(); layout.nodes()];
+        Self {
+            layout,
+            before,
+            rows: before.clone(),
+            held_before: held.clone(),
+            held,
+            partitions_of,
+        }
+    }
+
+    fn in_zone(&self, partition: usize, zone: usize) -> usize {
+        self.rows[partition].iter().filter(|node| self.layout.zone_of[**node] == zone).count()
+    }
+
+    fn has_extra(&self, partition: usize, zone: usize) -> bool {
+        self.in_zone(partition, zone) > self.layout.base[zone]
+    }
+
+    /// Returns a node's fill level with a per-partition tie-break, so equally full nodes sort differently for each partition.
+    fn fill(&self, node: Node, partition: usize) -> (Fill, u64) {
+        let jitter = self.layout.tie_break(node, partition);
+        (Fill::new(self.held[node], self.layout.quota[node], jitter), jitter)
+    }
+
+    /// Drops the replicas that the layout does not allow: a zone holds too many, or too many zones hold one more than their base. The fullest nodes lose their replicas first.
+    fn drop_excess(&mut self, partition: usize) {
+        let layout = self.layout;
+        for zone in 0..layout.base.len() {
+            let most = layout.base[zone] + usize::from(layout.may_have_extra[zone]);
+            while self.in_zone(partition, zone) > most {
+                self.drop_fullest(partition, |node| layout.zone_of[node] == zone);
+            }
+        }
+        loop {
+            let zones = 0..layout.base.len();
+            let extra: Vec<bool> = zones.map(|zone| self.has_extra(partition, zone)).collect();
+            let count = extra.iter().filter(|has| **has).count();
+            if count <= layout.extras_per_partition {
+                return;
+            }
+            self.drop_fullest(partition, |node| extra[layout.zone_of[node]]);
+        }
+    }
+
+    fn drop_fullest(&mut self, partition: usize, may_drop: impl Fn(Node) -> bool) {
+        let fullest = (0..self.rows[partition].len())
+            .filter(|index| may_drop(self.rows[partition][*index]))
+            .max_by_key(|index| self.fill(self.rows[partition][*index], partition));
+        let index = fullest.expect("called only when there is an excess replica");
+        let node = self.rows[partition].remove(index);
+        self.held[node] -= 1;
+    }
+
+    /// Adds replicas on the emptiest nodes until the partition has all its owners.
+    fn add_missing(&mut self, partition: usize) {
+        let layout = self.layout;
+        for zone in 0..layout.base.len() {
+            while self.in_zone(partition, zone) < layout.base[zone] {
+                self.add_emptiest(partition, |_, node| layout.zone_of[node] == zone);
+            }
+        }
+        while self.rows[partition].len() < layout.owners_per_partition {
+            self.add_emptiest(partition, |replicas, node| {
+                let zone = layout.zone_of[node];
+                layout.may_have_extra[zone] && !replicas.has_extra(partition, zone)
+            });
+        }
+    }
+
+    fn add_emptiest(&mut self, partition: usize, may_receive: impl Fn(&Self, Node) -> bool) {
+        let emptiest = (0..self.layout.nodes())
+            .filter(|&node| may_receive(self, node) && !self.rows[partition].contains(&node))
+            .min_by_key(|&node| self.fill(node, partition));
+        let node = emptiest.expect("the layout needs no more replicas than there are nodes");
+        self.rows[partition].push(node);
+        self.held[node] += 1;
+    }
+
+    fn set_reassignable(&mut self, is_allowed: impl Fn(Node, usize) -> bool) {
+        self.partitions_of.iter_mut().for_each(Vec::clear);
+        for (partition, row) in self.rows.iter().enumerate() {
+            for &node in row.iter().filter(|node| is_allowed(**node, partition)) {
+                self.partitions_of[node].push(partition);
+            }
+        }
+        for (node, partitions) in self.partitions_of.iter_mut().enumerate() {
+            partitions.sort_unstable_by_key(|&p| (self.layout.tie_break(node, p), p));
+        }
+    }
+
+    /// Orders each node's partitions for reassignment. A node first gives away replicas that it has not received yet, then as many of its primaries as it has in excess, and then the rest. This keeps moves low, and balances the primaries without further changes.
+    fn sort_candidates(&mut self) {
+        let before = self.before;
+        let surplus = self.primary_surplus();
+        for (node, partitions) in self.partitions_of.iter_mut().enumerate() {
+            let (old, new): (Vec<usize>, Vec<usize>) =
+                partitions.iter().partition(|&&p| before[p].contains(&node));
+            let (primary, replica): (Vec<usize>, Vec<usize>) =
+                old.iter().partition(|&&p| before[p].first() == Some(&node));
+            let (first, last) = primary.split_at(surplus[node].min(primary.len()));
+            *partitions = [last, &replica, first, &new].concat();
+        }
+    }
+
+    fn primary_surplus(&self) -> Vec<usize> {
+        let mut held = vec![0; self.layout.nodes()];
+        for primary in self.before.iter().filter_map(|row| row.first()) {
+            held[*primary] += 1;
+        }
+        let quotas = self.layout.primary_quotas(&self.layout.quota, &held);
+        held.iter().zip(quotas).map(|(held, quota)| held.saturating_sub(quota)).collect()
+    }
+}
+
+impl Units for Replicas<'_> {
+    fn nodes(&self) -> usize {
+        self.layout.nodes()
+    }
+
+    fn held(&self, node: Node) -> usize {
+        self.held[node]
+    }
+
+    fn partitions_of(&self, node: Node) -> &[usize] {
+        &self.partitions_of[node]
+    }
+
+    fn quota(&self, node: Node) -> usize {
+        self.layout.quota[node]
+    }
+
+    /// A replica may move to another node in its zone. It may move to another zone only if its own zone holds an extra replica beyond its base and the other zone does not.
+    fn targets(&self, partition: usize, source: Node, among: &[Node], targets: &mut Vec<Node>) {
+        let (layout, row) = (self.layout, &self.rows[partition]);
+        if !row.contains(&source) {
+            return;
+        }
+        let zones_of_row = row.iter().map(|node| layout.zone_of[*node]);
+        let with_extra: Vec<usize> =
+            zones_of_row.filter(|zone| self.has_extra(partition, *zone)).collect();
+        let from = layout.zone_of[source];
+        let may_leave = with_extra.contains(&from);
+        let may_enter = |zone: usize| {
+            zone == from
+                || (may_leave && layout.may_have_extra[zone] && !with_extra.contains(&zone))
+        };
+        let may_receive = |node: &Node| may_enter(layout.zone_of[*node]) && !row.contains(node);
+        targets.extend(among.iter().copied().filter(may_receive));
+    }
+
+    fn are_close(&self, source: Node, target: Node) -> bool {
+        self.layout.zone_of[source] == self.layout.zone_of[target]
+    }
+
+    fn reassign(&mut self, partition: usize, source: Node, target: Node) {
+        let index = self.rows[partition].iter().position(|node| *node == source);
+        self.rows[partition][index.expect("the source owns the partition")] = target;
+        self.partitions_of[target].push(partition);
+        self.held[source] -= 1;
+        self.held[target] += 1;
+    }
+}
+
+impl Movable for Replicas<'_> {
+    fn held_before(&self, node: Node) -> usize {
+        self.held_before[node]
+    }
+
+    fn moves(&self) -> usize {
+        let moved = |(row, before): (&Vec<Node>, &Vec<Node>)| {
+            row.iter().filter(|node| !before.contains(node)).count()
+        };
+        self.rows.iter().zip(self.before).map(moved).sum()
+    }
+
+    fn moves_added(&self, partition: usize, source: Node, target: Node) -> i8 {
+        let before = &self.before[partition];
+        i8::from(before.contains(&source)) - i8::from(before.contains(&target))
+    }
+}
