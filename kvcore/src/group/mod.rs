@@ -4,50 +4,29 @@
 //!
 //! Invariant: nothing calls into raft-rs between `ready` and `advance`.
 
-mod birth;
-mod change;
-mod clock;
-mod deferral;
-mod expiry;
-mod fetch;
-mod freshness;
-mod heartbeats;
-mod leadership;
-mod learner_mail;
+mod apply;
 mod log;
-mod machine;
-mod plausible;
-mod prefetch;
-mod prefix;
-mod proposals;
-mod propose;
+mod membership;
 mod raft_group;
-mod reads;
+mod read;
 mod replica;
-mod retention;
-mod rows;
+mod replication;
 mod snapshot;
-mod summary;
-mod throttle;
-mod truncation;
 mod turn;
-mod verify;
+mod write;
 
-pub(crate) use birth::{BOOTSTRAP_POSITION, ReplicaInit};
-pub(crate) use change::ConfigurationChange;
-pub use expiry::EXPIRED_ROWS_MAX;
-pub(crate) use fetch::LogFetches;
-pub(crate) use heartbeats::Heartbeats;
-pub(crate) use leadership::successor;
-pub(crate) use learner_mail::LearnerBatches;
-pub(crate) use machine::MachineKind;
-pub(crate) use proposals::GroupCommand;
+pub(crate) use apply::machine::MachineKind;
+pub(crate) use log::fetch::LogFetches;
+pub(crate) use membership::bootstrap::{BOOTSTRAP_POSITION, ReplicaInit};
+pub(crate) use membership::conf_change::ConfigurationChange;
+pub use membership::verify::Difference;
 pub(crate) use raft_group::{BootContext, LIVENESS_WINDOW, RANK_MAX};
+pub use replica::summary::{GroupSummary, Role};
 pub(crate) use replica::{LastContact, Replica};
+pub(crate) use replication::heartbeats::Heartbeats;
+pub(crate) use replication::leadership::successor;
+pub(crate) use replication::learner_batches::LearnerBatches;
 pub use snapshot::TransferState;
-pub use summary::{GroupSummary, Role};
 pub(crate) use turn::{ClusterFreeSpace, CompletedSyncs, Turn};
-pub use verify::Difference;
-
-#[cfg(test)]
-mod log_tests;
+pub use write::expiry::EXPIRED_ROWS_MAX;
+pub(crate) use write::proposals::GroupCommand;

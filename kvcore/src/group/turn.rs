@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use placement::{Epoch, NodeId};
 
-use super::heartbeats::Heartbeats;
-use super::learner_mail::LearnerBatches;
+use super::replication::heartbeats::Heartbeats;
+use super::replication::learner_batches::LearnerBatches;
 use crate::clocks::Clocks;
 use crate::cluster::ClusterState;
 use crate::cluster::RecentChanges;

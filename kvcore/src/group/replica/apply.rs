@@ -8,13 +8,14 @@ use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Snapshot};
 use super::Replica;
 use crate::codec;
 use crate::event::Effect;
-use crate::group::change::ChangeContext;
-use crate::group::machine::{MachineKind, undecodable};
-use crate::group::proposals::Outcomes;
-use crate::group::rows::Unavailable;
+use crate::group::apply::machine::{MachineKind, undecodable};
+use crate::group::apply::rows::Unavailable;
+use crate::group::membership::conf_change;
+use crate::group::membership::conf_change::ChangeContext;
+use crate::group::replication::log_comparison;
 use crate::group::snapshot::ClusterSnapshot;
 use crate::group::turn::Turn;
-use crate::group::{change, prefix};
+use crate::group::write::proposals::Outcomes;
 use crate::ids::{LogIndex, LogPosition, Term};
 use crate::storage::{Store, StoreError, Unreadable, WriteOp};
 
@@ -65,7 +66,7 @@ impl<R> Replica<R> {
                     self.apply_change(&entry, turn)?
                 }
             };
-            prefix::note_term_range(&mut self.raft, &entry);
+            log_comparison::note_term_range(&mut self.raft, &entry);
             let progress = &mut self.raft.raw.mut_store().progress;
             progress.applied = position;
             progress.commit = progress.commit.max(position.index);
@@ -111,7 +112,12 @@ impl<R> Replica<R> {
             return Ok(Outcomes::Empty);
         };
         let learners = self.raft.configuration().learners.clone();
-        change::configuration_changed(&mut self.raft, &conf_state, &context, LogIndex(entry.index));
+        conf_change::configuration_changed(
+            &mut self.raft,
+            &conf_state,
+            &context,
+            LogIndex(entry.index),
+        );
         self.reads.end_lease(&self.raft);
         // A quorum may need a promoted learner's acknowledgement, so send its held append now.
         let configuration = self.raft.configuration();

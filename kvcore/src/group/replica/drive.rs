@@ -3,9 +3,9 @@
 use raft::eraftpb::Entry;
 
 use super::Replica;
+use crate::group::apply::machine::MachineKind;
+use crate::group::apply::prefetch;
 use crate::group::log::release_capacity;
-use crate::group::machine::MachineKind;
-use crate::group::prefetch;
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId, Term};
 use crate::message::LARGE_APPEND_BYTES;

@@ -7,10 +7,11 @@ use raft::{INVALID_ID, INVALID_INDEX, ProgressState};
 use super::Replica;
 use crate::configuration::Member;
 use crate::event::Effect;
-use crate::group::freshness::HeartbeatTimes;
+use crate::group::read::freshness::HeartbeatTimes;
+use crate::group::replication::validate;
 use crate::group::snapshot::OfferResult;
 use crate::group::turn::Turn;
-use crate::group::{plausible, throttle};
+use crate::group::write::throttle;
 use crate::ids::{Generation, GroupId, ReplicaId};
 use crate::log_summary::LogSummary;
 use crate::message::{TransferFailure, drop_entries};
@@ -23,7 +24,7 @@ impl<R> Replica<R> {
         }
         self.process_completed_syncs(turn);
         let contents =
-            match plausible::check_message(&self.raft, self.is_log_confirmed, from, &message) {
+            match validate::check_message(&self.raft, self.is_log_confirmed, from, &message) {
                 Ok(contents) => contents,
                 Err(reason) => {
                     return turn.effects.push(Effect::MessageRejected {

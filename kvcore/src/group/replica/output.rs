@@ -8,7 +8,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::{HeldReady, Replica};
 use crate::event::Effect;
-use crate::group::learner_mail::DEFERRED_APPEND_DELAY;
+use crate::group::replication::learner_batches::DEFERRED_APPEND_DELAY;
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId, SyncId};
 use crate::message::PeerMessage;

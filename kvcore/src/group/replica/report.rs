@@ -11,7 +11,7 @@ use crate::cluster::SurvivingReplica;
 use crate::configuration::Member;
 use crate::event::Effect;
 use crate::group::Turn;
-use crate::group::summary::{GroupSummary, Role};
+use crate::group::replica::summary::{GroupSummary, Role};
 use crate::ids::{LogIndex, LogPosition, ReplicaId, Term};
 use crate::level::Level;
 use crate::message::{PeerMessage, TransferFailure};

@@ -7,7 +7,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_INDEX, ProgressState, StateRole};
 
 use super::Replica;
-use crate::group::freshness::HeartbeatTimes;
+use crate::group::read::freshness::HeartbeatTimes;
 use crate::group::turn::Turn;
 use crate::level::Level;
 use crate::message::GroupHeartbeat;

@@ -9,8 +9,8 @@ use raft::eraftpb::Message;
 
 use crate::codec;
 use crate::event::Effect;
-use crate::group::leadership::Leadership;
 use crate::group::raft_group::RaftGroup;
+use crate::group::replication::leadership::Leadership;
 use crate::group::turn::Turn;
 use crate::ids::{Generation, LogIndex, ReplicaId};
 use crate::message::{PeerMessage, TransferFailure, TransferProgress};

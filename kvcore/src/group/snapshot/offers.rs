@@ -13,7 +13,7 @@ use crate::cluster::ClusterState;
 use crate::codec::{self, Since};
 use crate::configuration::Configuration;
 use crate::event::Effect;
-use crate::group::machine::{MachineKind, StateMachine};
+use crate::group::apply::machine::{MachineKind, StateMachine};
 use crate::group::raft_group::RaftGroup;
 use crate::group::turn::Turn;
 use crate::ids::{GroupId, LogIndex, LogPosition};

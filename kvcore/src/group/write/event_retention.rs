@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::proposals::GroupCommand;
 use super::propose::Proposer;
-use super::raft_group::RaftGroup;
-use super::turn::Turn;
+use crate::group::raft_group::RaftGroup;
+use crate::group::turn::Turn;
 use crate::partition::Command;
 use crate::time::Time;
 

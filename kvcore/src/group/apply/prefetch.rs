@@ -11,9 +11,9 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
 
-use super::raft_group::RaftGroup;
-use super::turn::Turn;
 use crate::event::Effect;
+use crate::group::raft_group::RaftGroup;
+use crate::group::turn::Turn;
 use crate::partition::{EntryPayload, Forecast, Need, RowKind, RowRead};
 use crate::storage::{FetchedRow, Prefetch, PrefetchTicket, Unreadable};
 
@@ -153,7 +153,7 @@ impl Prefetched {
 }
 
 /// Warms the store's cache for entries that are being appended, if the node has had recent misses.
-pub(super) fn warm<R>(raft: &RaftGroup, entries: &[Entry], turn: &mut Turn<'_, R>) {
+pub(crate) fn warm<R>(raft: &RaftGroup, entries: &[Entry], turn: &mut Turn<'_, R>) {
     let Some(partition) = raft.group.partition() else { return };
     let log = raft.log();
     for entry in entries {

@@ -4,17 +4,17 @@ use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 
 use super::proposals::GroupCommand;
-use super::raft_group::RaftGroup;
-use super::turn::Turn;
 use crate::flow;
 use crate::flow::{Limit, Voter};
+use crate::group::raft_group::RaftGroup;
+use crate::group::turn::Turn;
 use crate::ids::{GroupId, ReplicaId};
 use crate::level::Level;
 use crate::message::FreeSpace;
 use crate::time::Time;
 
 /// Returns when a command may be proposed, or the limit that rejects it. Internal commands are never delayed.
-pub(super) fn admit<R>(
+pub(crate) fn admit<R>(
     raft: &RaftGroup,
     command: &GroupCommand,
     turn: &mut Turn<'_, R>,
@@ -47,13 +47,13 @@ pub(super) fn admit<R>(
 }
 
 /// Returns whether this replica currently rejects entries, because its node is out of disk space or behind on writes.
-pub(super) fn rejects_entries<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
+pub(crate) fn rejects_entries<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
     raft.group != GroupId::CLUSTER
         && (turn.free_space.local == FreeSpace::Full || turn.flow.local().rejects_entries())
 }
 
 /// Steps a message into raft-rs, but sends no entries to a follower that rejects them. raft-rs would otherwise follow each of that follower's heartbeat responses with a full append, read from disk.
-pub(super) fn step_throttled<R>(raft: &mut RaftGroup, message: Message, turn: &Turn<'_, R>) {
+pub(crate) fn step_throttled<R>(raft: &mut RaftGroup, message: Message, turn: &Turn<'_, R>) {
     let from = message.from;
     let is_throttled = turn.flow.is_active()
             && message.get_msg_type() == MessageType::MsgHeartbeatResponse

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use super::raft_group::RaftGroup;
-use super::turn::Turn;
 use crate::cluster::{ClusterCommand, ClusterOutcome};
 use crate::event::{CommitTimes, Effect, Reply};
+use crate::group::raft_group::RaftGroup;
+use crate::group::turn::Turn;
 use crate::ids::{LogIndex, Term};
 use crate::partition::{Command, WriteOutcome};
 use crate::rejection::Rejection;

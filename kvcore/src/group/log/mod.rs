@@ -5,6 +5,11 @@
 //! - Unapplied entries are always in memory, so raft-rs can get every entry that it needs synchronously. Older entries are fetched without blocking the core.
 //! - The term of every entry is known without a disk read.
 
+pub(super) mod fetch;
+#[cfg(test)]
+mod tests;
+pub(super) mod truncation;
+
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 

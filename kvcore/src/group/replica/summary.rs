@@ -2,9 +2,9 @@
 
 use placement::NodeId;
 
-use super::verify::Difference;
 use crate::cluster::SurvivingReplica;
 use crate::configuration::Configuration;
+use crate::group::membership::verify::Difference;
 use crate::ids::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term};
 use crate::partition::PartitionState;
 use crate::storage::Comparison;

@@ -7,11 +7,11 @@ use protobuf::Message as _;
 use raft::StateRole;
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType, Snapshot};
 
-use super::change::ChangeContext;
-use super::raft_group::RaftGroup;
-use super::snapshot::decode_cluster_snapshot;
 use crate::cluster::ClusterCommand;
 use crate::codec;
+use crate::group::membership::conf_change::ChangeContext;
+use crate::group::raft_group::RaftGroup;
+use crate::group::snapshot::decode_cluster_snapshot;
 use crate::ids::{COUNTER_MAX, ReplicaId};
 use crate::message::InvalidMessage;
 use crate::partition::{Command, EntryPayload};
@@ -32,7 +32,7 @@ pub(crate) enum Contents {
 }
 
 /// Checks that a correct replica on node `from` could have sent the message.
-pub(super) fn check_message(
+pub(crate) fn check_message(
     raft: &RaftGroup,
     is_log_confirmed: bool,
     from: NodeId,

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::raft_group::RaftGroup;
-use super::turn::Turn;
+use crate::group::raft_group::RaftGroup;
+use crate::group::turn::Turn;
 use crate::ids::ReplicaId;
 use crate::level::Level;
 use crate::partition::{EntryTime, JITTER_MS};

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::raft_group::RaftGroup;
 use crate::configuration::Configuration;
+use crate::group::raft_group::RaftGroup;
 use crate::ids::{LogIndex, ReplicaId, Term};
 use crate::message::GroupHeartbeat;
 use crate::time::Time;

@@ -9,13 +9,13 @@ use migration::{Installation, Verification};
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::leadership::Leadership;
-use super::proposals::{GroupCommand, Outcomes};
-use super::propose::Proposer;
-use super::raft_group::RaftGroup;
-use super::turn::Turn;
 use crate::configuration::Member;
 use crate::event::{Alarm, Effect};
+use crate::group::raft_group::RaftGroup;
+use crate::group::replication::leadership::Leadership;
+use crate::group::turn::Turn;
+use crate::group::write::proposals::{GroupCommand, Outcomes};
+use crate::group::write::propose::Proposer;
 use crate::ids::{Generation, LogIndex, ReplicaId, Term};
 use crate::level::Level;
 use crate::message::{DigestGeneration, PeerMessage};

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use raft::eraftpb::Message;
 
-use super::leadership::{Leadership, promise_in};
-use super::raft_group::RaftGroup;
-use super::turn::Turn;
 use crate::event::Reply;
+use crate::group::raft_group::RaftGroup;
+use crate::group::replication::leadership::{Leadership, promise_in};
+use crate::group::turn::Turn;
 use crate::ids::{LogIndex, Term};
 use crate::rejection::Rejection;
 use crate::time::Time;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::plausible::Contents;
-use super::raft_group::RaftGroup;
+use crate::group::raft_group::RaftGroup;
+use crate::group::replication::validate::Contents;
 use crate::ids::LogIndex;
 use crate::time::Time;
 

@@ -11,9 +11,9 @@ use std::time::Duration;
 use raft::eraftpb::{Message, MessageType};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::raft_group::{RANK_MAX, RaftGroup};
-use super::turn::Turn;
 use crate::event::Reply;
+use crate::group::raft_group::{RANK_MAX, RaftGroup};
+use crate::group::turn::Turn;
 use crate::ids::{ReplicaId, Term};
 use crate::rejection::Rejection;
 use crate::settings::Settings;
@@ -210,7 +210,7 @@ fn confirms_round(message: &Message) -> bool {
 }
 
 /// Returns how long the sender of a response to a ReadIndex round has promised not to vote. Zero means the minimum. The duration travels in a field that raft-rs does not use.
-pub(super) fn promise_in(message: &Message) -> Option<Duration> {
+pub(crate) fn promise_in(message: &Message) -> Option<Duration> {
     confirms_round(message).then(|| Duration::from_millis(message.index))
 }
 

@@ -7,12 +7,12 @@ use raft::eraftpb::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::leadership::Leadership;
-use super::propose::Proposer;
-use super::raft_group::RaftGroup;
-use super::turn::Turn;
 use crate::codec;
 use crate::configuration::{Configuration, Member};
+use crate::group::raft_group::RaftGroup;
+use crate::group::replication::leadership::Leadership;
+use crate::group::turn::Turn;
+use crate::group::write::propose::Proposer;
 use crate::ids::{LogIndex, ReplicaId, Revision, Term};
 use crate::time::Time;
 
@@ -139,7 +139,7 @@ fn is_applicable(raft: &RaftGroup, change: &ConfigurationChange) -> bool {
 }
 
 /// Records a configuration that raft-rs has applied.
-pub(super) fn configuration_changed(
+pub(crate) fn configuration_changed(
     raft: &mut RaftGroup,
     state: &ConfState,
     context: &ChangeContext,

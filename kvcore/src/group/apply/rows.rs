@@ -6,7 +6,7 @@ use bytes::Bytes;
 use placement::PartitionId;
 
 use super::prefetch::Prefetched;
-use super::turn::Turn;
+use crate::group::turn::Turn;
 use crate::ids::Generation;
 use crate::partition::system::{Expiration, IdempotencyRecord};
 use crate::partition::{Need, Record, RecordHead, Records, RowKind, RowRead};
@@ -29,14 +29,14 @@ pub(crate) struct WriteOverlay {
     /// The earliest expiry time that the current entry has written, in Unix milliseconds.
     first_expiry_ms: Option<u64>,
     /// The rows that were read from disk for the next entries. Changed rows take precedence over them.
-    pub(super) prefetched: Prefetched,
+    pub(crate) prefetched: Prefetched,
 }
 
 type Rows = HashMap<Bytes, Row>;
 
 /// Why a command cannot be applied.
 #[derive(Debug)]
-pub(super) enum Unavailable {
+pub(crate) enum Unavailable {
     /// The row must be read from disk first.
     NotInMemory(RowRead),
     Unreadable(Unreadable),
@@ -123,7 +123,7 @@ impl WriteOverlay {
 }
 
 /// A partition's rows as a command sees them: the turn's changes first, then prefetched rows, then the store's memory.
-pub(super) struct TurnRecords<'a, 'b, R, S> {
+pub(crate) struct TurnRecords<'a, 'b, R, S> {
     pub partition: PartitionId,
     pub generation: Generation,
     pub disk: &'a S,

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use raft::eraftpb::{Entry, EntryType};
 
-use super::expiry::ExpiryTracker;
-use super::proposals::Outcomes;
-use super::raft_group::RaftGroup;
-use super::retention::EventRetention;
 use super::rows::{TurnRecords, Unavailable, WriteOverlay};
-use super::turn::Turn;
 use crate::cluster::{ClusterCommand, ClusterState, ViewChange};
+use crate::group::raft_group::RaftGroup;
+use crate::group::turn::Turn;
+use crate::group::write::event_retention::EventRetention;
+use crate::group::write::expiry::ExpiryTracker;
+use crate::group::write::proposals::Outcomes;
 use crate::ids::Revision;
 use crate::level::Level;
 use crate::partition::{EntryPayload, RowRead, WriteOutcome};
@@ -23,9 +23,9 @@ const INCREMENTAL_CHANGES_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct StateMachine {
-    pub(super) kind: MachineKind,
+    pub(crate) kind: MachineKind,
     /// Committed entries that wait to be applied.
-    pub(super) committed: VecDeque<Entry>,
+    pub(crate) committed: VecDeque<Entry>,
     /// The number of incremental changes on disk since group 0's full state was last written.
     incremental_changes: usize,
 }
@@ -94,7 +94,7 @@ impl StateMachine {
     }
 
     /// Applies the commands of an entry atomically. If a row that they need is unavailable, none of them is applied.
-    pub(super) fn apply_commands<R, S: Store>(
+    pub(crate) fn apply_commands<R, S: Store>(
         &mut self,
         raft: &mut RaftGroup,
         expiry: &mut ExpiryTracker,
@@ -185,7 +185,7 @@ impl StateMachine {
     }
 }
 
-pub(super) fn undecodable(entry: &Entry, error: &dyn std::fmt::Display) -> StoreError {
+pub(crate) fn undecodable(entry: &Entry, error: &dyn std::fmt::Display) -> StoreError {
     StoreError {
         what: "applying a committed entry",
         reason: format!("entry {} of term {}: {error}", entry.index, entry.term),

@@ -9,10 +9,10 @@ use placement::NodeId;
 use raft::eraftpb::Entry;
 use raft::{INVALID_INDEX, ProgressState};
 
-use super::log::entry_bytes;
-use super::raft_group::RaftGroup;
-use super::turn::Turn;
+use super::entry_bytes;
 use crate::event::Effect;
+use crate::group::raft_group::RaftGroup;
+use crate::group::turn::Turn;
 use crate::ids::{GroupId, LogIndex, ReplicaId};
 use crate::time::Time;
 

@@ -8,9 +8,9 @@ use bytes::Bytes;
 
 use super::proposals::GroupCommand;
 use super::propose::Proposer;
-use super::raft_group::RaftGroup;
-use super::turn::Turn;
 use crate::event::Effect;
+use crate::group::raft_group::RaftGroup;
+use crate::group::turn::Turn;
 use crate::partition::Command;
 use crate::partition::system::Expiration;
 use crate::time::Time;

@@ -12,10 +12,10 @@ use raft::INVALID_ID;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::leadership::Leadership;
-use super::raft_group::RaftGroup;
-use super::turn::Turn;
 use crate::configuration::Member;
 use crate::event::Effect;
+use crate::group::raft_group::RaftGroup;
+use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId, Term};
 use crate::level::Level;
 use crate::log_summary::{LogSummary, TERM_RANGES_MAX, TermRange};
@@ -226,7 +226,7 @@ fn log_summary(raft: &RaftGroup) -> LogSummary {
 }
 
 /// Records the term range that an entry starts, if any. Must run before the applied index advances to the entry.
-pub(super) fn note_term_range(raft: &mut RaftGroup, entry: &Entry) {
+pub(crate) fn note_term_range(raft: &mut RaftGroup, entry: &Entry) {
     let log = raft.raw.mut_store();
     let (term_range, term_ranges) = (TermRange::starting_at(entry), &mut log.record.term_ranges);
     if term_range.term == log.progress.applied.term

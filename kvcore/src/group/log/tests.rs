@@ -3,9 +3,9 @@ use raft::StorageError::{Compacted, LogTemporarilyUnavailable, Unavailable};
 use raft::eraftpb::Entry;
 use raft::{Error, GetEntriesContext, Storage};
 
-use super::birth::{BOOTSTRAP_POSITION, ReplicaInit};
-use super::log::GroupLog;
+use super::GroupLog;
 use crate::configuration::Configuration;
+use crate::group::membership::bootstrap::{BOOTSTRAP_POSITION, ReplicaInit};
 use crate::ids::{Generation, LogIndex, LogPosition, ReplicaId, Term};
 
 fn entry(index: u64, term: u64) -> Entry {

@@ -2,15 +2,16 @@
 
 use std::collections::VecDeque;
 
-use super::leadership::Leadership;
 use super::proposals::{GroupCommand, Proposal, Proposals};
-use super::raft_group::RaftGroup;
-use super::snapshot::Transfers;
-use super::turn::Turn;
-use super::{throttle, truncation};
+use super::throttle;
 use crate::cluster::ClusterCommand;
 use crate::codec;
 use crate::event::Reply;
+use crate::group::log::truncation;
+use crate::group::raft_group::RaftGroup;
+use crate::group::replication::leadership::Leadership;
+use crate::group::snapshot::Transfers;
+use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId};
 use crate::level::Level;
 use crate::message::FreeSpace;
@@ -25,7 +26,7 @@ const LARGE_ENTRY_DIVISOR: u64 = 8;
 #[derive(Debug)]
 pub(crate) struct Proposer<R> {
     waiting: Waiting<R>,
-    pub(super) proposals: Proposals<R>,
+    pub(crate) proposals: Proposals<R>,
     /// The index of the truncation in flight. Cleared whenever an internal command is dropped, so that the truncation is proposed again.
     truncating: Option<LogIndex>,
     grace_periods: truncation::GracePeriods,

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use raft::{Progress, ProgressState};
 
-use super::raft_group::RaftGroup;
-use super::snapshot::Transfers;
-use super::turn::Turn;
 use crate::flow::log_space::RetentionReason;
+use crate::group::raft_group::RaftGroup;
+use crate::group::snapshot::Transfers;
+use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId};
 use crate::message::FreeSpace;
 use crate::time::Time;
@@ -25,10 +25,10 @@ const MESSAGES_BEHIND_MIN: u64 = 4;
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// The start of the grace period of each follower that lags by more log than the disks allow.
-pub(super) type GracePeriods = BTreeMap<ReplicaId, Time>;
+pub(crate) type GracePeriods = BTreeMap<ReplicaId, Time>;
 
 /// Returns the highest index through which the log may be truncated.
-pub(super) fn truncation_index<R>(
+pub(crate) fn truncation_index<R>(
     raft: &RaftGroup,
     transfers: &mut Transfers,
     grace_periods: &mut GracePeriods,

@@ -1,0 +1,5 @@
+//! How replicas are created, change the configuration, and are verified against each other.
+
+pub(super) mod bootstrap;
+pub(super) mod conf_change;
+pub(super) mod verify;

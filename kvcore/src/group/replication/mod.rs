@@ -1,0 +1,7 @@
+//! What a replica adds to raft-rs's protocol: leases, batched messages, and checks on the messages of peers.
+
+pub(super) mod heartbeats;
+pub(super) mod leadership;
+pub(super) mod learner_batches;
+pub(super) mod log_comparison;
+pub(super) mod validate;
