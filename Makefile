@@ -42,7 +42,7 @@ else
 test:
 	@scripts/steps $(LINTS) build+test-tools clippy quick-tests clients+redis-libraries
 
-## make test-full: run all tests and seeds, repeat the process tests on the release binaries, and compile fuzz/.
+## make test-full: run all tests and seeds, repeat the process tests on the release binaries, and compile crates/fuzz.
 test-full:
 	@scripts/steps $(LINTS) build+test-tools clippy fuzz-check doc-tests programs \
 	  all-tests optimized-tests optimized-clients
@@ -81,7 +81,7 @@ optimized-clients: programs
 	@scripts/redis-libraries "$(CARGO_TARGET_DIR)/release"
 
 fuzz-check:
-	$(CARGO) check --manifest-path fuzz/Cargo.toml $(PROFILE) --locked --all-targets
+	$(CARGO) check --manifest-path crates/fuzz/Cargo.toml $(PROFILE) --locked --all-targets
 
 endif
 
@@ -105,7 +105,7 @@ test-tools:
 
 fmt-check:
 	cargo fmt --all --check
-	cargo fmt --manifest-path fuzz/Cargo.toml --check
+	cargo fmt --manifest-path crates/fuzz/Cargo.toml --check
 
 mutants-check:
 	@scripts/mutants --check

@@ -14,11 +14,27 @@ mod tests {
         std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
     }
 
+    /// The names of the workspace's crates, with their directories.
+    fn members() -> BTreeMap<String, PathBuf> {
+        let workspace = read("Cargo.toml");
+        let list = workspace.split("members = [").nth(1).unwrap().split(']').next().unwrap();
+        let paths = list.split('"').skip(1).step_by(2);
+        paths.map(|path| (path.rsplit('/').next().unwrap().to_owned(), root().join(path))).collect()
+    }
+
+    fn crate_dir(name: &str) -> PathBuf {
+        members().remove(name).unwrap_or_else(|| panic!("the workspace has no crate {name}"))
+    }
+
+    fn manifest(name: &str) -> String {
+        read(crate_dir(name).join("Cargo.toml"))
+    }
+
     #[test]
     fn the_pure_crates_depend_on_no_runtime_or_database() {
         let impure = ["tokio", "rocksdb", "axum", "reqwest", "hyper", "rustix", "socket2"];
-        for name in ["placement", "migration", "kvcore", "kvredis", "backup", "webui"] {
-            let manifest = read(format!("{name}/Cargo.toml"));
+        for name in ["placement", "migration", "kvcore", "kvredis", "backup-format", "webui"] {
+            let manifest = manifest(name);
             let dependencies = manifest.split("[dev-dependencies]").next().unwrap();
             for line in dependencies.lines() {
                 let dependency = line.split(['.', ' ', '=']).next().unwrap_or_default();
@@ -29,9 +45,9 @@ mod tests {
 
     #[test]
     fn the_libraries_of_kvctl_parse_no_arguments_and_print_nothing() {
-        for name in ["archive", "loadgen", "studies"] {
-            assert!(!read(format!("{name}/Cargo.toml")).contains("clap"), "{name} depends on clap");
-            visit(&root().join(name).join("src"), &["rs"], &mut |path, text| {
+        for name in ["backup", "loadgen", "studies"] {
+            assert!(!manifest(name).contains("clap"), "{name} depends on clap");
+            visit(&crate_dir(name).join("src"), &["rs"], &mut |path, text| {
                 for call in ["print!", "println!", "stdout()", "stderr()", "process::exit"] {
                     assert!(!text.contains(call), "{} has {call}", path.display());
                 }
@@ -41,23 +57,6 @@ mod tests {
 
     #[test]
     fn dependencies_between_crates_point_one_way() {
-        let order = [
-            "placement",
-            "migration",
-            "kvcore",
-            "kvredis",
-            "kvlua",
-            "kvapi",
-            "kvinput",
-            "backup",
-            "storage",
-            "webui",
-            "kvnode",
-            "archive",
-            "loadgen",
-            "studies",
-            "kvctl",
-        ];
         let allowed: &[(&str, &[&str])] = &[
             ("placement", &[]),
             ("migration", &["placement"]),
@@ -65,7 +64,7 @@ mod tests {
             ("kvredis", &["placement", "kvcore"]),
             ("kvlua", &["kvredis"]),
             ("kvapi", &["placement"]),
-            ("backup", &["placement"]),
+            ("backup-format", &["placement"]),
             ("storage", &["placement", "kvcore"]),
             // For its examples.
             ("webui", &["placement"]),
@@ -79,12 +78,12 @@ mod tests {
                     "kvlua",
                     "kvapi",
                     "kvinput",
-                    "backup",
+                    "backup-format",
                     "storage",
                     "webui",
                 ],
             ),
-            ("archive", &["placement", "kvapi", "backup"]),
+            ("backup", &["placement", "kvapi", "backup-format"]),
             ("loadgen", &["placement", "kvapi"]),
             ("kvinput", &[]),
             ("studies", &["placement", "kvinput"]),
@@ -95,8 +94,8 @@ mod tests {
                     "kvapi",
                     "kvinput",
                     "kvredis",
+                    "backup-format",
                     "backup",
-                    "archive",
                     "loadgen",
                     "studies",
                 ],
@@ -104,10 +103,10 @@ mod tests {
             ("bench", &["kvapi", "loadgen", "studies"]),
         ];
         for (name, allowed) in allowed {
-            let manifest = read(format!("{name}/Cargo.toml"));
-            for other in order.iter().filter(|other| *other != name) {
+            let manifest = manifest(name);
+            for other in members().keys().filter(|other| other != name) {
                 let named = manifest.lines().any(|line| line.starts_with(&format!("{other}.")));
-                assert!(!named || allowed.contains(other), "{name} depends on {other}");
+                assert!(!named || allowed.contains(&other.as_str()), "{name} depends on {other}");
             }
         }
     }
@@ -115,10 +114,10 @@ mod tests {
     #[test]
     fn dirs_of_a_crate_depend_on_each_other_in_one_direction() {
         for name in [
-            "kvcore", "kvredis", "kvlua", "storage", "kvnode", "archive", "loadgen", "studies",
+            "kvcore", "kvredis", "kvlua", "storage", "kvnode", "backup", "loadgen", "studies",
             "kvctl",
         ] {
-            let source = root().join(name).join("src");
+            let source = crate_dir(name).join("src");
             let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
             visit(&source, &["rs"], &mut |path, text| {
                 let inside = path.strip_prefix(&source).unwrap();
@@ -155,25 +154,14 @@ mod tests {
     #[test]
     fn bincode_is_used_in_one_file() {
         let mut users = Vec::new();
-        for name in [
-            "placement",
-            "migration",
-            "kvcore",
-            "kvapi",
-            "storage",
-            "kvnode",
-            "archive",
-            "loadgen",
-            "studies",
-            "kvctl",
-        ] {
-            visit(&root().join(name).join("src"), &["rs"], &mut |path, text| {
-                if text.contains("bincode::") {
+        for dir in members().values() {
+            visit(&dir.join("src"), &["rs"], &mut |path, text| {
+                if text.contains(concat!("bincode", "::")) {
                     users.push(path.to_path_buf());
                 }
             });
         }
-        assert_eq!(users, [root().join("kvcore/src/codec.rs")]);
+        assert_eq!(users, [root().join("crates/kvcore/src/codec.rs")]);
     }
 
     #[test]
@@ -198,7 +186,7 @@ mod tests {
                 .collect()
         };
         let mut existing = BTreeSet::new();
-        for dir in ["kvnode/src", "storage/src"] {
+        for dir in ["kvnode/src", "crates/storage/src"] {
             visit(&root().join(dir), &["rs"], &mut |_, text| existing.extend(names(text)));
         }
         let mut named = BTreeSet::new();
@@ -243,33 +231,19 @@ mod tests {
     #[test]
     fn no_test_is_ignored_or_expected_to_panic() {
         let marks = [concat!("#[", "ignore"), concat!("#[", "should_panic")];
-        let crates = [
-            "placement",
-            "kvcore",
-            "kvlua",
-            "kvapi",
-            "storage",
-            "kvnode",
-            "archive",
-            "loadgen",
-            "studies",
-            "kvctl",
-            "integration-tests",
-        ];
-        for name in crates {
-            for dir in ["src", "tests"] {
-                visit(&root().join(name).join(dir), &["rs"], &mut |path, text| {
-                    for mark in marks {
-                        assert!(!text.contains(mark), "{} has {mark}", path.display());
-                    }
-                });
-            }
+        for dir in members().values() {
+            visit(dir, &["rs"], &mut |path, text| {
+                for mark in marks {
+                    assert!(!text.contains(mark), "{} has {mark}", path.display());
+                }
+            });
         }
     }
 
     /// Calls `visitor` with the path and content of every file below `dir` that has one of `extensions`.
     fn visit(dir: &Path, extensions: &[&str], visitor: &mut dyn FnMut(&Path, &str)) {
-        let Ok(entries) = std::fs::read_dir(dir) else { return };
+        let entries =
+            std::fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
         for entry in entries.map(|entry| entry.unwrap().path()) {
             if entry.is_dir() {
                 visit(&entry, extensions, visitor);

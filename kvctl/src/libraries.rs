@@ -9,12 +9,12 @@ use crate::progress::Progress;
 #[derive(Debug)]
 pub struct Stderr;
 
-impl archive::Observer for Stderr {
+impl backup::Observer for Stderr {
     fn note(&self, message: &str) {
         output::note(message);
     }
 
-    fn start(&self, total: usize, what: &'static str) -> archive::Counter {
+    fn start(&self, total: usize, what: &'static str) -> backup::Counter {
         let progress = Progress::new(total, what);
         Box::new(move |done| progress.set(done))
     }
@@ -30,8 +30,8 @@ impl studies::Observer for Stderr {
     }
 }
 
-impl From<archive::Error> for Failure {
-    fn from(error: archive::Error) -> Self {
+impl From<backup::Error> for Failure {
+    fn from(error: backup::Error) -> Self {
         let (exit, message) = (error.kind().into(), error.to_string());
         Self { exit, message, hint: error.into_hint(|cause| Self::from(cause).hint) }
     }

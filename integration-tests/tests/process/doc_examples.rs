@@ -7,7 +7,7 @@ use integration_tests::cluster::{Cluster, ClusterOptions};
 use tokio::process::Command;
 
 /// The Rust examples that the documentation includes.
-#[path = "../../../kvapi/examples/tour.rs"]
+#[path = "../../../crates/kvapi/examples/tour.rs"]
 #[allow(dead_code)] // The file is also built as a binary.
 mod tour;
 

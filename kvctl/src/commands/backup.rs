@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use archive::{
+use backup::{
     CreateOptions, Entry, KnownRanges, LockInfo, Observer, Pruned, ReadOptions, Source, Target,
 };
-use backup::retention::Retention;
-use backup::{ContentDigest, Manifest};
+use backup_format::retention::Retention;
+use backup_format::{ContentDigest, Manifest};
 use comfy_table::Cell;
 use serde::Serialize;
 
@@ -176,7 +176,7 @@ async fn create(globals: &Globals, args: CreateArgs) -> Result<(), Failure> {
             .with_hint("run the same command again; it reuses the chunks already written")
     });
     let observer: Arc<dyn Observer> = Arc::new(Stderr);
-    let created = archive::create(source, &target, options, &observer, cancelled).await?;
+    let created = backup::create(source, &target, options, &observer, cancelled).await?;
     let summary = BackupSummary::new(created.name, &created.manifest, Some(created.written));
     warn_of_missing(&summary.missing_partitions);
     if !summary.stale_partitions.is_empty() {
@@ -219,7 +219,7 @@ struct Damaged {
 async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
     let mut listed = Listed { backups: Vec::new(), damaged: Vec::new(), unfinished: Vec::new() };
     let mut rows = Vec::new();
-    for Entry { name, manifest: loaded, chunks_missing } in archive::list(target).await? {
+    for Entry { name, manifest: loaded, chunks_missing } in backup::list(target).await? {
         let state = match &loaded {
             Err(reason) => Some(reason.clone()),
             Ok(_) => (chunks_missing > 0)
@@ -244,7 +244,7 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
         }
         listed.damaged.extend(state.map(|reason| Damaged { name, reason }));
     }
-    listed.unfinished = archive::unfinished(target).await?;
+    listed.unfinished = backup::unfinished(target).await?;
     if globals.output == Format::Json {
         return output::json(&listed);
     }
@@ -265,9 +265,9 @@ fn report_unfinished(lock: &LockInfo) {
 async fn verify(globals: &Globals, target: &Target, name: Option<String>) -> Result<(), Failure> {
     let names = match name {
         Some(name) => vec![name],
-        None => archive::names(target).await?,
+        None => backup::names(target).await?,
     };
-    archive::unfinished(target).await?.iter().for_each(report_unfinished);
+    backup::unfinished(target).await?.iter().for_each(report_unfinished);
     if names.is_empty() {
         let message = format!("no backups found in {target}");
         let hint = format!("kvctl backup create {target}");
@@ -275,11 +275,11 @@ async fn verify(globals: &Globals, target: &Target, name: Option<String>) -> Res
     }
     let (mut known, mut damaged, mut rows) = (KnownRanges::new(), Vec::new(), Vec::new());
     for name in &names {
-        let found = match archive::load(target, name).await? {
+        let found = match backup::load(target, name).await? {
             Err(reason) => vec![reason],
             Ok(manifest) => {
                 warn_of_missing(&manifest.missing_partitions);
-                let verified = archive::verify(target, &manifest, &mut known, &Stderr).await?;
+                let verified = backup::verify(target, &manifest, &mut known, &Stderr).await?;
                 let lost = verified.records_lost;
                 let affected = (lost > 0).then(|| format!("{lost} records affected"));
                 let damages = verified.damages.iter().map(ToString::to_string);
@@ -314,7 +314,7 @@ async fn prune(globals: &Globals, args: PruneArgs) -> Result<(), Failure> {
         return Err(Failure::usage(message));
     }
     let observer: Arc<dyn Observer> = Arc::new(Stderr);
-    let mut pruned = archive::prune(&target, retention, true, &observer).await?;
+    let mut pruned = backup::prune(&target, retention, true, &observer).await?;
     if !args.dry_run && (!pruned.deleted.is_empty() || pruned.chunks > 0) {
         let deleted = count(pruned.deleted.len() as u64, "backup");
         let consequence = format!(
@@ -323,7 +323,7 @@ async fn prune(globals: &Globals, args: PruneArgs) -> Result<(), Failure> {
             count(pruned.kept.len() as u64, "backup")
         );
         output::confirm(&consequence, args.yes)?;
-        pruned = archive::prune(&target, retention, false, &observer).await?;
+        pruned = backup::prune(&target, retention, false, &observer).await?;
     }
     match globals.output {
         Format::Json => output::json(&pruned),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use archive::{CutOver, Mirror, Side};
+use backup::{CutOver, Mirror, Side};
 use serde::Serialize;
 
 use crate::commands::backup::ReadArgs;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use archive::{RestoreOptions, Target};
+use backup::{RestoreOptions, Target};
 use serde::Serialize;
 
 use crate::commands::backup::ReadArgs;
@@ -45,7 +45,7 @@ struct RestoreSummary<'a> {
 
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let target = Target::open(&args.target)?;
-    let (name, manifest) = archive::find(&target, args.name.as_deref()).await?;
+    let (name, manifest) = backup::find(&target, args.name.as_deref()).await?;
     let globals = Globals { timeout: globals.timeout.max(TIMEOUT_MIN), ..globals.clone() };
     let source = args.reading.source(&globals, false);
     output::note(&format!(
@@ -59,7 +59,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Failure::interrupted("the restore is incomplete")
             .with_hint("run the same command again to resume")
     };
-    let restoring = async { Ok(archive::restore(&source, options, &Stderr).await?) };
+    let restoring = async { Ok(backup::restore(&source, options, &Stderr).await?) };
     let restored = unless_interrupted(restoring, on_interrupt).await?;
     let summary = RestoreSummary {
         backup: name,

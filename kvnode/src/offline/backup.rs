@@ -5,7 +5,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use ::backup::{Item, Manifest, PartitionPoint};
+use backup_format::{Item, Manifest, PartitionPoint};
 use clap::Parser;
 use kvapi::claim::is_marker;
 use storage::{OpenError, StoppedStore, chain, with_original_paths};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::ControlFlow;
 
-use backup::{Content, Item};
+use backup_format::{Content, Item};
 use bytes::Bytes;
 use kvcore::cluster::SurvivingReplica;
 use kvcore::partition::system::IdempotencyRecord;

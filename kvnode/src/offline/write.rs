@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use backup::layout::{RANGE_BYTES_MAX, chunk_path, manifest_path, name_and_bytes};
-use backup::{
+use backup_format::layout::{RANGE_BYTES_MAX, chunk_path, manifest_path, name_and_bytes};
+use backup_format::{
     ChunkFile, ContentDigest, Cutter, Item, Layer, Manifest, RangeContent, RangeEntry, Sorter,
 };
 use kvapi::moment::utc;

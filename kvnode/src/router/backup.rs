@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use backup::ContentDigest;
+use backup_format::ContentDigest;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, TryStreamExt};
 use kvcore::partition::{ClockOffset, Command, PartitionState, Record, RestoredRecord};
@@ -236,7 +236,7 @@ impl Reader {
                 return;
             }
             let mut keepalive = BytesMut::new();
-            backup::encode_keepalive(&mut keepalive);
+            backup_format::encode_keepalive(&mut keepalive);
             if self.chunks.send(keepalive.freeze()).await.is_err() {
                 return;
             }
@@ -274,7 +274,7 @@ impl Reader {
             read += key.len() + record.value.len();
             if record.head().is_live(alive_at_ms) {
                 let start = chunk.len();
-                backup::encode(&mut chunk, key, Some(content(&record)));
+                backup_format::encode(&mut chunk, key, Some(content(&record)));
                 digest.add(&chunk[start..]);
             }
             if is_digest_only {
@@ -293,13 +293,13 @@ impl Reader {
                 return ControlFlow::Continue(());
             }
             if chunk.is_empty() {
-                backup::encode_keepalive(&mut chunk);
+                backup_format::encode_keepalive(&mut chunk);
             }
             sent_at = Instant::now();
             self.send_chunk(&mut chunk)
         })?;
         if is_complete {
-            backup::encode_end(&mut chunk, &digest);
+            backup_format::encode_end(&mut chunk, &digest);
             let _ = self.send_chunk(&mut chunk);
         }
         Ok(())
@@ -319,8 +319,8 @@ impl Reader {
     }
 }
 
-fn content(record: &Record) -> backup::Content<'_> {
-    backup::Content {
+fn content(record: &Record) -> backup_format::Content<'_> {
+    backup_format::Content {
         value: &record.value,
         content_type: record.content_type.as_deref(),
         expires_at_ms: record.expires_at_ms,

@@ -1,6 +1,6 @@
 //! Tracks how fresh the feeds are, and whether watchers should move to another node.
 //!
-//! Silence proves nothing. A feed is only as fresh as the last time for which a leader has confirmed that the feed has every committed event (see `kvcore/src/group/read/freshness.rs`).
+//! Silence proves nothing. A feed is only as fresh as the last time for which a leader has confirmed that the feed has every committed event (see `crates/kvcore/src/group/read/freshness.rs`).
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
-use backup::StreamElement;
+use backup_format::StreamElement;
 use bytes::Bytes;
 use futures_util::stream;
 use http::StatusCode;
@@ -133,7 +133,7 @@ pub async fn restore(
 
 /// Parses backup records and their trailer. Returns `None` if the body is malformed or its digest does not match.
 fn parse_records(mut bytes: Bytes) -> Option<Vec<RestoredRecord>> {
-    let (mut records, mut digest) = (Vec::new(), backup::ContentDigest::default());
+    let (mut records, mut digest) = (Vec::new(), backup_format::ContentDigest::default());
     loop {
         match StreamElement::take(&mut bytes).ok()?? {
             StreamElement::End(end) => {

@@ -1,6 +1,6 @@
 //! Tests of backup and restore requests: one node can restore what a client has read from another.
 
-use backup::{ContentDigest, StreamElement};
+use backup_format::{ContentDigest, StreamElement};
 use bytes::{Bytes, BytesMut};
 use kvapi::contents::ContentsParams;
 use kvapi::{Client, ClientOptions, ProblemCode};
@@ -81,7 +81,8 @@ async fn versions_are_not_raised_to_the_end_of_their_range() {
     let highest = Version::RAISED_MAX.get();
     for (above, status) in [(highest, 204), (highest + 1, 400), (u64::MAX, 400)] {
         let line = format!("PUT /v1/admin/contents?above={above}");
-        let response = server.connect().await.request(&line, "", &[0; backup::END_BYTES]).await;
+        let response =
+            server.connect().await.request(&line, "", &[0; backup_format::END_BYTES]).await;
         assert_eq!(response.status, status, "{above}");
     }
 }

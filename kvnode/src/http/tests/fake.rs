@@ -412,20 +412,20 @@ impl AdminService for FakeNode {
             let store = self.store.lock().unwrap();
             let (sender, chunks) = mpsc::channel(1);
             let (mut piece, mut digest) =
-                (bytes::BytesMut::new(), backup::ContentDigest::default());
+                (bytes::BytesMut::new(), backup_format::ContentDigest::default());
             for (key, record) in &store.rows.records {
                 let Record { value, content_type, expires_at_ms, .. } =
                     Record::decode(record.clone()).unwrap();
                 let content_type = content_type.as_deref();
-                let content = backup::Content { value: &value, content_type, expires_at_ms };
+                let content = backup_format::Content { value: &value, content_type, expires_at_ms };
                 let start = piece.len();
-                backup::encode(&mut piece, key, Some(content));
+                backup_format::encode(&mut piece, key, Some(content));
                 digest.add(&piece[start..]);
                 if requested.is_digest_only {
                     piece.clear();
                 }
             }
-            backup::encode_end(&mut piece, &digest);
+            backup_format::encode_end(&mut piece, &digest);
             sender.try_send(piece.freeze()).unwrap();
             let PartitionState { version, clock_ms, .. } = store.state;
             Ok(Contents { index: LogIndex(7), version, clock_ms, chunks })

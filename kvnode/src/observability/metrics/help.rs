@@ -160,7 +160,7 @@ mod tests {
         let mut used = BTreeSet::new();
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
         names_in(&root.join("src"), &mut used);
-        names_in(&root.join("../storage/src"), &mut used);
+        names_in(&root.join("../crates/storage/src"), &mut used);
         // The store's metrics are named in a separate table.
         let is_ours = |it: &String| it.starts_with("ringkv_") && !it.starts_with("ringkv_store_");
         used.retain(is_ours);

@@ -118,7 +118,7 @@ fn a_newer_value_is_rejected_and_the_error_names_the_level() {
 
 #[test]
 fn a_cluster_with_another_hash_is_rejected_and_the_error_names_both_hashes() {
-    const RING: &[u8] = include_bytes!("../../../placement/testdata/hash-version-1.ring");
+    const RING: &[u8] = include_bytes!("../../../../placement/testdata/hash-version-1.ring");
     // The leading fields of a cluster state: cluster ID, revision and ring.
     let state = codec::encode(&(ClusterId(5), Revision(1), RING.to_vec()));
     for key in [keys::VIEW, keys::CLUSTER, keys::ACCEPTED_VIEW] {

@@ -5,7 +5,7 @@
 
 use std::cmp::Ordering;
 
-use backup::{Item, Sorted};
+use backup_format::{Item, Sorted};
 use futures_util::future::try_join_all;
 use kvapi::batch::{BatchOp, OpKind};
 use kvapi::bulk;

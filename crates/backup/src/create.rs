@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use backup::layout::{RANGE_BYTES_MAX, manifest_path, name_and_bytes};
-use backup::{Cutter, Manifest, PartitionPoint, RangeContent};
+use backup_format::layout::{RANGE_BYTES_MAX, manifest_path, name_and_bytes};
+use backup_format::{Cutter, Manifest, PartitionPoint, RangeContent};
 use futures_util::{StreamExt, stream};
 use kvapi::claim::MIRROR_KEY;
 use kvapi::moment::{now_ms, utc};

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
-use backup::layers::{self, Change};
-use backup::layout::chunk_path;
-use backup::{
+use backup_format::layers::{self, Change};
+use backup_format::layout::chunk_path;
+use backup_format::{
     ChunkFile, ChunkId, ContentDigest, Item, Layer, Manifest, Range, RangeContent, RangeEntry,
 };
 

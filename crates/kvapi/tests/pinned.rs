@@ -3,7 +3,7 @@
 //! Each module uses the whole public API of a release, so a breaking change is a compile error in this test. Never edit a module to make it compile: add a new method or a new `#[non_exhaustive]` type instead of changing an existing one.
 
 #[rustfmt::skip]
-#[path = "../../integration-tests/fixtures/97a9986/kvapi.rs"]
+#[path = "../../../integration-tests/fixtures/97a9986/kvapi.rs"]
 mod v97a9986;
 
 use std::path::Path;
@@ -11,7 +11,7 @@ use std::{fs, io};
 
 #[test]
 fn every_pinned_api_is_compiled() -> io::Result<()> {
-    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../integration-tests/fixtures");
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../integration-tests/fixtures");
     let mut releases = Vec::new();
     for entry in fs::read_dir(fixtures)? {
         let entry = entry?;

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use backup::{ContentDigest, Item};
+use backup_format::{ContentDigest, Item};
 use kvapi::client::Contents;
 use kvapi::moment::now_ms;
 use kvapi::upkeep::{READ_ONLY_PATH, ReadOnlyAnswer, ReadOnlyRequest};

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use backup::ChunkId;
-use backup::layout::{chunk_path, manifest_path};
-use backup::retention::Retention;
+use backup_format::ChunkId;
+use backup_format::layout::{chunk_path, manifest_path};
+use backup_format::retention::Retention;
 use futures_util::future::join_all;
 use serde::Serialize;
 
@@ -158,7 +158,7 @@ mod tests {
         target.write(&path, old.into()).await.unwrap();
 
         let _backup = Lock::acquire(&target, LockKind::Create, &observer).await.unwrap();
-        let chunk = backup::ChunkFile::pack(&[]);
+        let chunk = backup_format::ChunkFile::pack(&[]);
         target.write(&chunk_path(chunk.id), chunk.bytes).await.unwrap();
         let retention = Retention { last: 1, daily: 0, weekly: 0 };
         let stopped = sweep(&target, retention, Some(&pruning)).await.unwrap_err();

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use backup::{Content, ContentDigest, Item, Manifest};
+use backup_format::{Content, ContentDigest, Item, Manifest};
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use kvapi::claim::{Claim, RESTORE_KEY as MARKER};
@@ -228,9 +228,9 @@ async fn store(client: &Client, above: u64, mut records: Vec<Item>) -> Result<()
 /// Encodes records as the body of `PUT /v1/admin/contents`.
 pub fn encode_records(records: &[Item]) -> Bytes {
     let length = records.iter().map(|record| record.as_bytes().len()).sum::<usize>();
-    let mut bytes = BytesMut::with_capacity(length + backup::END_BYTES);
+    let mut bytes = BytesMut::with_capacity(length + backup_format::END_BYTES);
     records.iter().for_each(|record| bytes.extend_from_slice(record.as_bytes()));
-    backup::encode_end(&mut bytes, &ranges::digest(records));
+    backup_format::encode_end(&mut bytes, &ranges::digest(records));
     bytes.freeze()
 }
 

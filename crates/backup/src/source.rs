@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use backup::{ContentDigest, Item, Sorted, Sorter, StreamElement};
+use backup_format::{ContentDigest, Item, Sorted, Sorter, StreamElement};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};

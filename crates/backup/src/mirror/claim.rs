@@ -5,7 +5,7 @@
 use std::future::pending;
 use std::time::Duration;
 
-use backup::{Content, Item};
+use backup_format::{Content, Item};
 use bytes::Bytes;
 use kvapi::{Client, ClientError, ErrorKind, GetOptions, Precondition, ProblemCode, PutOptions};
 use serde::{Deserialize, Serialize};

@@ -2,10 +2,10 @@
 #![no_main]
 
 #[allow(dead_code)]
-#[path = "../../kvctl/src/credentials.rs"]
+#[path = "../../../kvctl/src/credentials.rs"]
 mod credentials;
 #[allow(dead_code)]
-#[path = "../../kvctl/src/exit.rs"]
+#[path = "../../../kvctl/src/exit.rs"]
 mod exit;
 
 use std::path::PathBuf;

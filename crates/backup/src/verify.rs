@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use backup::{ChunkId, Manifest, Range};
+use backup_format::{ChunkId, Manifest, Range};
 use futures_util::{StreamExt, stream};
 
 use super::ranges::{self, Damage};
@@ -31,7 +31,7 @@ pub async fn verify(
     known: &mut KnownRanges,
     observer: &dyn Observer,
 ) -> Result<Verified, Error> {
-    let key = |range: &backup::RangeEntry| {
+    let key = |range: &backup_format::RangeEntry| {
         (range.range, range.chunks.iter().map(|chunk| chunk.id).collect::<Vec<_>>())
     };
     let progress = observer.start(manifest.ranges.len(), "ranges read");

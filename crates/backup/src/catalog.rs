@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
-use backup::Manifest;
-use backup::layout::{CHUNKS, MANIFESTS, manifest_path};
+use backup_format::Manifest;
+use backup_format::layout::{CHUNKS, MANIFESTS, manifest_path};
 use kvapi::ErrorKind;
 
 use crate::target::Target;
@@ -120,7 +120,7 @@ mod tests {
         for began_ms in 0..8 {
             let manifest = Manifest::new("c".to_owned(), began_ms);
             let (name, bytes) =
-                backup::layout::name_and_bytes(&manifest, &kvapi::moment::utc(began_ms));
+                backup_format::layout::name_and_bytes(&manifest, &kvapi::moment::utc(began_ms));
             target.write(&manifest_path(&name), bytes.into()).await.unwrap();
             assert_eq!(find(&target, None).await.unwrap().0, name);
         }
